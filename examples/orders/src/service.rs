@@ -20,10 +20,12 @@ impl MigratorTrait for Tables {
 /// A pool on the service's own schema, with the outbox, the inbox, and the table of its aggregate.
 pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<DatabaseConnection, BoxError> {
     let url = env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1:5432/orders".into());
+    // Identifiers cannot be bound as parameters, so quote the name and escape any quotes in it.
+    let schema = format!("\"{}\"", service.replace('"', "\"\""));
     let mut options = ConnectOptions::new(url);
-    options.set_schema_search_path(service).max_connections(24).sqlx_logging(false);
+    options.set_schema_search_path(&schema).max_connections(24).sqlx_logging(false);
     let db = Database::connect(options).await?;
-    db.execute_unprepared(&format!("CREATE SCHEMA IF NOT EXISTS {service}")).await?;
+    db.execute_unprepared(&format!("CREATE SCHEMA IF NOT EXISTS {schema}")).await?;
     Tables::up(&db, None).await?;
     // In a real service: a migration of its own.
     let table = Schema::new(db.get_database_backend()).create_table_from_entity(aggregate).if_not_exists().take();

@@ -39,7 +39,7 @@ use crate::{
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::{Consumer, RetryPolicy, prelude::*};
-/// use sea_orm::ConnectionTrait as _;
+/// use sea_orm::{ConnectionTrait as _, sea_query::Query};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "order.paid", version = 1)]
@@ -53,8 +53,8 @@ use crate::{
 ///
 /// async fn bill(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), outbox_runtime::HandlerError> {
 ///     let OrderEvent::Paid(paid) = event;
-///     let sql = format!("INSERT INTO bills VALUES ('{}', {})", delivery.aggregate_id(), paid.cents);
-///     tx.execute_unprepared(&sql).await?;
+///     let bill = [delivery.aggregate_id().into(), paid.cents.into()];
+///     tx.execute(Query::insert().into_table("bills").columns(["order_id", "cents"]).values(bill)?).await?;
 ///     Ok(())
 /// }
 ///

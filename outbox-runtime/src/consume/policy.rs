@@ -119,13 +119,14 @@ impl OrderPolicy {
     ///
     /// ```
     /// use outbox_runtime::{Consumer, Missing, OrderPolicy};
-    /// use sea_orm::ConnectionTrait as _;
+    /// use sea_orm::{ConnectionTrait as _, sea_query::{Expr, ExprTrait as _, Query}};
     ///
     /// fn build(db: sea_orm::DatabaseConnection) -> Consumer {
     ///     Consumer::builder(db, "stock").order(OrderPolicy::reconcile(|gap, tx| {
     ///         Box::pin(async move {
     ///             let Some(count) = ask_producer(&gap.aggregate_id).await? else { return Ok(Missing::Awaited) };
-    ///             tx.execute_unprepared(&format!("UPDATE stock SET count = {count} WHERE id = '{}'", gap.aggregate_id)).await?;
+    ///             let by_id = Expr::col("id").eq(gap.aggregate_id.as_str());
+    ///             tx.execute(Query::update().table("stock").value("count", count).and_where(by_id)).await?;
     ///             Ok(Missing::MadeUpFor)
     ///         })
     ///     }))
