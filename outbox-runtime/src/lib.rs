@@ -74,7 +74,7 @@
 //! | --- | --- |
 //! | `sqlite` (default) | the tables on SQLite |
 //! | `postgres` | the tables on PostgreSQL |
-//! | `mysql` | the tables on MariaDB 10.11 and later; MySQL 8 shares the dialect, untested |
+//! | `mysql` | the tables on MySQL 8.4 and MariaDB 10.11 |
 //! | `kafka`, `nats`, `rabbitmq`, `redis` | a publisher and a source for each of these brokers |
 //! | `http` | a publisher of webhooks |
 //! | `tracing` (default) | warnings and errors of relay and consumer as `tracing` events, and spans |

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use async_trait::async_trait;
 use sea_orm::{
     ConnectOptions, Database, DatabaseConnection, DbErr, Schema,
-    sea_query::TableCreateStatement,
+    sea_query::{Table, TableCreateStatement},
     sqlx::sqlite::{SqliteJournalMode, SqliteSynchronous},
 };
 use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaManager};
@@ -98,16 +98,17 @@ impl MigrationTrait for Example {
             schema.create_table_from_entity(loyalty::Entity),
             schema.create_table_from_entity(tiers::Entity),
         ];
-        for table in tables {
+        for mut table in tables {
+            // MySQL commits each table separately, so an interrupted migration may have created some of them.
+            table.if_not_exists();
             manager.create_table(table).await?;
         }
         Ok(())
     }
 
     async fn down(&self, manager: &SchemaManager) -> Result<(), DbErr> {
-        let db = manager.get_connection();
         for table in ["customers", "journal", "monthly_revenue", "loyalty_accounts", "tier_counts"] {
-            sea_orm::ConnectionTrait::execute_unprepared(db, &format!("DROP TABLE IF EXISTS {table}")).await?;
+            manager.drop_table(Table::drop().table(table).if_exists().take()).await?;
         }
         Ok(())
     }

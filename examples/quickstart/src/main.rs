@@ -50,7 +50,12 @@ use crate::{
 /// Sends 6,919 real purchases through a transactional outbox and checks what came out.
 #[derive(Debug, Parser)]
 struct Arguments {
-    #[arg(help = "SQLite or PostgreSQL", long, value_name = "URL", default_value = "sqlite://quickstart.db?mode=rwc")]
+    #[arg(
+        help = "SQLite, PostgreSQL, MySQL or MariaDB",
+        long,
+        value_name = "URL",
+        default_value = "sqlite://quickstart.db?mode=rwc"
+    )]
     database_url: String,
     /// Drop what an earlier run left.
     #[arg(long)]

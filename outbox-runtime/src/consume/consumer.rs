@@ -31,7 +31,7 @@ use crate::{
 /// PostgreSQL ends the transaction of a handler that sends no statement for a minute, which counts as a failed attempt, after
 /// three runs at the latest.
 /// A limit that the connection has already (`idle_in_transaction_session_timeout`) stands. `MariaDB` has one for the whole server,
-/// `idle_transaction_timeout`: set it there.
+/// `idle_transaction_timeout`: set it there. On `MySQL`, set `wait_timeout`.
 ///
 /// Runs of the same name may work beside each other, in one program or in several: the position's lock keeps them
 /// apart. Their [`Source`]s must give the events of an aggregate to one run at a time.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, DbErr, QueryResult};
 
 use super::{StoreError, alone, dialect::Dialect};
 
@@ -42,11 +42,11 @@ pub(crate) async fn waiting(db: &DatabaseConnection) -> Result<Waiting, StoreErr
     }
     let is_all = counted <= COUNTED;
     let pending = if is_all {
-        counted
+        unsigned(counted)
     } else {
         let row = ask(texts.many, Vec::new()).await?.into_iter().next();
         // An estimate may be older than the rows that were just seen.
-        row.map_or(Ok(0), |row| row.try_get("", "rows"))?.max(counted)
+        row.as_ref().map_or(Ok(0), row_count)?.max(unsigned(counted))
     };
     let free = ask(texts.oldest, vec![LOOKED_AT.into()]).await?;
     let held = ask(texts.oldest_held, Vec::new()).await?;
@@ -64,7 +64,7 @@ pub(crate) async fn waiting(db: &DatabaseConnection) -> Result<Waiting, StoreErr
     let row = ask(texts.holds, Vec::new()).await?.into_iter().next().ok_or(StoreError::NotMigrated)?;
     let number = |column| Ok::<_, StoreError>(unsigned(row.try_get("", column)?));
     Ok(Waiting {
-        pending: unsigned(pending),
+        pending,
         is_estimated: !is_all && !texts.many_is_exact,
         lanes: is_all.then_some(lanes),
         oldest,
@@ -73,6 +73,11 @@ pub(crate) async fn waiting(db: &DatabaseConnection) -> Result<Waiting, StoreErr
         scheduled: number("scheduled")?,
         quarantined: number("quarantined")?,
     })
+}
+
+/// Reads the `rows` column, which is unsigned only on `MySQL`.
+fn row_count(row: &QueryResult) -> Result<u64, DbErr> {
+    row.try_get("", "rows").map(unsigned).or_else(|_| row.try_get("", "rows"))
 }
 
 fn unsigned(number: i64) -> u64 {

@@ -16,7 +16,7 @@ use sea_orm::{
 use tokio::{sync::watch, task::JoinHandle};
 
 #[cfg(feature = "mysql")]
-use super::dialect::MARIADB_PATIENCE;
+use super::dialect::MYSQL_SESSION_TIMEOUTS;
 
 /// Enough to read, to mark and to renew at once. In a larger pool more would open and do nothing: the driver gives a connection
 /// back only after a ping.
@@ -27,6 +27,10 @@ const MOST: u32 = 3;
 /// place.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
 const SILENCE: Duration = Duration::from_secs(3);
+
+/// Idle time after which a connection is checked before use. Must be below the `wait_timeout` set on `MySQL`.
+#[cfg(any(feature = "postgres", feature = "mysql"))]
+const CHECK_AFTER_IDLE: Duration = Duration::from_secs(8);
 
 /// How soon new settings of the program's pool are followed: passwords may expire.
 #[cfg(any(feature = "postgres", feature = "mysql"))]
@@ -66,7 +70,7 @@ impl Connections {
             DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::own(
                 db.get_mysql_connection_pool(),
                 |options| options,
-                |connection| async move { connection.execute(MARIADB_PATIENCE).await.map(drop) }.boxed(),
+                |connection| async move { connection.execute(MYSQL_SESSION_TIMEOUTS).await.map(drop) }.boxed(),
                 sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool,
             ),
             _ => None,
@@ -94,6 +98,15 @@ impl Connections {
                     // It is closed at once.
                     Err(_) => Err(sqlx::Error::PoolTimedOut),
                 }
+            })
+        });
+        let settings = settings.before_acquire(move |connection, metadata| {
+            Box::pin(async move {
+                if metadata.idle_for < CHECK_AFTER_IDLE {
+                    return Ok(true);
+                }
+                let reply = tokio::time::timeout(SILENCE, ping(connection)).await;
+                reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
             })
         });
         let mut followed = pool.connect_options();

@@ -197,6 +197,25 @@ impl MigrationTrait for Script {
 async fn run(manager: &SchemaManager<'_>, text: fn(Dialect) -> &'static str) -> Result<(), DbErr> {
     let db = manager.get_connection();
     let dialect = Dialect::of(db).map_err(|error| DbErr::Migration(error.to_string()))?;
-    db.execute_unprepared(text(dialect)).await?;
+    execute_script(db, text(dialect)).await?;
     reach(FaultPoint::DuringMigration).await
+}
+
+/// Executes a script whose statements end with a semicolon at the end of a line.
+async fn execute_script(db: &impl ConnectionTrait, script: &str) -> Result<(), DbErr> {
+    // MySQL and MariaDB commit each DDL statement, so an interrupted migration must be able to run again. MySQL has no
+    // `IF NOT EXISTS` for columns and indexes.
+    #[cfg(feature = "mysql")]
+    if db.get_database_backend() == sea_orm::DbBackend::MySql {
+        let script = script.replace('\r', "");
+        for statement in script.split_terminator(";\n") {
+            if let Err(error) = db.execute_unprepared(statement).await
+                && !super::transient::is_already_altered(&error)
+            {
+                return Err(error);
+            }
+        }
+        return Ok(());
+    }
+    db.execute_unprepared(script).await.map(drop)
 }

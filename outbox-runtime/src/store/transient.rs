@@ -9,6 +9,9 @@ const POSTGRES: [&str; 3] = ["40001", "40P01", "55P03"];
 /// transaction.
 #[cfg(feature = "mysql")]
 const MYSQL: [u16; 3] = [1213, 1205, 1020];
+/// `MySQL` sends this error, with the generic SQLSTATE `HY000`, before it closes a connection for inactivity.
+#[cfg(feature = "mysql")]
+const MYSQL_IDLE_DISCONNECT: u16 = 4031;
 /// `SQLite` primary result codes: BUSY, LOCKED.
 #[cfg(feature = "sqlite")]
 const SQLITE: [i32; 2] = [5, 6];
@@ -66,6 +69,12 @@ pub(crate) fn is_event_stored_already(backend: DbBackend, error: &DbErr) -> bool
     }
 }
 
+/// Returns whether `ALTER TABLE` failed because the column or index was already added (1060, 1061) or dropped (1091).
+#[cfg(feature = "mysql")]
+pub(crate) fn is_already_altered(error: &DbErr) -> bool {
+    matches!(mysql_number(error), Some(1060 | 1061 | 1091))
+}
+
 #[cfg(feature = "mysql")]
 fn mysql_error(error: &dyn DatabaseError) -> Option<&sea_orm::sqlx::mysql::MySqlDatabaseError> {
     error.try_downcast_ref()
@@ -96,7 +105,7 @@ fn database_error(error: &DbErr) -> Option<&dyn DatabaseError> {
 pub(crate) fn mysql_outage(error: &dyn DatabaseError) -> Option<bool> {
     #[cfg(feature = "mysql")]
     return match error.try_downcast_ref::<sea_orm::sqlx::mysql::MySqlDatabaseError>()?.number() {
-        1290 | 1836 => Some(true),
+        1290 | 1836 | MYSQL_IDLE_DISCONNECT => Some(true),
         1153 => Some(false),
         _ => None,
     };
@@ -109,6 +118,10 @@ pub(crate) fn mysql_outage(error: &dyn DatabaseError) -> Option<bool> {
 
 /// The connection has ended, or was ended by the server.
 pub(crate) fn has_hung_up(error: &DbErr) -> bool {
+    #[cfg(feature = "mysql")]
+    if mysql_number(error) == Some(MYSQL_IDLE_DISCONNECT) {
+        return true;
+    }
     let (DbErr::Exec(RuntimeErr::SqlxError(found)) | DbErr::Query(RuntimeErr::SqlxError(found))) = error else {
         return false;
     };
@@ -117,6 +130,11 @@ pub(crate) fn has_hung_up(error: &DbErr) -> bool {
 
 /// The database will never take these values: they are too long, are no text to it, or break a rule of the table.
 pub(crate) fn refuses_the_values(error: &DbErr) -> bool {
+    // MySQL uses the generic SQLSTATE `HY000` for an invalid string (1366) and a violated CHECK constraint (3819).
+    #[cfg(feature = "mysql")]
+    if matches!(mysql_number(error), Some(1366 | 3819)) {
+        return true;
+    }
     code(error).is_some_and(|code| match code.parse::<i32>() {
         // `SQLite`'s CONSTRAINT and TOOBIG.
         Ok(result) if code.len() < 5 => [19, 18].contains(&(result & 0xff)),

@@ -81,8 +81,10 @@ const SQLITE: BacklogTexts = BacklogTexts {
 #[cfg(feature = "mysql")]
 const MYSQL: BacklogTexts = BacklogTexts {
     lanes: "SELECT lane, count(*) AS `rows` FROM (SELECT lane FROM outbox_pending LIMIT ?1) few GROUP BY lane",
-    many: "SELECT CAST(table_rows AS SIGNED) AS `rows` FROM information_schema.tables \
-        WHERE table_schema = DATABASE() AND table_name = 'outbox_pending'",
+    // MySQL caches `table_rows` for a day (`information_schema_stats_expiry`), but the planner's estimate is current.
+    many: "/*M! SELECT CAST(table_rows AS SIGNED) AS `rows` FROM information_schema.tables \
+          WHERE table_schema = DATABASE() AND table_name = 'outbox_pending' */ \
+        /*!80000 EXPLAIN FORMAT=TRADITIONAL SELECT lane FROM outbox_pending */",
     many_is_exact: false,
     holds: "SELECT count(*) AS held, CAST(COALESCE(sum(state = 'scheduled'), 0) AS SIGNED) AS scheduled, \
           CAST(COALESCE(sum(state = 'quarantined'), 0) AS SIGNED) AS quarantined FROM outbox_holds",

@@ -62,9 +62,12 @@ pub(crate) const LEVEL: &str = "SAVEPOINT _sqlx_savepoint_";
 /// A program that is frozen inside a transaction which locks lanes would keep them from all others: `PostgreSQL` ends it.
 pub(crate) const PATIENCE: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'";
 
-/// The same for a `MariaDB` session, and how long it waits for a lock. `MySQL` has only the second, and skips the first.
+/// Limits how long a relay session may stay idle in a transaction or wait for a row lock, in seconds.
+///
+/// `MySQL` has no idle timeout specific to transactions. Its `wait_timeout` also closes idle pooled connections.
 #[cfg(feature = "mysql")]
-pub(crate) const MARIADB_PATIENCE: &str = "SET /*M!100300 idle_transaction_timeout=10, */ innodb_lock_wait_timeout=3";
+pub(crate) const MYSQL_SESSION_TIMEOUTS: &str =
+    "SET /*M! idle_transaction_timeout=10, */ /*!80000 wait_timeout=10, */ innodb_lock_wait_timeout=3";
 
 /// Makes an open `PostgreSQL` transaction fail, so that COMMIT stores nothing of a save that failed half-way.
 pub(crate) const POISON: &str = "DO $$ BEGIN RAISE EXCEPTION 'an aggregate was saved half-way: roll back'; END $$";

@@ -1,4 +1,6 @@
-//! `MariaDB` 10.11 and later. `MySQL` 8 shares it, untested.
+//! SQL for `MariaDB` 10.11 and `MySQL` 8.4.
+//!
+//! Executable comments select between the two: only `MariaDB` runs `/*M! … */`, and only `MySQL` runs `/*!8xxxx … */`.
 //!
 //! Texts are written with numbered parameters (`?1`), as on `SQLite`, and lists travel as one JSON parameter that
 //! `JSON_TABLE` opens. There is no `RETURNING` that both databases know: what must change rows and tell which is two

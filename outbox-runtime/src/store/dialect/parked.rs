@@ -46,7 +46,7 @@ macro_rules! texts {
     ($dir:literal, $one:literal, $two:literal, $three:literal, $four:literal, $five:literal, $six:literal, $seven:literal, $now:expr, $text:literal) => {
         ParkedTexts {
             up: include_str!(concat!($dir, "/consumer_repairs_up.sql")),
-            down: "DROP TABLE consumer_repairs",
+            down: "DROP TABLE IF EXISTS consumer_repairs",
             heads_up: "CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) \
                  WHERE reason <> 'behind_parked'",
             heads_down: "DROP INDEX consumer_parked_heads",
@@ -153,8 +153,8 @@ const SQLITE: ParkedTexts = texts!(
 );
 #[cfg(feature = "mysql")]
 const MYSQL: ParkedTexts = ParkedTexts {
-    heads_up: "ALTER TABLE consumer_parked ADD INDEX /*M! IF NOT EXISTS */ consumer_parked_heads (reason, consumer_name, since)",
-    heads_down: "ALTER TABLE consumer_parked DROP INDEX /*M! IF EXISTS */ consumer_parked_heads",
+    heads_up: "ALTER TABLE consumer_parked ADD INDEX consumer_parked_heads (reason, consumer_name, since)",
+    heads_down: "ALTER TABLE consumer_parked DROP INDEX consumer_parked_heads",
     retry_all: "SELECT event_id FROM consumer_parked WHERE consumer_name = ?1 AND reason = 'quarantined' \
         AND (CAST(?2 AS char) IS NULL OR aggregate_type = ?2) FOR UPDATE SKIP LOCKED",
     ..texts!("mysql", "?1", "?2", "?3", "?4", "?5", "?6", "?7", "UTC_TIMESTAMP(6)", "char")

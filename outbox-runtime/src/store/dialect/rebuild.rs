@@ -55,8 +55,10 @@ macro_rules! texts {
             up: include_str!(concat!($dir, "/consumer_rebuilds_up.sql")),
             down: "DROP TABLE IF EXISTS consumer_rebuilds; DROP TABLE IF EXISTS consumer_gates",
             history_up: include_str!(concat!($dir, "/consumer_history_up.sql")),
-            history_down: "DROP TABLE IF EXISTS consumer_former_positions; \
-                ALTER TABLE consumer_parked DROP COLUMN was_waiting; ALTER TABLE consumer_gates DROP COLUMN first_event; ALTER TABLE consumer_repairs DROP COLUMN replacement",
+            history_down: "DROP TABLE IF EXISTS consumer_former_positions;
+                ALTER TABLE consumer_parked DROP COLUMN was_waiting;
+                ALTER TABLE consumer_gates DROP COLUMN first_event;
+                ALTER TABLE consumer_repairs DROP COLUMN replacement",
             find_gate: concat!("SELECT consumer_name FROM consumer_gates WHERE consumer_name = ", $one),
             make_gate: concat!("INSERT ", $ignore, "INTO consumer_gates (consumer_name) VALUES (", $one, ")", $conflict),
             last: concat!("SELECT last_rebuild FROM consumer_gates WHERE consumer_name = ", $one),

@@ -1,6 +1,5 @@
--- MySQL cannot be told that the column may be there already.
 -- How long the live relays want the log to be kept; NULL: no opinion, 0: not at all.
-ALTER TABLE outbox_relays ADD COLUMN /*M! IF NOT EXISTS */ keeps_ms bigint;
+ALTER TABLE outbox_relays ADD COLUMN keeps_ms bigint;
 -- Work that one relay does for all.
 CREATE TABLE IF NOT EXISTS outbox_duties (
   duty varchar(255) PRIMARY KEY,

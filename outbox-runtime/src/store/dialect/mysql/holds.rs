@@ -1,11 +1,13 @@
 //! Holds, releases and repairs. Tables are joined in the order written, so that none is searched from its beginning.
 
-/// Locks the rows of the lanes that are still ours.
+/// Share-locks the lanes that this relay still owns.
+///
+/// `MySQL` rejects a locking clause that covers `JSON_TABLE` (error 3569), and `MariaDB` does not support `OF`.
 pub(super) const LOCK_LANES: &str = concat!(
     "SELECT l.lane FROM ",
     leases!("?2"),
     " mine STRAIGHT_JOIN outbox_lanes l FORCE INDEX (PRIMARY) ON l.lane = mine.lane AND l.fence = mine.fence \
-     WHERE l.claimed_by = ?1 LOCK IN SHARE MODE"
+     WHERE l.claimed_by = ?1 /*M! LOCK IN SHARE MODE */ /*!80001 FOR SHARE OF l */"
 );
 
 /// `since` first: an assignment sees those before it.

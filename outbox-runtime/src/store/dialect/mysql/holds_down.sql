@@ -13,4 +13,4 @@ FROM outbox_events e
 LEFT JOIN outbox_pending p ON p.event_id = e.event_id
 LEFT JOIN outbox_holds h ON h.aggregate_type = e.aggregate_type AND h.aggregate_id = e.aggregate_id
 LEFT JOIN outbox_lanes l ON l.lane = p.lane;
-ALTER TABLE outbox_pending DROP COLUMN /*M! IF EXISTS */ sequence_name;
+ALTER TABLE outbox_pending DROP COLUMN sequence_name;

@@ -1,6 +1,5 @@
--- MySQL cannot be told that the column may be there already.
 -- NULL: counted under the aggregate_type that the log has.
-ALTER TABLE outbox_pending ADD COLUMN /*M! IF NOT EXISTS */ sequence_name varchar(64);
+ALTER TABLE outbox_pending ADD COLUMN sequence_name varchar(64);
 CREATE OR REPLACE SQL SECURITY INVOKER VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
        e.occurred_at, e.recorded_at,

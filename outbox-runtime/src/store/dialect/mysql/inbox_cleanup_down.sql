@@ -1,2 +1,2 @@
 DROP TABLE IF EXISTS consumer_duties;
-ALTER TABLE processed_events DROP INDEX /*M! IF EXISTS */ processed_events_age;
+ALTER TABLE processed_events DROP INDEX processed_events_age;

@@ -1,5 +1,5 @@
--- MySQL cannot be told that the index may be there already. The primary key is part of it.
-ALTER TABLE processed_events ADD INDEX /*M! IF NOT EXISTS */ processed_events_age (consumer_name, processed_at);
+-- InnoDB appends the primary key to this index.
+ALTER TABLE processed_events ADD INDEX processed_events_age (consumer_name, processed_at);
 -- Work that one run of a consumer does for all of its name.
 CREATE TABLE IF NOT EXISTS consumer_duties (
   duty varchar(255) PRIMARY KEY,
