@@ -1,4 +1,4 @@
-//! Tests that the documents name exist, and the code in the guide is compiled. `.ci/book` checks its links.
+//! Tests that the documents name exist, and the code in the guide is compiled. `tests/run docs` checks its links.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 

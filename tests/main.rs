@@ -1,4 +1,11 @@
-//! Everything that needs a real database, in the order in which an event travels.
+//! Integration tests.
+//!
+//! Plain `cargo test` runs those that need only `SQLite`. The others are marked `#[ignore]` or sit behind the `brokers`
+//! feature, and `tests/run` runs them.
+#![cfg_attr(
+    not(feature = "brokers"),
+    allow(dead_code, unused_imports, reason = "some helpers only serve broker tests")
+)]
 #![allow(
     missing_docs,
     missing_debug_implementations,
@@ -21,8 +28,10 @@
 mod models;
 mod support;
 
+#[cfg(feature = "brokers")]
 mod brokers;
 mod consume;
+#[cfg(feature = "brokers")]
 mod crash;
 mod drill;
 mod event;

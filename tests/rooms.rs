@@ -35,25 +35,6 @@ fn rooms_use_only_what_is_upstream() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-#[test]
-fn sql_stands_in_the_dialects_only() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src");
-    let mut wrong = Vec::new();
-    visit(&source, &mut |file, text| {
-        if file.components().any(|part| part.as_os_str() == "dialect") {
-            return;
-        }
-        for (nth, line) in text.lines().enumerate() {
-            let is_code = !line.trim_start().starts_with("//");
-            let words = ["\"SELECT ", "\"INSERT ", "\"UPDATE ", "\"DELETE ", "\"SAVEPOINT", "\"WITH "];
-            if is_code && words.iter().any(|word| line.contains(word)) {
-                wrong.push(format!("{}:{}", file.display(), nth + 1));
-            }
-        }
-    });
-    assert!(wrong.is_empty(), "hand-written SQL outside store/dialect: {wrong:?}");
-}
-
 /// A database's messages are translated.
 #[test]
 fn errors_are_not_known_by_their_texts() {

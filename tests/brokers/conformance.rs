@@ -17,13 +17,17 @@ macro_rules! each_case {
         mod kafka {
             use super::*;
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires a broker"]
             async fn $name() {
-                check(&Kafka::start().await, Case::$case).await.unwrap();
+                let interrupts = matches!(Case::$case, Case::Outage | Case::Run);
+                let kafka = if interrupts { Kafka::private().await } else { Kafka::start().await };
+                check(&kafka, Case::$case).await.unwrap();
             })*
         }
         mod nats {
             use super::*;
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires a broker"]
             async fn $name() {
                 check(&Nats::start().await, Case::$case).await.unwrap();
             })*
@@ -31,6 +35,7 @@ macro_rules! each_case {
         mod rabbitmq {
             use super::*;
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires a broker"]
             async fn $name() {
                 let rabbit = Rabbit::start().await;
                 let outcome = check(&rabbit, Case::$case).await;
@@ -41,6 +46,7 @@ macro_rules! each_case {
         mod redis {
             use super::*;
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires a broker"]
             async fn $name() {
                 check(&Redis::start().await, Case::$case).await.unwrap();
             })*

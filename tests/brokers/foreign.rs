@@ -12,6 +12,7 @@ use crate::{
 };
 
 each_database! {
+ignore = "requires a broker";
 async fn a_foreign_message_is_quarantined_and_others_go_on(db: TestDb) {
     let nats = Nats::start().await;
     let client = nats.client().await;

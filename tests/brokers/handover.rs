@@ -16,6 +16,7 @@ use crate::{
 
 /// The server has given the next message to the run that ends when that acknowledges its last.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn a_nats_partition_does_not_wait_for_a_run_that_has_ended() {
     let (nats, db) = (Nats::start().await, TestDb::new(Kind::Postgres).await);
     make_ledger(&db.conn).await;

@@ -17,7 +17,7 @@ const PROGRAM: &str = "brokers::program::program";
 struct Line<'l> {
     broker: &'l str,
     port: String,
-    exchange: &'l str,
+    destination: &'l str,
     producer: &'l TestDb,
     consumer: &'l TestDb,
 }
@@ -28,7 +28,7 @@ impl Line<'_> {
         let settings = [
             ("BROKER", self.broker),
             ("PORT", &*self.port),
-            ("EXCHANGE", self.exchange),
+            ("DESTINATION", self.destination),
             ("ROLE", role),
             ("PART", part),
             ("URL", url),
@@ -39,14 +39,14 @@ impl Line<'_> {
     }
 }
 
-async fn survives(broker: &str, port: u16, exchange: &str) {
+async fn survives(broker: &str, port: u16, destination: &str) {
     let seed = std::env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
     tell(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut chance = StdRng::seed_from_u64(seed);
     let (producer, consumer) = (TestDb::new(Kind::Postgres).await, TestDb::new(Kind::Postgres).await);
     models::create_tables(&producer).await;
     consumer.run("CREATE TABLE effects (nth bigserial PRIMARY KEY, aggregate_id text, sequence bigint)").await;
-    let line = Line { broker, port: port.to_string(), exchange, producer: &producer, consumer: &consumer };
+    let line = Line { broker, port: port.to_string(), destination, producer: &producer, consumer: &consumer };
     let (aggregates, of_each) = scale((250, 20), (5_000, 20));
     let all = i64::try_from(aggregates).unwrap() * of_each;
     let mut programs = [
@@ -97,18 +97,21 @@ async fn survives(broker: &str, port: u16, exchange: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn kafka() {
     let kafka = Kafka::start().await;
-    survives("kafka", kafka.port(), "").await;
+    survives("kafka", 0, &kafka.destination()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn nats() {
     let nats = Nats::start().await;
     survives("nats", nats.port(), "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn rabbitmq() {
     let rabbit = Rabbit::start().await;
     survives("rabbitmq", rabbit.port(), rabbit.exchange()).await;
@@ -116,6 +119,7 @@ async fn rabbitmq() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn redis() {
     let redis = Redis::start().await;
     survives("redis", redis.port(), "").await;

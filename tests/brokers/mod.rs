@@ -4,6 +4,7 @@ mod conformance;
 mod foreign;
 mod handover;
 mod http;
+mod kafka;
 mod killed;
 mod old;
 pub mod pair;

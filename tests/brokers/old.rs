@@ -23,6 +23,7 @@ enum PriceEvent {
 
 /// V6: upcasters run on what a broker brings, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn v6_a_consumer_of_version_3_reads_version_1_from_the_broker() {
     let (db, nats) = (TestDb::new(Kind::Sqlite).await, Nats::start().await);
     let mut event = RawEvent::new("price.set", 1, serde_json::json!({ "amount": 4_200 }));

@@ -1,96 +1,26 @@
 //! A publisher and a source of each broker, as the conformance suite and others use them.
 
 use std::{
-    env,
     net::{Ipv4Addr, SocketAddr},
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
 use outbox_runtime::{
-    BoxError, KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, RabbitBroker, RabbitPublisher, RabbitSource,
-    RedisPublisher, RedisSource, async_nats, lapin,
-    rdkafka::ClientConfig,
+    BoxError, NatsPublisher, NatsSource, RabbitBroker, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource,
+    async_nats, lapin,
     redis::{AsyncConnectionConfig, Client, aio::MultiplexedConnection},
     testing::conformance::Broker,
 };
 
 use lapin::options::{ExchangeDeleteOptions, QueueDeleteOptions};
 
+pub use super::kafka::Kafka;
 use crate::support::{
+    database::server_address,
     link::{Link, Weather},
-    server::{Server, Software, tansu},
-    signal::Signal,
+    server::{Server, Software},
 };
-
-pub struct Kafka {
-    port: u16,
-    /// `None`: another process has it.
-    server: Option<Server>,
-}
-
-impl Kafka {
-    pub async fn start() -> Self {
-        let server = Server::start(Software::Kafka).await;
-        let port = server.port;
-        let mut create = tokio::process::Command::new(tansu());
-        create.args(["topic", "create", "--broker", &format!("tcp://127.0.0.1:{port}"), "--partitions", "3", "outbox"]);
-        assert!(create.stdout(std::process::Stdio::null()).status().await.unwrap().success());
-        Self { port, server: Some(server) }
-    }
-
-    pub fn at(port: u16) -> Self {
-        Self { port, server: None }
-    }
-
-    pub fn port(&self) -> u16 {
-        self.port
-    }
-
-    /// What one of two runs reads that share the partitions among themselves.
-    pub fn part(&self, nth: usize) -> KafkaSource {
-        let partitions = [&[0, 1][..], &[2]][nth];
-        KafkaSource::assign(self.config(), "orders", "outbox", partitions.iter().copied()).unwrap()
-    }
-
-    pub fn config(&self) -> ClientConfig {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", format!("127.0.0.1:{}", self.port));
-        config.set("topic.metadata.refresh.interval.ms", "1000");
-        config
-    }
-}
-
-impl Broker for Kafka {
-    type Publisher = KafkaPublisher;
-    type Source = KafkaSource;
-
-    async fn publisher(&self) -> Result<KafkaPublisher, BoxError> {
-        let mut config = self.config();
-        config.set("message.timeout.ms", "5000");
-        Ok(KafkaPublisher::new(config)?)
-    }
-
-    async fn source(&self, group: &str) -> Result<KafkaSource, BoxError> {
-        // Joining a group takes this server half a minute.
-        Ok(KafkaSource::assign(self.config(), group, "outbox", 0..3)?)
-    }
-
-    async fn interrupt(&self) -> Result<bool, BoxError> {
-        // It keeps nothing on disk.
-        self.server.as_ref().unwrap().signal(Signal::STOP);
-        Ok(true)
-    }
-
-    async fn restore(&self) -> Result<(), BoxError> {
-        self.server.as_ref().unwrap().signal(Signal::CONT);
-        Ok(())
-    }
-
-    fn too_large(&self) -> Option<usize> {
-        Some(1 << 20)
-    }
-}
 
 pub struct Nats {
     port: u16,
@@ -227,7 +157,7 @@ pub struct Rabbit {
 impl Rabbit {
     pub async fn start() -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        let server = env::var("OUTBOX_TEST_RABBITMQ").unwrap_or_else(|_| "127.0.0.1:5672".into());
+        let server = server_address("OUTBOX_TEST_RABBITMQ");
         let exchange = format!("outbox-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::SeqCst));
         let link = Link::to(server).await;
         Self { address: link.address, link: Some(link), server: None, is_replicated: false, exchange }

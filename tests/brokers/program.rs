@@ -30,15 +30,15 @@ fn program() {
         let part = setting("PART").parse().unwrap();
         let is_relay = setting("ROLE") == "relay";
         match &*broker {
-            "kafka" if is_relay => relay(db, Kafka::at(port).publisher().await.unwrap()).await,
+            "kafka" if is_relay => relay(db, Kafka::at(&setting("DESTINATION")).publisher().await.unwrap()).await,
             "nats" if is_relay => relay(db, Nats::at(port).publisher().await.unwrap()).await,
             "rabbitmq" if is_relay => {
-                relay(db, Rabbit::at(port, &setting("EXCHANGE")).publisher().await.unwrap()).await;
+                relay(db, Rabbit::at(port, &setting("DESTINATION")).publisher().await.unwrap()).await;
             }
             "redis" if is_relay => relay(db, Redis::at(port).publisher().await.unwrap()).await,
-            "kafka" => consume(db, Kafka::at(port).part(part)).await,
+            "kafka" => consume(db, Kafka::at(&setting("DESTINATION")).part(part)).await,
             "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
-            "rabbitmq" => consume(db, Rabbit::at(port, &setting("EXCHANGE")).source("orders").await.unwrap()).await,
+            "rabbitmq" => consume(db, Rabbit::at(port, &setting("DESTINATION")).source("orders").await.unwrap()).await,
             "redis" => consume(db, Redis::at(port).source("orders").await.unwrap()).await,
             other => panic!("{other}"),
         }

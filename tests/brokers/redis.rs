@@ -29,6 +29,7 @@ async fn opened(redis: &Redis) -> u64 {
 
 /// The address may lead to another by now.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn a_server_that_has_become_a_replica_is_connected_to_anew() {
     let redis = Redis::start().await;
     let publisher = redis.publisher().await.unwrap();
@@ -46,6 +47,7 @@ async fn a_server_that_has_become_a_replica_is_connected_to_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn a_run_that_is_busy_for_longer_than_its_lease_keeps_its_streams() {
     let redis = Redis::start().await;
     let publisher = redis.publisher().await.unwrap();

@@ -11,11 +11,13 @@ async fn keeps(rabbit: Rabbit, cases: &[Case]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn quorum_queues_keep_what_is_relied_on() {
     keeps(Rabbit::of_its_own(true).await, &[Case::Order, Case::Acknowledgement, Case::Duplicate]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn a_killed_server_has_everything_when_it_is_back() {
     keeps(Rabbit::of_its_own(false).await, &[Case::Outage]).await;
 }

@@ -29,8 +29,7 @@ use super::{
 use crate::consume::fixture::event;
 
 fn read(message: &Value) -> (BTreeMap<String, String>, Value) {
-    let python = std::env::var("OUTBOX_TEST_PYTHON")
-        .unwrap_or_else(|_| concat!(env!("CARGO_MANIFEST_DIR"), "/../target/python").into());
+    let python = std::env::var("OUTBOX_TEST_PYTHON").expect("`tests/run` installs the SDK");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/brokers/read_by_sdk.py");
     let mut sdk = Command::new("python3");
     let sdk = sdk.arg(script).env("PYTHONPATH", python).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -71,6 +70,7 @@ fn check(event: &Envelope, (attributes, data): &(BTreeMap<String, String>, Value
 }
 
 #[tokio::test]
+#[ignore = "requires the CloudEvents SDK"]
 async fn from_http_in_both_modes() {
     let receiver = Receiver::start().await;
     for form in [CloudEvents::default(), CloudEvents::default().structured()] {
@@ -82,6 +82,7 @@ async fn from_http_in_both_modes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires the CloudEvents SDK"]
 async fn from_kafka() {
     let kafka = Kafka::start().await;
     let publisher = kafka.publisher().await.unwrap();
@@ -92,7 +93,7 @@ async fn from_kafka() {
     let consumer: BaseConsumer = config.create().unwrap();
     let mut partitions = outbox_runtime::rdkafka::TopicPartitionList::new();
     for partition in 0..3 {
-        partitions.add_partition("outbox", partition);
+        partitions.add_partition(kafka.topic(), partition);
     }
     consumer.assign(&partitions).unwrap();
     let read = tokio::task::spawn_blocking(move || {
@@ -108,6 +109,7 @@ async fn from_kafka() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires the CloudEvents SDK"]
 async fn from_rabbitmq() {
     let rabbit = Rabbit::start().await;
     // Declares the queues.

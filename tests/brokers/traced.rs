@@ -51,16 +51,19 @@ async fn is_one_trace(broker: &impl Broker) {
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn through_kafka() {
     is_one_trace(&Kafka::start().await).await;
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn through_nats() {
     is_one_trace(&Nats::start().await).await;
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn through_rabbitmq() {
     let rabbit = Rabbit::start().await;
     is_one_trace(&rabbit).await;
@@ -68,6 +71,7 @@ async fn through_rabbitmq() {
 }
 
 #[tokio::test]
+#[ignore = "requires a broker"]
 async fn through_redis() {
     is_one_trace(&Redis::start().await).await;
 }

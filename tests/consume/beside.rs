@@ -47,6 +47,7 @@ each_database! {
 
 /// While somebody wants the consumer's gate, events are parked without a lock of their aggregate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn two_runs_may_park_one_event_at_once() {
     let db = TestDb::new(Kind::MariaDb).await;
     make_ledger(&db.conn).await;
@@ -101,6 +102,7 @@ each_database! {
 
 /// Thousands may be due, each with a time, after a long rebuild.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn it_asks_for_the_time_of_the_next_only_when_nothing_is_due() {
     const PARKED: u64 = 400;
     let db = TestDb::new(Kind::Postgres).await;
@@ -205,6 +207,7 @@ async fn park(db: &impl ConnectionTrait, event: &Envelope) {
 
 /// A run that is frozen, or whose machine has gone, must not keep its aggregates for as long as TCP allows.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_transaction_that_says_nothing_is_ended() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

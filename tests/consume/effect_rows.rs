@@ -93,6 +93,7 @@ each_database! {
 
 /// A statement that was given up says nothing of the response.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_success_that_is_not_noted_at_once_is_noted_later_and_repeats_nothing() {
     let db = TestDb::new(Kind::Postgres).await;
     db.run(

@@ -78,10 +78,7 @@ each_database! {
         assert_eq!(inbox_rows(&db.conn).await, 1);
 
         works.store(1, Ordering::SeqCst);
-        let now = match db.conn.get_database_backend() {
-            sea_orm::DbBackend::Postgres => "clock_timestamp()",
-            _ => "0",
-        };
+        let now = db.either("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
         let retry_now = format!("UPDATE consumer_parked SET retry_at = {now} WHERE reason = 'quarantined'");
         db.conn.execute_unprepared(&retry_now).await.expect("repair");
         until(&mut status, |status| status.applied == 3).await;
@@ -280,6 +277,7 @@ each_database! {
 
 /// `SQLite` has one writer, and BEGIN IMMEDIATE waits for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_serialization_failure_burns_no_attempt() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

@@ -10,6 +10,7 @@ fn says(health: &Health, why: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_consumer_is_live_until_its_run_ends_and_ready_while_the_database_answers() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -30,6 +31,7 @@ async fn a_consumer_is_live_until_its_run_ends_and_ready_while_the_database_answ
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_database_that_says_nothing_does_not_answer() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

@@ -9,6 +9,7 @@ use crate::support::{Kind, TestDb, proxy::Wiretap};
 
 /// It looks for what is due once a second, with one statement; the three seconds are the database's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn an_idle_consumer_looks_once_a_second() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

@@ -66,6 +66,7 @@ each_database! {
 
 /// `SQLite` runs inside this program.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_database_that_hangs_up_is_waited_for() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -84,6 +85,7 @@ async fn a_database_that_hangs_up_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_connection_that_breaks_in_a_handler_burns_no_attempt() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -107,6 +109,7 @@ async fn a_connection_that_breaks_in_a_handler_burns_no_attempt() {
 
 /// A session that the server ends because the handler takes too long, for example.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_handler_that_always_loses_its_connection_fails_like_any_other() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -130,6 +133,7 @@ async fn a_handler_that_always_loses_its_connection_fails_like_any_other() {
 
 /// As an address does during a failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_consumer_that_begins_on_a_standby_waits_for_the_primary() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -152,6 +156,7 @@ async fn a_consumer_that_begins_on_a_standby_waits_for_the_primary() {
 
 /// The time of a call begins when the database has taken word of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_call_after_a_long_outage_has_its_whole_time() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

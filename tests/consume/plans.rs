@@ -9,6 +9,7 @@ use crate::support::{Kind, TestDb};
 const PARKED: i64 = 30_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn many_parked_events_after_a_quiet_time() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

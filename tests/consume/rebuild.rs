@@ -122,6 +122,7 @@ each_database! {
 
 /// A database that is serializable by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn so_they_are_where_a_transaction_sees_one_instant_by_default() {
     let mut db = TestDb::new(Kind::Postgres).await;
     let name = db.url.rsplit('/').next().unwrap();
@@ -278,6 +279,7 @@ each_database! {
 
 /// The consumer's tables stand elsewhere than the log.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn the_log_may_stand_in_another_database_of_another_kind() {
     let log = TestDb::new(Kind::Postgres).await;
     let (ids, _) = shop(&log, 3, 4).await;

@@ -54,6 +54,7 @@ each_database! {
 
 /// `SQLite` has one writer at a time, and the consumer's tables are locked here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn so_is_what_was_applied_between_the_beginning_and_the_clearing() {
     for kind in [Kind::Postgres, Kind::MariaDb] {
         let db = TestDb::new(kind).await;

@@ -116,6 +116,7 @@ each_database! {
 
 /// `text` refuses U+0000, so nothing of such an aggregate can be stored at all.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_u0000_in_an_aggregates_id_stops_nobody_else() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -138,6 +139,7 @@ async fn a_u0000_in_an_aggregates_id_stops_nobody_else() {
 
 /// The server hangs up on what is larger than its packets, which looks like an outage.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn an_event_that_is_too_large_to_be_parked_stops_nobody_else() {
     let db = TestDb::new(Kind::MariaDb).await;
     make_ledger(&db.conn).await;
@@ -169,6 +171,7 @@ impl Source for Breaking {
 
 /// What the database refuses is tried for ever, but not by a run that has nothing to read from.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_broken_source_ends_the_run_although_an_event_is_refused() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

@@ -267,6 +267,7 @@ each_database! {
 
 /// `MariaDB` gets their ids as one value, and hangs up if that is too long.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn any_number_is_let_go_at_once() {
     const MANY: u64 = 30_000;
     // Others on the usual one send more.
@@ -278,7 +279,8 @@ async fn any_number_is_let_go_at_once() {
     let narrow = db.connect().await;
     db.run(&format!(
         "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
-         SELECT 'billing', uuid(), 'ledger', seq, 1, '{{}}', 'quarantined' FROM seq_1_to_{MANY}"
+         SELECT 'billing', uuid(), 'ledger', n, 1, '{{}}', 'quarantined' FROM ({}) numbers",
+        crate::support::mysql_series(MANY.try_into().unwrap())
     ))
     .await;
     assert_eq!(repairs::retry_all(&narrow, "billing", None).await.unwrap(), MANY);

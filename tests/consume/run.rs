@@ -268,6 +268,7 @@ each_database! {
 
 /// The run reads ahead up to a limit; more than that of one aggregate wait here, behind many of its parked events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn an_aggregate_that_catches_up_leaves_the_others_their_turn() {
     const PARKED: i64 = 700;
     let db = TestDb::new(Kind::Postgres).await;
@@ -310,6 +311,7 @@ async fn an_aggregate_that_catches_up_leaves_the_others_their_turn() {
 
 /// On `MariaDB` a connection whose statement was cut off goes back to its pool out of step (sqlx issue 563).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_run_that_is_stopped_lets_its_look_end() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;

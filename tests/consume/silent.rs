@@ -18,7 +18,7 @@ use crate::support::{Kind, TestDb};
 async fn until_ended(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
     let id = "SELECT CAST(CONNECTION_ID() AS signed) AS id";
     let row = tx.query_one_raw(Statement::from_string(DbBackend::MySql, id)).await?.ok_or("no id")?;
-    tx.execute_unprepared("SET SESSION idle_transaction_timeout = 1").await?;
+    tx.execute_unprepared("SET SESSION /*M! idle_transaction_timeout */ /*!80000 wait_timeout */ = 1").await?;
     let id: i64 = row.try_get("", "id")?;
     db.until(&format!("SELECT count(*) FROM information_schema.processlist WHERE id = {id}"), 0).await;
     Ok(())
@@ -26,6 +26,7 @@ async fn until_ended(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
 
 /// `MariaDB` does not say why. Who has lost the connection at each COMMIT is not tried for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_commit_that_always_finds_the_connection_gone_is_a_failed_attempt() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     make_ledger(&db.conn).await;
@@ -46,6 +47,7 @@ async fn a_commit_that_always_finds_the_connection_gone_is_a_failed_attempt() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn so_is_a_look_for_what_is_missing() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     make_ledger(&db.conn).await;
@@ -70,6 +72,7 @@ async fn so_is_a_look_for_what_is_missing() {
 
 /// Until then live events wait.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_reset_that_always_loses_its_connection_ends_the_rebuild() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     let (ids, live) = shop(&db, 1, 2).await;
@@ -93,6 +96,7 @@ async fn a_reset_that_always_loses_its_connection_ends_the_rebuild() {
 
 /// One that is always so slow ends in quarantine, where somebody sees why.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_transaction_that_was_ended_is_a_failed_attempt() {
     let db = Arc::new(TestDb::new(Kind::Postgres).await);
     make_ledger(&db.conn).await;

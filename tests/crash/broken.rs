@@ -17,12 +17,13 @@ const MISTAKES: [(&str, Place, Trouble); 6] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn each_known_mistake_is_caught() {
     let seed = seed();
     let wanted = wanted();
     let mistakes = MISTAKES.into_iter().filter(|(mistake, ..)| mistake.contains(&wanted));
     let each = mistakes.map(|(mistake, place, trouble)| async move {
-        let case = Case { place, trouble };
+        let case = Case { place, trouble, batching: false };
         let broken = case.run(seed, Some(mistake.to_owned())).await;
         report(&format!("broken={mistake} case={case} {broken}"));
         let intact = case.run(seed, None).await;
@@ -32,5 +33,6 @@ async fn each_known_mistake_is_caught() {
     let tried: Vec<Option<&str>> = stream::iter(each).buffer_unordered(3).collect().await;
     let missed: Vec<&str> = tried.iter().copied().flatten().collect();
     report(&format!("caught={} of {}", tried.len() - missed.len(), tried.len()));
+    assert!(!tried.is_empty(), "no mistake matches {wanted:?}");
     assert!(missed.is_empty(), "seed {seed}: {missed:?}");
 }

@@ -34,11 +34,13 @@ const OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
 pub struct Case {
     pub place: Place,
     pub trouble: Trouble,
+    /// Whether the consumers apply several events per transaction.
+    pub batching: bool,
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.place, self.trouble)
+        write!(f, "{}/{}{}", self.place, self.trouble, if self.batching { "/batching" } else { "" })
     }
 }
 
@@ -52,6 +54,7 @@ struct Member {
     child: Child,
 }
 
+#[allow(clippy::struct_excessive_bools, reason = "independent settings")]
 struct Line {
     stack: Stack,
     members: Vec<Member>,
@@ -62,6 +65,7 @@ struct Line {
     cleans: bool,
     /// Holds stand for a second, so that events gather behind them.
     holds: bool,
+    batching: bool,
     writes: bool,
     /// What did not take place, or should not have.
     missed: Option<String>,
@@ -71,13 +75,29 @@ impl Case {
     /// The same seed brings the same disturbances, as far as other processes allow.
     pub async fn run(&self, seed: u64, broken: Option<String>) -> Found {
         let mut chance = StdRng::seed_from_u64(seed);
-        let migrates = self.trouble == Trouble::Point(FaultPoint::DuringMigration);
-        let stack = Stack::start(self.place, self.trouble == Trouble::Database, !migrates).await;
+        let stack = Stack::start(self.place, self.trouble).await;
         let cleans = matches!(self.trouble, Trouble::Broker | Trouble::Point(FaultPoint::DuringCleanup));
         let holds = self.trouble == Trouble::Point(FaultPoint::DuringRelease);
-        let mut line = Line { stack, members: Vec::new(), kills: 0, broken, cleans, holds, writes: true, missed: None };
+        let mut line = Line {
+            stack,
+            members: Vec::new(),
+            kills: 0,
+            broken,
+            cleans,
+            holds,
+            batching: self.batching,
+            writes: true,
+            missed: None,
+        };
         let missed = line.live_through(self.trouble, &mut chance).await;
         line.missed = missed.or(line.missed.take());
+        let has_batched = async |line: &mut Line| {
+            line.mend();
+            line.stack.consumer.rows("batches").await > 0
+        };
+        if self.batching && !line.until(has_batched).await {
+            line.missed.get_or_insert_with(|| "no transaction applied more than one event".into());
+        }
         line.stop_writing().await;
         line.settle().await;
         let mut replayed = BTreeMap::new();
@@ -115,6 +135,9 @@ impl Line {
         }
         if self.holds {
             settings.push(("HELD", "1000"));
+        }
+        if self.batching {
+            settings.push(("BATCH", "20"));
         }
         if self.writes {
             settings.push(("WRITES", "1"));

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use outbox_runtime::{
-    PARTITIONS,
+    PARTITIONS, async_nats,
     lapin::{
         Channel, Connection, ConnectionProperties, ExchangeKind,
         options::{BasicGetOptions, ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions},
@@ -14,6 +14,7 @@ use outbox_runtime::{
         consumer::{BaseConsumer, Consumer as _},
         message::{BorrowedMessage, Headers as _},
     },
+    redis,
 };
 
 use crate::brokers::pair::{Kafka, Nats, Rabbit, Redis};
@@ -37,12 +38,13 @@ pub async fn of_nats(nats: &Nats) -> Journal {
 pub async fn of_kafka(kafka: &Kafka) -> Journal {
     let mut config = kafka.config();
     config.set("group.id", "journal");
+    let topic = kafka.topic().to_owned();
     tokio::task::spawn_blocking(move || {
         let consumer: BaseConsumer = config.create().unwrap();
         let (mut list, mut left) = (TopicPartitionList::new(), 0);
         for partition in 0..3 {
-            list.add_partition_offset("outbox", partition, Offset::Beginning).unwrap();
-            left += consumer.fetch_watermarks("outbox", partition, PATIENCE).unwrap().1;
+            list.add_partition_offset(&topic, partition, Offset::Beginning).unwrap();
+            left += consumer.fetch_watermarks(&topic, partition, PATIENCE).unwrap().1;
         }
         consumer.assign(&list).unwrap();
         let read = |message: BorrowedMessage<'_>| {

@@ -1,8 +1,8 @@
-//! Whole lines of real processes, ended at each durable boundary and disturbed in every other way; afterwards an independent checker
-//! counts what is there.
+//! Crash tests. Each case runs writers, relays and consumers as real processes and injects one kind of fault. An
+//! independent checker then counts lost, duplicated and reordered events.
 //!
-//! `tests/run crash` runs a choice of cases and prints a line for each, `tests/run crash --long` all of them, and
-//! `tests/run crash --broken` shows that the checker sees what it is there for.
+//! `tests/run crash` runs [`FIXED_CASES`], `tests/run crash-matrix` runs every case, and `tests/run crash-mutations`
+//! verifies that the checker detects known bugs.
 
 mod broken;
 mod case;
@@ -12,19 +12,24 @@ mod program;
 mod stack;
 mod trouble;
 
-use std::{
-    env,
-    time::{Duration, Instant},
-};
+use std::env;
 
 use futures_util::stream::{self, StreamExt as _};
-use rand::{SeedableRng as _, rngs::StdRng, seq::SliceRandom as _};
+use outbox_runtime::testing::fault::FaultPoint;
 
 use self::{case::Case, stack::Place, trouble::Trouble};
-use crate::drill::is_long;
 
-/// For a choice of cases in CI.
-const SLICE: Duration = Duration::from_mins(4);
+/// The cases of the default tier. They cover each database, each broker and each commit on an event's path.
+const FIXED_CASES: [Case; 8] = [
+    Case { place: Place::PostgresRabbit, trouble: Trouble::Kills, batching: true },
+    Case { place: Place::PostgresNats, trouble: Trouble::Point(FaultPoint::BeforePublish), batching: false },
+    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::AfterAcknowledgement), batching: false },
+    Case { place: Place::SqliteLocal, trouble: Trouble::Point(FaultPoint::BeforeCommit), batching: false },
+    Case { place: Place::PostgresNats, trouble: Trouble::Point(FaultPoint::AfterCommit), batching: false },
+    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::AfterInbox), batching: true },
+    Case { place: Place::PostgresKafka, trouble: Trouble::Point(FaultPoint::AfterEffect), batching: true },
+    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::DuringMigration), batching: false },
+];
 
 #[allow(clippy::print_stdout, reason = "the report")]
 fn report(line: &str) {
@@ -42,44 +47,40 @@ fn seed() -> u64 {
     seed
 }
 
-/// Each trouble once, each time in another place; all of them in all places with `--long`.
-fn choice(chance: &mut StdRng) -> Vec<Case> {
-    let all = Trouble::all().into_iter().map(|trouble| {
-        let mut places: Vec<Place> = Place::ALL.into_iter().filter(|place| trouble.fits(*place)).collect();
-        places.shuffle(chance);
-        (trouble, places)
+/// Runs every case whose name matches the filter.
+async fn run(mut cases: Vec<Case>) {
+    let (seed, wanted) = (seed(), wanted());
+    cases.retain(|case| case.to_string().contains(&wanted));
+    assert!(!cases.is_empty(), "no case matches {wanted:?}");
+    let runs = cases.iter().map(|case| async move {
+        let found = case.run(seed, None).await;
+        report(&format!("case={case} {found}"));
+        (!found.is_right()).then(|| format!("{case}: {found}"))
     });
-    let mut cases: Vec<Case> = all
-        .flat_map(|(trouble, places)| {
-            let most = if is_long() || !wanted().is_empty() { places.len() } else { 1 };
-            places.into_iter().take(most).map(move |place| Case { place, trouble })
-        })
-        .collect();
-    cases.shuffle(chance);
-    cases
+    // Cases spend most of their time waiting for leases to expire.
+    let results: Vec<Option<String>> = stream::iter(runs).buffer_unordered(3).collect().await;
+    let failed: Vec<&String> = results.iter().flatten().collect();
+    report(&format!("cases={} failed={}", results.len(), failed.len()));
+    assert!(failed.is_empty(), "seed {seed}: {failed:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn fixed_cases() {
+    run(FIXED_CASES.to_vec()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
 async fn matrix() {
-    let seed = seed();
-    let (wanted, began) = (wanted(), Instant::now());
-    let cases = choice(&mut StdRng::seed_from_u64(seed)).into_iter().filter(|case| case.to_string().contains(&wanted));
-    let each = cases.map(|case| async move {
-        if !is_long() && began.elapsed() > SLICE {
-            return None;
+    let mut cases = Vec::new();
+    for trouble in Trouble::all() {
+        for place in Place::ALL.into_iter().filter(|place| trouble.fits(*place)) {
+            cases.push(Case { place, trouble, batching: false });
+            if trouble.affects_consumers() {
+                cases.push(Case { place, trouble, batching: true });
+            }
         }
-        let found = case.run(seed, None).await;
-        report(&format!("case={case} {found}"));
-        Some((!found.is_right()).then(|| format!("{case}: {found}")))
-    });
-    // They wait for leases most of the time.
-    let tried: Vec<Option<Option<String>>> = stream::iter(each).buffer_unordered(3).collect().await;
-    let skipped = tried.iter().filter(|tried| tried.is_none()).count();
-    if skipped > 0 {
-        report(&format!("cases without time left: {skipped}"));
     }
-    let tried: Vec<Option<String>> = tried.into_iter().flatten().collect();
-    let failed: Vec<&String> = tried.iter().flatten().collect();
-    report(&format!("cases={} failed={}", tried.len(), failed.len()));
-    assert!(failed.is_empty() && !tried.is_empty(), "seed {seed}: {failed:#?}");
+    run(cases).await;
 }

@@ -102,10 +102,10 @@ async fn run(role: &str) {
                 "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
                 "kafka" => {
                     let part = number("PART").unwrap().try_into().unwrap();
-                    consume(db, Kafka::at(port).part(part)).await;
+                    consume(db, Kafka::at(&setting("DESTINATION").unwrap()).part(part)).await;
                 }
                 "rabbitmq" => {
-                    let rabbit = Rabbit::at(port, &setting("EXCHANGE").unwrap());
+                    let rabbit = Rabbit::at(port, &setting("DESTINATION").unwrap());
                     consume(db, rabbit.source("orders").await.unwrap()).await;
                 }
                 "redis" => consume(db, Redis::at(port).source("orders").await.unwrap()).await,
@@ -151,8 +151,8 @@ async fn publisher() -> BoxPublisher {
     let port = number("PORT").unwrap().try_into().unwrap();
     match &*setting("BROKER").unwrap() {
         "nats" => Nats::at(port).publisher().await.unwrap().boxed(),
-        "kafka" => Kafka::at(port).publisher().await.unwrap().boxed(),
-        "rabbitmq" => Rabbit::at(port, &setting("EXCHANGE").unwrap()).publisher().await.unwrap().boxed(),
+        "kafka" => Kafka::at(&setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
+        "rabbitmq" => Rabbit::at(port, &setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
         "redis" => Redis::at(port).publisher().await.unwrap().boxed(),
         other => panic!("{other}"),
     }
@@ -263,7 +263,10 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
     let order = if setting("BROKER").unwrap() == "local" { OrderPolicy::Reject } else { OrderPolicy::Ordered };
     let retries =
         RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(5), Duration::from_millis(50));
-    let consumer = Consumer::builder(db, "orders").concurrency(4).retries(retries).order(order).on(effect);
+    // With one transaction at a time, deliveries queue up and form batches.
+    let (concurrency, batch) = number("BATCH").map_or((4, 1), |batch| (1, batch.try_into().unwrap()));
+    let consumer =
+        Consumer::builder(db, "orders").concurrency(concurrency).batch(batch).retries(retries).order(order).on(effect);
     say("consumer");
     let ended = consumer.run(source).await;
     panic!("{ended:?}");
@@ -271,7 +274,21 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
 
 async fn effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let is_batching = setting("BATCH").is_some();
+    if is_batching {
+        record_batch(tx).await?;
+    }
+    // A failure rolls back its whole batch, so failures must be rarer for some batches to commit.
+    let failure_interval = if is_batching { 25 } else { 5 };
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id, sequence) VALUES ('{id}', {sequence})")).await?;
     // It is parked, and what follows it waits behind it.
-    if sequence % 5 == 2 && delivery.attempt() == 1 { Err("not the first time".into()) } else { Ok(()) }
+    if sequence % failure_interval == 2 && delivery.attempt() == 1 { Err("not the first time".into()) } else { Ok(()) }
+}
+
+/// Adds a row to `batches` if this transaction has written inbox rows for several events that it has yet to apply.
+async fn record_batch(tx: &Tx) -> Result<(), HandlerError> {
+    let record = "INSERT INTO batches (size) SELECT size FROM \
+        (SELECT (SELECT count(*) FROM processed_events) - (SELECT count(*) FROM effects) AS size) batch WHERE size > 1";
+    tx.execute_unprepared(record).await?;
+    Ok(())
 }

@@ -2,10 +2,13 @@
 
 use std::fmt;
 
-use outbox_runtime::testing::conformance::Broker as _;
+use outbox_runtime::testing::{conformance::Broker as _, fault::FaultPoint};
 use tempfile::NamedTempFile;
 
-use super::journal::{self, Journal};
+use super::{
+    journal::{self, Journal},
+    trouble::Trouble,
+};
 use crate::{
     brokers::pair::{Kafka, Nats, Rabbit, Redis},
     models,
@@ -97,16 +100,16 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// `has_server`: one that may be killed. `has_tables`: else somebody else makes them.
-    pub async fn start(place: Place, has_server: bool, has_tables: bool) -> Self {
+    /// Creates the databases and the broker. A server that `trouble` interrupts is private to this case.
+    pub async fn start(place: Place, trouble: Trouble) -> Self {
         let kind = place.kind();
-        let server = if has_server { Some(DatabaseServer::start(kind).await) } else { None };
+        let server = if trouble == Trouble::Database { Some(DatabaseServer::start(kind).await) } else { None };
         let empty = async || match &server {
             Some(server) => TestDb::empty_on(kind, server.url()).await,
             None => TestDb::empty(kind).await,
         };
         let producer = empty().await;
-        if has_tables {
+        if trouble != Trouble::Point(FaultPoint::DuringMigration) {
             producer.migrate().await;
         }
         models::create_tables(&producer).await;
@@ -121,6 +124,7 @@ impl Stack {
         let text = consumer.either("text", "text", "varchar(64)");
         producer.run(&format!("CREATE TABLE changes (id {text} PRIMARY KEY, aggregate_id {text})")).await;
         consumer.run(&format!("CREATE TABLE effects (nth {nth}, aggregate_id {text}, sequence bigint)")).await;
+        consumer.run("CREATE TABLE batches (size bigint)").await;
         let mut links = Vec::new();
         if kind != Kind::Sqlite {
             for db in [&producer, &consumer] {
@@ -130,6 +134,7 @@ impl Stack {
         let broker = match place {
             Place::SqliteLocal => Broker::Local,
             Place::PostgresNats => Broker::Nats(Nats::start().await),
+            Place::PostgresKafka if trouble == Trouble::Broker => Broker::Kafka(Kafka::private().await),
             Place::PostgresKafka => Broker::Kafka(Kafka::start().await),
             Place::PostgresRabbit => {
                 let rabbit = Rabbit::start().await;
@@ -147,19 +152,19 @@ impl Stack {
         let url = |db: &TestDb, nth: usize| {
             self.links.get(nth).map_or_else(|| db.url.clone(), |link: &Link| db.url_at(link.address))
         };
-        let (broker, port, exchange) = match &self.broker {
-            Broker::Local => ("local", 0, ""),
-            Broker::Nats(nats) => ("nats", nats.port(), ""),
-            Broker::Kafka(kafka) => ("kafka", kafka.port(), ""),
-            Broker::Rabbit(rabbit) => ("rabbitmq", rabbit.port(), rabbit.exchange()),
-            Broker::Redis(redis) => ("redis", redis.port(), ""),
+        let (broker, port, destination) = match &self.broker {
+            Broker::Local => ("local", 0, String::new()),
+            Broker::Nats(nats) => ("nats", nats.port(), String::new()),
+            Broker::Kafka(kafka) => ("kafka", 0, kafka.destination()),
+            Broker::Rabbit(rabbit) => ("rabbitmq", rabbit.port(), rabbit.exchange().to_owned()),
+            Broker::Redis(redis) => ("redis", redis.port(), String::new()),
         };
         vec![
             ("PRODUCER", url(&self.producer, 0)),
             ("CONSUMER", url(&self.consumer, 1)),
             ("BROKER", broker.to_owned()),
             ("PORT", port.to_string()),
-            ("EXCHANGE", exchange.to_owned()),
+            ("DESTINATION", destination),
             ("ANSWERED", self.answered.path().to_str().unwrap().to_owned()),
         ]
     }

@@ -30,6 +30,16 @@ impl Trouble {
         points.chain([Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks]).collect()
     }
 
+    /// Returns whether this fault interrupts consumers or redelivers events to them.
+    pub fn affects_consumers(self) -> bool {
+        use FaultPoint::{AfterAcknowledgement, AfterEffect, AfterInbox, DuringReplay};
+        match self {
+            Self::Point(point) => matches!(point, AfterAcknowledgement | DuringReplay | AfterInbox | AfterEffect),
+            Self::Clocks => false,
+            Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
+        }
+    }
+
     /// `SQLite` is a file, and one process is everything there. librdkafka waits until a time of day, which a false clock changes for the
     /// program and not for the kernel.
     pub fn fits(self, place: Place) -> bool {

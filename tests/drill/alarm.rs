@@ -1,10 +1,10 @@
 //! `operate::backlog`: the figures of an alarm, on every database.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_runtime::{Envelope, PublishError, operate};
 
-use super::{Filling, fill, scale, tell};
+use super::{Filling, fill, scale};
 use crate::{
     models,
     relay::{orders, quick},
@@ -55,41 +55,23 @@ each_database! {
     }
 }
 
-async fn counting_is_quick(kind: Kind, events: i64, off_by: f64) {
-    let db = TestDb::new(kind).await;
-    fill(&db, Filling::new(1, 10_000, events / 10_000)).await;
-    operate::backlog(&db.conn).await.unwrap();
-    let mut times = Vec::new();
-    let mut backlog = operate::Backlog::default();
-    for _ in 0..9 {
-        let started = Instant::now();
-        backlog = operate::backlog(&db.conn).await.unwrap();
-        times.push(started.elapsed());
+each_database! {
+    ignore = "load test";
+    /// The `sample` benchmark measures how long this takes.
+    async fn estimate_follows_a_growing_backlog(db: TestDb) {
+        let (events, tolerance) = match db.kind {
+            Kind::Sqlite => (scale(100_000, 1_000_000), 1.0),
+            Kind::Postgres => (scale(200_000, 1_000_000), 1.05),
+            Kind::MariaDb => (scale(100_000, 1_000_000), 2.5),
+        };
+        // Request an estimate early, so that a server which caches it fails the test.
+        fill(&db, Filling::new(1, 10_000, 3)).await;
+        operate::backlog(&db.conn).await.unwrap();
+        fill(&db, Filling::new(20_000, 10_000, events / 10_000 - 3)).await;
+        let backlog = operate::backlog(&db.conn).await.unwrap();
+        #[allow(clippy::cast_precision_loss, reason = "a ratio")]
+        let ratio = backlog.pending as f64 / events as f64;
+        assert!((1.0 / tolerance..=tolerance).contains(&ratio), "{backlog:?}");
+        assert!(backlog.oldest.is_some());
     }
-    times.sort();
-    tell(&format!(
-        "{kind:?}: {} of {events} pending (estimated: {}) in {:?} to {:?}",
-        backlog.pending, backlog.is_estimated, times[0], times[8]
-    ));
-    #[allow(clippy::cast_precision_loss, reason = "a ratio")]
-    let ratio = backlog.pending as f64 / events as f64;
-    assert!((1.0 / off_by..=off_by).contains(&ratio), "{backlog:?}");
-    assert!(backlog.oldest.is_some());
-    // The quickest one: the machine has other work, too, and a count that reads the whole queue never is quick.
-    assert!(times[0] < Duration::from_millis(50), "{times:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_million_pending_events_are_counted_within_50_ms_on_postgres() {
-    counting_is_quick(Kind::Postgres, scale(200_000, 1_000_000), 1.05).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_million_pending_events_are_counted_within_50_ms_on_sqlite() {
-    counting_is_quick(Kind::Sqlite, scale(100_000, 1_000_000), 1.0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_million_pending_events_are_counted_within_50_ms_on_mariadb() {
-    counting_is_quick(Kind::MariaDb, scale(100_000, 1_000_000), 2.5).await;
 }

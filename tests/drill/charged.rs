@@ -76,11 +76,13 @@ async fn a_killed_consumer_has_paid_once(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_killed_consumer_has_paid_once_on_postgres() {
     a_killed_consumer_has_paid_once(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_killed_consumer_has_paid_once_on_mariadb() {
     a_killed_consumer_has_paid_once(Kind::MariaDb).await;
 }

@@ -1,6 +1,6 @@
 //! Child processes, and the signals that stop and end them.
 
-use std::{path::Path, process::Stdio, time::Duration};
+use std::{process::Stdio, time::Duration};
 
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},
@@ -92,12 +92,5 @@ impl Child {
     pub async fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.process.wait().await.unwrap();
-    }
-
-    /// Processor time so far, in hundredths of a second.
-    pub fn ticks(&self) -> u64 {
-        let stat = std::fs::read_to_string(Path::new("/proc").join(self.pid.to_string()).join("stat")).unwrap();
-        let fields: Vec<&str> = stat.rsplit_once(") ").unwrap().1.split(' ').collect();
-        fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap()
     }
 }

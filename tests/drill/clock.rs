@@ -52,16 +52,19 @@ async fn a_wrong_clock_takes_nothing_over(db: TestDb, offset: &str, seconds: i64
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn l1_a_clock_ten_minutes_ahead_takes_nothing_over_on_postgres() {
     a_wrong_clock_takes_nothing_over(TestDb::new(Kind::Postgres).await, "+10m", 600).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn l1_a_clock_ten_minutes_ahead_takes_nothing_over_on_mariadb() {
     a_wrong_clock_takes_nothing_over(TestDb::new(Kind::MariaDb).await, "+10m", 600).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn l1_a_clock_ten_minutes_behind_takes_nothing_over() {
     a_wrong_clock_takes_nothing_over(TestDb::new(Kind::Postgres).await, "-10m", -600).await;
 }

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// `crowd` pending events of one aggregate at 100 ms each, as many scheduled ones of as many aggregates, then 1,000 others.
-async fn others_get_through(kind: Kind, crowd: i64, limit: Duration) {
+async fn others_get_through(kind: Kind, crowd: i64) {
     let db = TestDb::with_one_lane(kind).await;
     fill(&db, Filling::new(1, 1, crowd)).await;
     fill(&db, Filling { is_scheduled: true, ..Filling::new(1_000_000, crowd, 1) }).await;
@@ -39,7 +39,9 @@ async fn others_get_through(kind: Kind, crowd: i64, limit: Duration) {
         "{kind:?}: 1,000 others behind {crowd} pending and {crowd} scheduled after {elapsed:?} ({held} holds by then), 1,000 more after {:?}",
         again.elapsed()
     ));
-    assert!(elapsed < limit && again.elapsed() < limit, "{elapsed:?}, then {:?}", again.elapsed());
+    // The `overhead` benchmark measures the delay.
+    let sent = i64::try_from(publisher.recorder.sequences("1").len()).unwrap();
+    assert!(sent < crowd / 10, "the others waited for {sent} events of the slow aggregate");
     assert_once_and_in_order(&others.log());
     assert_once_and_in_order(&publisher.recorder.log());
     assert!(publisher.recorder.sequences("1").len() > 1, "the slow one goes on");
@@ -47,23 +49,26 @@ async fn others_get_through(kind: Kind, crowd: i64, limit: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_long_queue_and_many_scheduled_events_do_not_delay_others_on_postgres() {
-    others_get_through(Kind::Postgres, scale(20_000, 100_000), scale(Duration::from_secs(10), Duration::from_mins(1)))
-        .await;
+    others_get_through(Kind::Postgres, scale(20_000, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_long_queue_and_many_scheduled_events_do_not_delay_others_on_mariadb() {
-    others_get_through(Kind::MariaDb, scale(3_000, 20_000), Duration::from_secs(20)).await;
+    others_get_through(Kind::MariaDb, scale(3_000, 20_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load test"]
 async fn a_long_queue_and_many_scheduled_events_do_not_delay_others_on_sqlite() {
-    others_get_through(Kind::Sqlite, scale(3_000, 20_000), Duration::from_secs(20)).await;
+    others_get_through(Kind::Sqlite, scale(3_000, 20_000)).await;
 }
 
 /// A broker that answers at once takes a whole line while one read is under way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn what_follows_in_a_long_line_is_fetched_by_number_however_fast_the_broker_is() {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
     fill(&db, Filling::new(1, 1, 20_000)).await;

@@ -72,16 +72,19 @@ async fn each_event_behind_a_held_head_is_touched_once(kind: Kind, events: i64) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn each_event_behind_a_held_head_is_touched_once_on_postgres() {
     each_event_behind_a_held_head_is_touched_once(Kind::Postgres, 100_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load test"]
 async fn each_event_behind_a_held_head_is_touched_once_on_sqlite() {
     each_event_behind_a_held_head_is_touched_once(Kind::Sqlite, scale(10_000, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn each_event_behind_a_held_head_is_touched_once_on_mariadb() {
     each_event_behind_a_held_head_is_touched_once(Kind::MariaDb, scale(10_000, 100_000)).await;
 }
@@ -120,6 +123,7 @@ async fn cost_of_polling(db: &TestDb, tap: &Wiretap, reads: usize) -> [i64; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_held_aggregate_with_100_000_waiting_events_adds_nothing_to_the_poll() {
     let mut db = TestDb::with_one_lane(Kind::Postgres).await;
     // One connection, so that all others are the relay's.

@@ -66,16 +66,19 @@ async fn a_killed_producer_leaves_nothing_behind(kind: Kind, kills: usize, all: 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn x4_a_producer_killed_twenty_times_loses_none_of_5_000_events_on_postgres() {
     a_killed_producer_leaves_nothing_behind(Kind::Postgres, 20, 5_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn x4_a_producer_killed_again_and_again_loses_nothing_on_mariadb() {
     a_killed_producer_leaves_nothing_behind(Kind::MariaDb, scale(5, 20), scale(1_000, 5_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load test"]
 async fn x4_a_producer_killed_again_and_again_loses_nothing_on_sqlite() {
     a_killed_producer_leaves_nothing_behind(Kind::Sqlite, scale(5, 20), scale(1_000, 5_000)).await;
 }

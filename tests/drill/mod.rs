@@ -1,6 +1,6 @@
 //! What a relay must stand: processes that are stopped and killed, clocks that are wrong, backlogs, outages, crowds.
 //!
-//! Each test runs at a scale that fits a quick run; `tests/run --long` sets `OUTBOX_TEST_LONG` and runs them at full scale.
+//! `tests/run drills` runs them at full scale by setting `OUTBOX_TEST_FULL`.
 
 mod alarm;
 mod backlog;
@@ -27,15 +27,11 @@ use outbox_runtime::{Envelope, PublishError, Publisher};
 pub use clock::faked;
 pub use program::say;
 
-use crate::support::{Kind, TestDb, publisher::Recorder};
+use crate::support::{Kind, TestDb, mysql_series, publisher::Recorder};
 
-pub fn is_long() -> bool {
-    std::env::var_os("OUTBOX_TEST_LONG").is_some()
-}
-
-/// The first in a quick run, the second with `--long`.
-pub fn scale<T>(quick: T, long: T) -> T {
-    if is_long() { long } else { quick }
+/// Selects a test's size: `full` if `OUTBOX_TEST_FULL` is set, otherwise `quick`.
+pub fn scale<T>(quick: T, full: T) -> T {
+    if std::env::var_os("OUTBOX_TEST_FULL").is_some() { full } else { quick }
 }
 
 /// Some figures of a run, to be read with `--no-capture`.
@@ -74,7 +70,7 @@ pub async fn fill(db: &TestDb, filling: Filling) {
             "WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < {}) SELECT n FROM numbers",
             rows - 1
         ),
-        Kind::MariaDb => format!("SELECT seq AS n FROM seq_0_to_{}", rows - 1),
+        Kind::MariaDb => mysql_series(rows),
     };
     let div = db.either("/", "/", "DIV");
     // Ids of their own for each filling, in the order of positions.

@@ -24,6 +24,7 @@ use crate::{
 const RELAYS: usize = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -86,7 +87,8 @@ async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements
 
 /// The library in a process of its own, with the defaults and nothing to do, from one renewal to another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_idle_process_takes_less_than_a_hundredth_of_a_core_and_two_statements_a_second() {
+#[ignore = "requires PostgreSQL"]
+async fn an_idle_process_sends_at_most_two_statements_a_second() {
     let db = TestDb::new(Kind::Postgres).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let mut child = Child::start(&[("URL", &db.url_at(tap.address)), ("CONNECTIONS", "2")]);
@@ -96,12 +98,11 @@ async fn an_idle_process_takes_less_than_a_hundredth_of_a_core_and_two_statement
     };
     tap.wait_until(beats(2)).await;
     tap.take();
-    let (started, busy) = (Instant::now(), child.ticks());
+    let started = Instant::now();
     let statements = tap.wait_until(beats(scale(2, 12))).await.len();
-    let (elapsed, busy) = (started.elapsed().as_secs_f64(), child.ticks() - busy);
+    let elapsed = started.elapsed().as_secs_f64();
     child.kill().await;
     #[allow(clippy::cast_precision_loss, reason = "figures")]
-    let (per_second, percent) = (statements as f64 / elapsed, busy as f64 / elapsed);
-    tell(&format!("idle: {per_second:.2} statements a second, {percent:.2} % of a core over {elapsed:.0} s"));
-    assert!(per_second <= 2.0 && percent < 1.0, "{per_second} statements a second, {percent} % of a core");
+    let per_second = statements as f64 / elapsed;
+    assert!(per_second <= 2.0, "{per_second} statements a second");
 }

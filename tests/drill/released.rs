@@ -40,6 +40,7 @@ async fn tally(db: &TestDb) -> Tally {
 }
 
 each_database! {
+    ignore = "load test";
     async fn followers_are_let_go_in_order_while_more_are_written(db: TestDb) {
         models::create_tables(&db).await;
         let followers: i64 = scale(5_000, 100_000);
@@ -86,6 +87,7 @@ each_database! {
 
 /// A read whose answer arrives after the release that it knows nothing of.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_read_that_has_seen_a_hold_strands_nothing_when_it_ends_after_the_release() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -27,6 +27,7 @@ fn paced() -> (Slow<impl Fn(&outbox_runtime::Envelope) -> Option<Duration> + Clo
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn publishing_longer_than_the_lease_renews_it_in_one_statement_for_all_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -51,6 +52,7 @@ async fn publishing_longer_than_the_lease_renews_it_in_one_statement_for_all_lan
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_lane_that_cannot_be_renewed_stops_before_the_next_send() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -15,6 +15,7 @@ use crate::{
 
 /// L4: of three relays one vanishes, and another cannot ask who lives while its lanes are taken over.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -85,6 +86,7 @@ async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
 
 /// C6: a send takes long.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn c6_no_transaction_is_open_during_a_slow_send_and_a_second_relay_goes_on() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -60,17 +60,20 @@ async fn a_stopped_holder_marks_nothing_and_says_so(db: TestDb) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_stopped_holder_that_wakes_after_its_lease_marks_nothing_on_postgres() {
     a_stopped_holder_marks_nothing_and_says_so(TestDb::new(Kind::Postgres).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_stopped_holder_that_wakes_after_its_lease_marks_nothing_on_mariadb() {
     a_stopped_holder_marks_nothing_and_says_so(TestDb::new(Kind::MariaDb).await).await;
 }
 
 /// The default name of a relay is new at each start, also of the same program.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn each_start_of_a_program_has_a_relay_id_of_its_own() {
     let db = TestDb::new(Kind::Postgres).await;
     let mut ids = std::collections::HashSet::new();

@@ -42,16 +42,19 @@ async fn nothing_is_sent_twice(kind: Kind, events: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn l7_reading_every_millisecond_sends_none_of_100_000_events_twice_on_postgres() {
     nothing_is_sent_twice(Kind::Postgres, 100_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn l7_reading_every_millisecond_sends_no_event_twice_on_mariadb() {
     nothing_is_sent_twice(Kind::MariaDb, super::scale(10_000, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "load test"]
 async fn l7_reading_every_millisecond_sends_no_event_twice_on_sqlite() {
     nothing_is_sent_twice(Kind::Sqlite, super::scale(10_000, 100_000)).await;
 }

@@ -96,11 +96,13 @@ async fn a_transaction_open_for_long_is_published_after_its_commit(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn o5_a_transaction_that_stays_open_is_published_after_its_commit_on_postgres() {
     a_transaction_open_for_long_is_published_after_its_commit(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn o5_a_transaction_that_stays_open_is_published_after_its_commit_on_mariadb() {
     a_transaction_open_for_long_is_published_after_its_commit(Kind::MariaDb).await;
 }

@@ -97,6 +97,7 @@ each_database! {
 
 /// On a wire that is listened to, nothing is said.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn d4_a_payload_that_cannot_be_stored_costs_no_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

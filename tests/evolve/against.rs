@@ -13,6 +13,7 @@ fn git(inside: &Path, arguments: &[&str]) {
 }
 
 #[test]
+#[ignore = "requires git"]
 fn a_locked_version_of_the_main_branch_is_neither_changed_nor_gone() {
     let locks = Locks::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
@@ -47,6 +48,7 @@ fn a_locked_version_of_the_main_branch_is_neither_changed_nor_gone() {
 }
 
 #[test]
+#[ignore = "requires git"]
 fn what_was_locked_as_the_newest_is_not_replaced_by_what_the_changelog_says() {
     let locks = Locks::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
@@ -69,6 +71,7 @@ fn a_revision_that_cannot_be_read_is_a_problem() {
 }
 
 #[test]
+#[ignore = "requires git"]
 fn a_folder_that_is_new_has_nothing_to_compare() {
     let locks = Locks::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);

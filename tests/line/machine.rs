@@ -255,5 +255,6 @@ prop_state_machine! {
     #![proptest_config(programs(scale(6, 500)))]
 
     #[test]
+    #[ignore = "requires PostgreSQL"]
     fn a_program_does_what_its_reference_says_on_postgres(sequential 1..40 => On<true>);
 }

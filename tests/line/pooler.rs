@@ -26,6 +26,7 @@ async fn behind_a_pooler(servers: u32) -> (TestDb, Pooler) {
 
 /// N4: it is said by name that notifications do not arrive, and polling delivers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n4_a_listener_that_hears_nothing_says_so_and_polling_delivers() {
     let (db, pooler) = behind_a_pooler(4).await;
     let pool = pooler.connect(&db, 4).await;
@@ -60,6 +61,7 @@ async fn n4_a_listener_that_hears_nothing_says_so_and_polling_delivers() {
 
 /// Whichever processes the pooler has, and gives out in turn: with two, connections that take turns met the same for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n4_a_pooler_of_any_size_is_seen() {
     for servers in [1, 2, 3, 5] {
         let (db, pooler) = behind_a_pooler(servers).await;
@@ -87,6 +89,7 @@ async fn n4_a_pooler_of_any_size_is_seen() {
 
 /// N8: saves, two relays and two consumers at once, each with more connections than the pooler has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n8_the_whole_line_runs_through_a_pooler() {
     const ORDERS: usize = 60;
     let (db, pooler) = behind_a_pooler(5).await;
@@ -152,6 +155,7 @@ async fn n8_the_whole_line_runs_through_a_pooler() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n8_payloads_are_the_same_behind_a_pooler() {
     let (db, pooler) = behind_a_pooler(2).await;
     let pool = pooler.connect(&db, 2).await;

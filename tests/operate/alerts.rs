@@ -74,6 +74,7 @@ fn metrics_of(expression: &str, beside: &str) -> BTreeSet<&'static str> {
 }
 
 #[test]
+#[ignore = "requires promtool"]
 fn alerts_are_valid_and_name_what_there_is() {
     promtool(&["check", "rules"], &path("examples/operations/alerts.yml"));
     for alert in alerts() {
@@ -101,6 +102,7 @@ fn values_of_labels_are_those_that_the_library_writes() {
 
 /// Also those that no program could bring about in a test.
 #[test]
+#[ignore = "requires promtool"]
 fn each_alert_is_shown_to_fire() {
     let expected = Regex::new(r#"labels: '[^']*alertname="(\w+)""#).unwrap();
     let mut fired = BTreeSet::new();
@@ -150,6 +152,7 @@ fn commands_in_the_runbooks_are_understood() {
 }
 
 #[test]
+#[ignore = "requires promtool"]
 fn the_dashboard_shows_each_metric_and_its_queries_are_valid() {
     let mut shown = BTreeSet::new();
     let mut rules = Vec::new();

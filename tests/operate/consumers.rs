@@ -155,10 +155,11 @@ each_database! {
     async fn one_event_is_seen_before_all_that_wait_behind_it(both: TestDb) {
         let db = TestDb::empty(both.kind).await;
         done(&db, &["migrate", "--part", "inbox"]).await;
+        let on_mysql = format!("(SELECT n FROM ({}) s WHERE n >= 2) numbers", crate::support::mysql_series(25_001));
         let many = db.either(
             "(WITH RECURSIVE s (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM s WHERE n < 25000) SELECT n FROM s) numbers",
             "generate_series(2, 25000) AS numbers (n)",
-            "(SELECT seq AS n FROM seq_2_to_25000) numbers",
+            &on_mysql,
         );
         db.run(&park(&db, "behind_parked", many)).await;
         db.run(&park(&db, "quarantined", "(SELECT 1 AS n) numbers")).await;

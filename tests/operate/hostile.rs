@@ -100,6 +100,7 @@ async fn nothing_is_changed_by(db: &TestDb) {
 }
 
 /// Rustls has two crypto libraries to choose from here, as in a program with several brokers.
+#[cfg(feature = "brokers")]
 #[tokio::test]
 async fn a_broker_that_wants_tls_and_hangs_up_is_an_error() {
     let db = TestDb::new(Kind::Sqlite).await;
@@ -131,11 +132,13 @@ async fn names_are_values_on_sqlite() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn names_are_values_on_postgres() {
     nothing_is_changed_by(&TestDb::new(Kind::Postgres).await).await;
 }
 
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn names_are_values_on_mariadb() {
     nothing_is_changed_by(&TestDb::new(Kind::MariaDb).await).await;
 }

@@ -44,6 +44,7 @@ async fn assert_enough(role: &str, work: impl AsyncFn(&Stage, &Login), denied: &
 
 /// What handlers emit, the program of the example may save.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn one_login_may_have_several_roles() {
     on_both(false, async |stage| {
         let shop = stage.shop().await;
@@ -70,6 +71,7 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn an_error_says_that_a_right_is_missing() {
     on_both(false, async |stage| {
         let nobody = stage.login(&[]).await.db;

@@ -174,6 +174,7 @@ each_database! {
 
 /// R5: relays share the work instead of each doing all of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn r5_twenty_idle_relays_send_about_as_many_cleanup_statements_as_one() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -50,11 +50,13 @@ macro_rules! on_servers {
             use super::*;
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires PostgreSQL"]
             async fn postgres() {
                 super::$name(TestDb::new(Kind::Postgres).await).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires MariaDB"]
             async fn mariadb() {
                 super::$name(TestDb::new(Kind::MariaDb).await).await;
             }
@@ -64,6 +66,7 @@ macro_rules! on_servers {
 on_servers!(a_program_at_the_end_of_its_pool_does_not_stop_its_relay, a_relay_ends_with_the_pool_that_it_was_given);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_opens_at_most_three_and_closes_them() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -78,6 +81,7 @@ async fn a_relay_opens_at_most_three_and_closes_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_works_with_a_pool_of_three_itself() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -91,6 +95,7 @@ async fn a_relay_works_with_a_pool_of_three_itself() {
 
 /// On `MariaDB` a connection whose statement was cut off goes back to its pool out of step (sqlx issue 563).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_that_is_stopped_lets_a_read_end() {
     let db = TestDb::new(Kind::Postgres).await;
     let relay = patient(&db.connect_with(3).await, Recorder::new()).start().await.unwrap();

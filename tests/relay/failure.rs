@@ -126,6 +126,7 @@ each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn cut_connections_are_opened_again() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

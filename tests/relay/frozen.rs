@@ -28,6 +28,7 @@ const LOCK_WAITS: &str = "SELECT least(count(*), 1) FROM information_schema.inno
 
 /// Where each statement has a transaction around it, since an old pooler stands in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_frozen_before_its_commit_keeps_no_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -55,6 +56,7 @@ const TABLE_WAITS: &str = "SELECT count(*) FROM information_schema.processlist \
 
 /// `MariaDB` has a time limit for whole sessions only, and the relay's own are set to it when they are given back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_relay_frozen_before_its_commit_keeps_no_lanes_on_mariadb() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -132,16 +134,19 @@ async fn a_repair_frozen_half_way_does_not_silence_the_relay(kind: Kind) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_repair_frozen_half_way_does_not_silence_the_relay_on_postgres() {
     a_repair_frozen_half_way_does_not_silence_the_relay(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_repair_frozen_half_way_does_not_silence_the_relay_on_mariadb() {
     a_repair_frozen_half_way_does_not_silence_the_relay(Kind::MariaDb).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_repair_that_is_frozen_is_ended_by_the_server() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -19,6 +19,7 @@ fn says(health: &Health, why: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_is_not_ready_while_the_broker_or_the_database_is_away() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -64,6 +65,7 @@ async fn a_relay_that_has_ended_is_not_live() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_relay_whose_lanes_have_gone_meanwhile_is_well_again() {
     let db = TestDb::new(Kind::Postgres).await;
     let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();

@@ -18,7 +18,7 @@ use super::{orders, patient, pending, quick};
 use crate::{
     models::{self, order::Order},
     support::{
-        Kind, TestDb, each_database,
+        TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
     },
 };
@@ -301,9 +301,8 @@ each_database! {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rows_flagged_by_hand_are_freed() {
-    for kind in Kind::ALL {
+each_database! {
+    async fn rows_flagged_by_hand_are_freed(kind: Kind) {
         let db = TestDb::new(kind).await;
         models::create_tables(&db).await;
         orders(&db, 5, 2).await;

@@ -69,6 +69,7 @@ async fn cut(db: &TestDb, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn commits_of_another_program_wake_a_relay_that_hardly_polls() {
     let db = postgres().await;
     let recorder = Recorder::new();
@@ -109,6 +110,7 @@ async fn another_program() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n2_neither_connection_is_ever_inside_a_transaction() {
     let db = postgres().await;
     let recorder = Recorder::new();
@@ -132,6 +134,7 @@ async fn n2_neither_connection_is_ever_inside_a_transaction() {
 
 /// N6, and what sqlx's listener loses when it connects again: only a look after that finds it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n6_what_is_committed_while_the_listener_is_cut_off_is_found_when_it_is_back() {
     let db = postgres().await;
     let recorder = Recorder::new();
@@ -147,6 +150,7 @@ async fn n6_what_is_committed_while_the_listener_is_cut_off_is_found_when_it_is_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n7_a_listening_connection_that_died_in_silence_is_replaced() {
     let db = postgres().await;
     let recorder = Recorder::new();
@@ -163,6 +167,7 @@ async fn n7_a_listening_connection_that_died_in_silence_is_replaced() {
 
 /// The relay's stop ends the listener too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn the_listener_ends_with_its_relay() {
     let db = postgres().await;
     let (tap, direct) = Wiretap::on(&db).await;
@@ -173,6 +178,7 @@ async fn the_listener_ends_with_its_relay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn two_outboxes_in_one_database_are_not_mixed_up() {
     let db = postgres().await;
     let others = [db.schema("first", 4).await, db.schema("\"Second one\"", 4).await];
@@ -200,6 +206,7 @@ async fn two_outboxes_in_one_database_are_not_mixed_up() {
 
 /// SeaORM sets this `search_path` by a statement on each connection of the pool, and on no other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn the_channel_follows_a_search_path_that_only_the_pool_knows() {
     let db = postgres().await;
     let other = db.schema("other", 2).await;
@@ -217,6 +224,7 @@ async fn the_channel_follows_a_search_path_that_only_the_pool_knows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "requires PostgreSQL"]
 async fn commits_that_follow_each_other_share_a_notification() {
     let db = postgres().await;
     let mut heard = listener(&db, &channel(&db).await).await;
@@ -239,6 +247,7 @@ async fn commits_that_follow_each_other_share_a_notification() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_notifier_without_a_database_harms_no_save_and_mends() {
     let db = postgres().await;
     let nowhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -261,6 +270,7 @@ async fn a_notifier_without_a_database_harms_no_save_and_mends() {
 
 /// N4: nothing arrives, whatever the reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn n4_a_relay_that_does_not_hear_itself_says_so_and_polls() {
     let (db, elsewhere) = (postgres().await, postgres().await);
     let recorder = Recorder::new();

@@ -54,6 +54,7 @@ each_database! {
 
 /// Each look found the same heads, which were all on their way, and so began the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn heads_on_their_way_are_not_looked_for_in_a_hot_loop() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -112,6 +113,7 @@ each_database! {
 
 /// Each commit began another walk through all that waits for the broker that is away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn the_backlog_of_a_way_that_is_away_is_not_read_for_each_commit() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -20,6 +20,7 @@ fn claim(most: i64) -> Statement {
 
 /// C4: where the order comes from a sort and not from an index, the first worker locks every candidate.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn c4_a_second_worker_gets_the_lanes_that_the_first_left() {
     let db = TestDb::new(Kind::MariaDb).await;
     let plan = Statement::from_string(DbBackend::MySql, format!("EXPLAIN {}", claim(20).sql));
@@ -40,6 +41,7 @@ async fn c4_a_second_worker_gets_the_lanes_that_the_first_left() {
 
 /// C5: inserts and deletions meet in a secondary index and deadlock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn c5_sixteen_emitters_and_four_relays_lose_nothing_and_keep_every_order() {
     const EMITTERS: usize = 16;
     const EACH: i64 = 25;

@@ -245,6 +245,7 @@ each_database! {
 
 /// Its first event goes one way, which nobody takes, and those behind it another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn what_waits_behind_a_closed_route_does_not_fill_the_memory() {
     const BOTH: usize = 40;
     let db = TestDb::new(Kind::Postgres).await;

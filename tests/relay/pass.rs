@@ -52,17 +52,20 @@ async fn the_predecessor_comes_first(name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn an_event_committed_behind_the_cursor_is_not_overtaken_by_its_successor() {
     the_predecessor_comes_first("order").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn nor_is_one_that_stands_under_a_former_name_of_its_aggregate() {
     the_predecessor_comes_first("purchase").await;
 }
 
 /// A read had left out what was in memory; then the lane was drained for another relay, and wanted again when that left.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn rows_of_a_read_from_before_a_lane_was_emptied_are_not_taken() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -79,17 +79,20 @@ async fn drains_by_index(statistics_come_first: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn with_statistics_of_an_empty_queue() {
     drains_by_index(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn with_statistics_of_a_full_queue() {
     drains_by_index(false).await;
 }
 
 /// A connection keeps the plan that it made while the tables were next to empty, and the next ANALYZE may be a minute away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn many_events_and_holds_after_a_quiet_time() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -127,6 +130,7 @@ async fn many_events_and_holds_after_a_quiet_time() {
 
 /// Until the next vacuum it leaves dead rows in a table that the planner takes for small.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn what_was_published_costs_the_next_read_little() {
     const SAVES: usize = 600;
     let db = TestDb::new(Kind::Postgres).await;

@@ -107,6 +107,7 @@ impl outbox_runtime::Publisher for Slow {
 /// The queue's positions are drawn before commits, and a cursor over them would skip the late one. Not on `SQLite`:
 /// with one writer at a time positions and commits cannot cross.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn o1_a_late_commit_with_a_lower_position_is_published() {
     let db = TestDb::new(crate::support::Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -69,10 +69,9 @@ each_database! {
     }
 }
 
-/// A success beside it in the lane is no reason to try a poison event again at once.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn successes_in_the_same_lane_do_not_shorten_the_back_off() {
-    for kind in [Kind::Sqlite, Kind::Postgres, Kind::MariaDb] {
+each_database! {
+    /// A success beside it in the lane is no reason to try a poison event again at once.
+    async fn successes_in_the_same_lane_do_not_shorten_the_back_off(kind: Kind) {
         let db = TestDb::with_one_lane(kind).await;
         models::create_tables(&db).await;
         let bad = orders(&db, 1, 1).await[0].to_string();
@@ -144,6 +143,7 @@ each_database! {
 
 /// Each pass through the backlog of an aggregate whose line is full started the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_full_line_is_not_read_in_a_busy_loop() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

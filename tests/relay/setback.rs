@@ -92,6 +92,7 @@ each_database! {
 
 /// Each row takes its time, and a whole batch of them longer than a lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn a_read_that_takes_too_long_asks_for_less_the_next_time() {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -141,6 +142,7 @@ each_database! {
 
 /// What was acknowledged under a lease that is over is not marked under the next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn acknowledgements_of_a_lost_lane_do_not_come_back() {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{Envelope, PublishError, Publisher, Relay, RelayError, StoreError};
 
-use crate::support::{Kind, TestDb, each_database, publisher::Recorder};
+use crate::support::{TestDb, each_database, publisher::Recorder};
 
 struct Patient;
 
@@ -45,9 +45,8 @@ each_database! {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_tables_are_named() {
-    for kind in [Kind::Sqlite, Kind::Postgres, Kind::MariaDb] {
+each_database! {
+    async fn missing_tables_are_named(kind: Kind) {
         let db = TestDb::empty(kind).await;
         let error = Relay::builder(db.conn.clone(), Recorder::new()).start().await.unwrap_err();
         assert!(matches!(error, RelayError::Store(StoreError::NotMigrated)), "{error:?}");

@@ -18,6 +18,7 @@ const PATIENCE: Duration = Duration::from_mins(1);
 
 /// Four relays, consumers and writers; serializable by default, messages in another language where the server has one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
     const WRITERS: i64 = 6;
     const ROUNDS: i64 = 25;
@@ -121,6 +122,7 @@ each_database! {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn outboxes_in_two_schemas_of_one_database_keep_to_themselves() {
     let db = TestDb::new(Kind::Postgres).await;
     let mut parts = Vec::new();

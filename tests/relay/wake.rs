@@ -57,9 +57,8 @@ each_database! {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_program_commits_is_found_by_polling() {
-    for kind in [Kind::Sqlite, Kind::Postgres, Kind::MariaDb] {
+each_database! {
+    async fn what_another_program_commits_is_found_by_polling(kind: Kind) {
         let db = TestDb::new(kind).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();

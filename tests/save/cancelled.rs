@@ -49,6 +49,7 @@ each_database! {
 
 /// The driver undoes one level too many when a savepoint cannot be opened, as `PostgreSQL` refuses it after a failed statement.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_savepoint_refused_two_levels_down_takes_nothing_else_with_it() {
     for how in ["rollback", "drop", "commit"] {
         let db = TestDb::new(Kind::Postgres).await;

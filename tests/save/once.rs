@@ -137,6 +137,7 @@ each_database! {
 
 /// COMMIT has taken place, and the answer to it never arrives.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_lost_answer_to_commit_is_made_good_by_the_repeat() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -140,6 +140,7 @@ each_database! {
 
 /// `PostgreSQL` only: there is a wire to listen on.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_save_is_refused_before_any_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -209,6 +210,7 @@ each_database! {
 /// SeaORM saves such a root inside savepoints of the driver's. `PostgreSQL` refuses one after a failed statement, and the driver would
 /// lose count of them: what followed would be committed by itself.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn nested_roots_that_fail_one_after_the_other_take_nothing_else_with_them() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -28,6 +28,7 @@ fn kinds(statements: &[String]) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn an_own_save_is_begin_row_append_commit() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -45,6 +46,7 @@ async fn an_own_save_is_begin_row_append_commit() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_save_without_events_appends_nothing() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -58,6 +60,7 @@ async fn a_save_without_events_appends_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_joined_save_is_row_and_append_without_a_savepoint() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -80,6 +83,7 @@ async fn a_joined_save_is_row_and_append_without_a_savepoint() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn save_all_appends_the_events_of_all_roots_in_one_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -103,6 +103,7 @@ each_database! {
 
 /// `PostgreSQL` only: `SQLite` has no aborted state that plain SQL could leave again.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_savepoint_in_plain_sql_heals_on_postgres() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -122,6 +123,7 @@ async fn a_savepoint_in_plain_sql_heals_on_postgres() {
 /// `PostgreSQL` refuses a savepoint in an aborted transaction; the driver then rolls back one level too many,
 /// and what followed would have been committed statement by statement.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn after_a_savepoint_could_not_be_opened_nothing_is_let_through() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -141,6 +143,7 @@ async fn after_a_savepoint_could_not_be_opened_nothing_is_let_through() {
 
 /// A savepoint whose opening is dropped half-way has the same effect in the driver.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn after_the_opening_of_a_savepoint_was_dropped_nothing_is_let_through() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -218,6 +221,7 @@ async fn after_a_statement_ended_the_transaction_nothing_is_let_through() {
 
 /// The database goes on with a statement that nobody waits for.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_statement_that_was_cut_off_may_have_ended_the_transaction() {
     for kind in [Kind::Sqlite, Kind::Postgres] {
         let db = TestDb::new(kind).await;

@@ -109,6 +109,7 @@ each_database! {
 
 /// Judged by SQLSTATE: the text says the opposite.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn c3_reruns_are_judged_by_code_and_never_by_text() {
     let db = TestDb::new(Kind::Postgres).await;
     let raise =
@@ -156,6 +157,7 @@ async fn c3_reruns_are_judged_by_code_and_never_by_text() {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn serializable_write_skew_is_refused_at_commit_and_rerun() {
     let db = TestDb::new(Kind::Postgres).await;
     two_tallies(&db).await;
@@ -245,11 +247,13 @@ async fn opposite(in_savepoint: bool) {
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn opposite_lock_orders_deadlock_and_are_rerun() {
     opposite(false).await;
 }
 
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn a_deadlock_met_in_a_savepoint_reruns_the_whole() {
     opposite(true).await;
 }

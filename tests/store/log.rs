@@ -32,6 +32,7 @@ each_database! {
 
 /// O1: positions are drawn before the commit, so a later one may be visible first.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn o1_an_event_committed_late_is_not_passed_over() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;
@@ -50,6 +51,7 @@ async fn o1_an_event_committed_late_is_not_passed_over() {
 
 /// N8: as behind a pooler that knows no prepared statements.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn n8_payloads_are_the_same_without_a_statement_cache() {
     let db = TestDb::new(Kind::Postgres).await;
     models::create_tables(&db).await;

@@ -17,6 +17,7 @@ use crate::{
 
 /// S5: the ORM stores a row with a key of its own and then cannot find it.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn s5_a_row_with_a_text_key_is_saved_once_and_said_to_be() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -30,6 +31,7 @@ async fn s5_a_row_with_a_text_key_is_saved_once_and_said_to_be() {
 
 /// S13: `MySQL` has no RETURNING, and the driver does not pretend.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn s13_no_statement_of_ours_says_returning() {
     let db = TestDb::new(Kind::MariaDb).await;
     assert!(!db.conn.support_returning());
@@ -40,6 +42,7 @@ async fn s13_no_statement_of_ours_says_returning() {
 
 /// S16: of many rows inserted at once one database tells the first key, another the last.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn s16_keys_made_by_the_database_are_those_of_their_rows() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -54,6 +57,7 @@ async fn s16_keys_made_by_the_database_are_those_of_their_rows() {
 
 /// By default `a`, `A` and `a ` are one key.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn ids_that_differ_in_case_or_trailing_spaces_are_not_mixed_up() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -73,6 +77,7 @@ async fn ids_that_differ_in_case_or_trailing_spaces_are_not_mixed_up() {
 
 /// Instants are UTC whatever the session thinks.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn the_time_zone_of_the_session_does_not_matter() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -93,6 +98,7 @@ impl MigratorTrait for Ours {
 
 /// DDL commits by itself, so a migration that stops half-way leaves what it has made.
 #[tokio::test]
+#[ignore = "requires MariaDB"]
 async fn a_migration_that_stopped_half_way_is_run_again() {
     let db = TestDb::new(Kind::MariaDb).await;
     db.run("DELETE FROM seaql_migrations").await;
@@ -124,6 +130,7 @@ async fn deadlock(db: &TestDb, locked: oneshot::Sender<()>, go: oneshot::Receive
 
 /// A deadlock ends the whole transaction here, and what followed would be committed statement by statement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn nothing_is_let_through_after_a_deadlock_that_was_swallowed() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;
@@ -157,6 +164,7 @@ async fn nothing_is_let_through_after_a_deadlock_that_was_swallowed() {
 
 /// In a transaction of the user's own too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn a_save_after_a_deadlock_that_was_swallowed_is_refused() {
     let db = TestDb::new(Kind::MariaDb).await;
     models::create_tables(&db).await;

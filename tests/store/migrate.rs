@@ -6,7 +6,7 @@ use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaMana
 
 use crate::{
     models::{self, tally::Tally},
-    support::{Failed, Kind, TestDb},
+    support::{Failed, Kind, TestDb, each_database},
 };
 
 /// A table of the user's own.
@@ -58,35 +58,14 @@ async fn ours(db: &TestDb) -> Vec<String> {
         AND name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
     let postgres = "SELECT CAST(table_name AS text) FROM information_schema.tables WHERE table_schema = 'public' \
         AND table_name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
-    let mariadb = "SELECT table_name FROM information_schema.tables WHERE table_schema = DATABASE() \
+    let mariadb = "SELECT CAST(table_name AS char) FROM information_schema.tables WHERE table_schema = DATABASE() \
         AND table_name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
     db.texts(db.either(sqlite, postgres, mariadb)).await
 }
 
-/// On a database without any table of ours.
-macro_rules! each_empty_database {
-    (async fn $name:ident($db:ident: TestDb) $body:block) => {
-        mod $name {
-            use super::*;
-            async fn check($db: TestDb) $body
-            #[tokio::test]
-            async fn sqlite() {
-                check(TestDb::empty(Kind::Sqlite).await).await;
-            }
-            #[tokio::test]
-            async fn postgres() {
-                check(TestDb::empty(Kind::Postgres).await).await;
-            }
-            #[tokio::test]
-            async fn mariadb() {
-                check(TestDb::empty(Kind::MariaDb).await).await;
-            }
-        }
-    };
-}
-
-each_empty_database! {
-    async fn a_former_outbox_of_that_name_is_renamed_and_leaves_no_trace(db: TestDb) {
+each_database! {
+    async fn a_former_outbox_of_that_name_is_renamed_and_leaves_no_trace(kind: Kind) {
+        let db = TestDb::empty(kind).await;
         db.run("CREATE TABLE outbox_events (id bigint PRIMARY KEY, published_at timestamp NULL)").await;
         db.run("ALTER TABLE outbox_events RENAME TO old_outbox").await;
         db.migrate().await;
@@ -107,8 +86,9 @@ each_empty_database! {
     }
 }
 
-each_empty_database! {
-    async fn up_down_and_up_again_on_a_fresh_database(db: TestDb) {
+each_database! {
+    async fn up_down_and_up_again_on_a_fresh_database(kind: Kind) {
+        let db = TestDb::empty(kind).await;
         WithLanes::<64>::status(&db.conn).await.unwrap();
         assert_eq!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
@@ -132,8 +112,9 @@ each_empty_database! {
     }
 }
 
-each_empty_database! {
-    async fn ours_are_added_before_migrations_that_were_applied_long_ago(db: TestDb) {
+each_database! {
+    async fn ours_are_added_before_migrations_that_were_applied_long_ago(kind: Kind) {
+        let db = TestDb::empty(kind).await;
         Before::up(&db.conn, None).await.unwrap();
         db.run("INSERT INTO users VALUES (1)").await;
         assert_eq!(After::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
@@ -154,8 +135,9 @@ async fn assert_refused<M: MigratorTrait>(db: &TestDb) {
     assert_eq!(M::get_applied_migrations(&db.conn).await.unwrap().len(), 0);
 }
 
-each_empty_database! {
-    async fn a_number_of_lanes_out_of_range_is_refused_and_leaves_nothing(db: TestDb) {
+each_database! {
+    async fn a_number_of_lanes_out_of_range_is_refused_and_leaves_nothing(kind: Kind) {
+        let db = TestDb::empty(kind).await;
         assert_refused::<WithLanes<0>>(&db).await;
         assert_refused::<WithLanes<1025>>(&db).await;
         assert_refused::<WithLanes<{ u16::MAX }>>(&db).await;
@@ -164,8 +146,9 @@ each_empty_database! {
     }
 }
 
-each_empty_database! {
-    async fn the_lanes_asked_for_are_numbered_from_zero_and_written_down(db: TestDb) {
+each_database! {
+    async fn the_lanes_asked_for_are_numbered_from_zero_and_written_down(kind: Kind) {
+        let db = TestDb::empty(kind).await;
         async fn assert_lanes<M: MigratorTrait>(db: &TestDb, lanes: i64) {
             M::up(&db.conn, None).await.unwrap();
             assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, lanes);
@@ -191,6 +174,7 @@ each_empty_database! {
 
 /// O9: what is stored means the same after dump and restore into a cluster whose transaction ids start anew.
 #[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn o9_nothing_stored_is_a_transaction_id_or_a_snapshot() {
     let db = TestDb::new(Kind::Postgres).await;
     let types = db
@@ -207,4 +191,23 @@ async fn o9_nothing_stored_is_a_transaction_id_or_a_snapshot() {
             OR table_schema = 'public' AND column_default LIKE '%xact_id%' OR table_schema = 'public' AND column_default LIKE '%snapshot%'")
         .await;
     assert_eq!(defaults, 0);
+}
+
+/// DDL commits immediately, so a crash can leave a migration applied but missing from the ledger.
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn every_migration_can_be_repeated_on_mariadb() {
+    let db = TestDb::empty(Kind::MariaDb).await;
+    let manager = SchemaManager::new(&db.conn);
+    for migration in migrations() {
+        for _ in 0..2 {
+            migration.up(&manager).await.unwrap_or_else(|error| panic!("{} up: {error}", migration.name()));
+        }
+    }
+    for migration in migrations().iter().rev() {
+        for _ in 0..2 {
+            migration.down(&manager).await.unwrap_or_else(|error| panic!("{} down: {error}", migration.name()));
+        }
+    }
+    assert!(ours(&db).await.is_empty());
 }

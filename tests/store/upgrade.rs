@@ -200,11 +200,13 @@ async fn every_earlier_version_migrates_and_is_drained_on_sqlite() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
 async fn every_earlier_version_migrates_and_is_drained_on_postgres() {
     both_orders(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
 async fn every_earlier_version_migrates_and_is_drained_on_mariadb() {
     both_orders(Kind::MariaDb).await;
 }

@@ -18,11 +18,8 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 pub enum Kind {
     Sqlite,
     Postgres,
+    /// `MariaDB`, or `MySQL` in the `versions` stage. See [`TestDb::is_mysql`].
     MariaDb,
-}
-
-impl Kind {
-    pub const ALL: [Self; 3] = [Self::Sqlite, Self::Postgres, Self::MariaDb];
 }
 
 /// A database of its own. The `SQLite` file goes with it; those of servers are dropped by `tests/run`.
@@ -41,14 +38,21 @@ impl MigratorTrait for Migrator {
     }
 }
 
-/// The server that tests use; `tests/run` starts one where none answers.
-pub fn postgres_url() -> String {
-    env::var("OUTBOX_TEST_POSTGRES").unwrap_or_else(|_| "postgres://postgres@127.0.0.1:5432".into())
+/// Returns a server address exported by `tests/run`.
+///
+/// There is no default, so a test that needs a server but lacks `#[ignore]` fails in the `unit` stage.
+pub fn server_address(variable: &str) -> String {
+    env::var(variable)
+        .unwrap_or_else(|_| panic!("{variable} is not set; mark the test `#[ignore]` and use `tests/run`"))
 }
 
-/// As [`postgres_url`].
-pub fn mariadb_url() -> String {
-    env::var("OUTBOX_TEST_MARIADB").unwrap_or_else(|_| "mysql://root@127.0.0.1:3306".into())
+/// Returns a query for the integers `0..count` as column `n`, on `MySQL` and `MariaDB`. Yields a million rows at most.
+pub fn mysql_series(count: i64) -> String {
+    // Both limit recursion to 1,000 levels by default.
+    format!(
+        "WITH RECURSIVE d (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM d WHERE n < 999) \
+         SELECT a.n * 1000 + b.n AS n FROM d a CROSS JOIN d b WHERE a.n * 1000 < {count} AND a.n * 1000 + b.n < {count}"
+    )
 }
 
 /// `MariaDB` has its own words for the types that a value may be cast to.
@@ -70,11 +74,11 @@ impl TestDb {
                 (format!("sqlite://{}?mode=rwc", dir.path().join("outbox.db").display()), Some(dir))
             }
             Kind::Postgres => {
-                let server = postgres_url();
+                let server = server_address("OUTBOX_TEST_POSTGRES");
                 (create(&server, &format!("{server}/postgres"), NEXT.fetch_add(1, Ordering::SeqCst)).await, None)
             }
             Kind::MariaDb => {
-                let server = mariadb_url();
+                let server = server_address("OUTBOX_TEST_MARIADB");
                 (create(&server, &server, NEXT.fetch_add(1, Ordering::SeqCst)).await, None)
             }
         };
@@ -152,13 +156,18 @@ impl TestDb {
         Self { conn, kind: self.kind, url, _dir: None }
     }
 
+    /// Returns whether the server is `MySQL` rather than `MariaDB` or another database.
+    pub async fn is_mysql(&self) -> bool {
+        self.kind == Kind::MariaDb && !self.texts("SELECT version()").await[0].contains("MariaDB")
+    }
+
     /// Makes the table of an entity.
     pub async fn create_table<E: EntityTrait>(&self, entity: E) {
         let backend = self.conn.get_database_backend();
         let mut table = Schema::new(backend).create_table_from_entity(entity);
         if self.kind == Kind::MariaDb {
             // Else `a` and `A` are one key.
-            table.collate("utf8mb4_nopad_bin");
+            table.collate(if self.is_mysql().await { "utf8mb4_0900_bin" } else { "utf8mb4_nopad_bin" });
         }
         self.conn.execute(&table).await.expect("the entity's table is made");
     }
@@ -206,29 +215,45 @@ async fn connect(url: &str, connections: u32) -> DatabaseConnection {
     Database::connect(options).await.expect("the database answers")
 }
 
-/// The same test on `SQLite`, `PostgreSQL` and `MariaDB`: `each_database!(async fn name(db: TestDb) { … })`.
+/// Defines one test per database.
+///
+/// The function takes either `db: TestDb`, a migrated database, or `kind: Kind`, to create its own. Start with
+/// `ignore = "reason";` to exclude the `SQLite` test from plain `cargo test` too.
 macro_rules! each_database {
-    ($(#[$meta:meta])* async fn $name:ident($db:ident: $ty:ty) $body:block) => {
+    ($(ignore = $reason:literal;)? $(#[$meta:meta])* async fn $name:ident($kind:ident: Kind) $body:block) => {
         mod $name {
             #[allow(unused_imports)]
             use super::*;
 
             $(#[$meta])*
-            async fn check($db: $ty) $body
+            async fn check($kind: $crate::support::Kind) $body
 
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn sqlite() {
-                check($crate::support::TestDb::new($crate::support::Kind::Sqlite).await).await;
+            #[test]
+            $(#[ignore = $reason])?
+            fn sqlite() {
+                $crate::support::block_on(Box::pin(check($crate::support::Kind::Sqlite)));
             }
 
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn postgres() {
-                check($crate::support::TestDb::new($crate::support::Kind::Postgres).await).await;
+            #[test]
+            #[ignore = "requires PostgreSQL"]
+            fn postgres() {
+                $crate::support::block_on(Box::pin(check($crate::support::Kind::Postgres)));
             }
 
-            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn mariadb() {
-                check($crate::support::TestDb::new($crate::support::Kind::MariaDb).await).await;
+            #[test]
+            #[ignore = "requires MariaDB"]
+            fn mariadb() {
+                $crate::support::block_on(Box::pin(check($crate::support::Kind::MariaDb)));
+            }
+        }
+    };
+    ($(ignore = $reason:literal;)? $(#[$meta:meta])* async fn $name:ident($db:ident: $ty:ty) $body:block) => {
+        $crate::support::each_database! {
+            $(ignore = $reason;)?
+            $(#[$meta])*
+            async fn $name(kind: Kind) {
+                let $db: $ty = $crate::support::TestDb::new(kind).await;
+                $body
             }
         }
     };

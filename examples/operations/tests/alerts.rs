@@ -117,6 +117,7 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "requires promtool"]
 async fn no_alert_fires_while_all_is_well() {
     let program = Program::start(&[]).await;
     let mut scrapes = Vec::new();
@@ -131,6 +132,7 @@ async fn no_alert_fires_while_all_is_well() {
 }
 
 #[tokio::test]
+#[ignore = "requires promtool"]
 async fn a_stopped_relay_is_told() {
     let program = Program::start(&["--trouble", "relay"]).await;
     let mut scrapes = Vec::new();
@@ -143,6 +145,7 @@ async fn a_stopped_relay_is_told() {
 }
 
 #[tokio::test]
+#[ignore = "requires promtool"]
 async fn a_poison_event_is_told_and_nothing_else() {
     let program = Program::start(&["--trouble", "poison"]).await;
     let mut scrapes = Vec::new();
@@ -155,6 +158,7 @@ async fn a_poison_event_is_told_and_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "requires promtool"]
 async fn a_backlog_that_grows_is_told() {
     let program = Program::start(&["--trouble", "backlog"]).await;
     let mut scrapes = vec![Some(program.above("outbox_pending_events", 1_000.0).await)];
@@ -169,6 +173,7 @@ async fn a_backlog_that_grows_is_told() {
 }
 
 #[tokio::test]
+#[ignore = "requires promtool"]
 async fn a_program_that_has_gone_is_told() {
     let program = Program::start(&[]).await;
     let mut scrapes = vec![Some(program.scrape().await)];

@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     event::{RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT},
+    fault::{FaultPoint, reach},
     observe::span::{self, Instrument as _},
     store::{Tx, batch::Place, latest},
 };
@@ -138,6 +139,7 @@ impl<H: Dispatch> Deliver<H> {
     async fn apply_in_batch(&self, tx: &Tx, event: &Arc<RawEvent>) -> Result<Settled, Undone> {
         let (subject, more) = (subject(event, 1), false);
         let delivery = Delivery::new(Arc::clone(event), Arc::clone(&self.consumer), 1);
+        reach(FaultPoint::AfterInbox).await?;
         match self.hand_over(event, &delivery, tx).await {
             Ok(Ok(true)) => Ok(Settled::Applied { subject, more, in_turn: true }),
             Ok(Ok(false)) if self.unknown_types == UnknownTypes::Skip || event.ty == SKIPPED_EVENT => {

@@ -151,7 +151,14 @@ impl BenchDatabase {
                    n / {aggregates} + 1, 'bench.raised', 1, \
                    json_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', 0 FROM s"
             ),
-            DatabaseKind::MariaDb => return not_there(),
+            DatabaseKind::MariaDb => format!(
+                "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+                   schema_version, payload, headers, occurred_at) \
+                 SELECT concat('00000000-0000-7000-8000-', lpad(seq, 12, '0')), 'order', \
+                   lpad(seq % {aggregates}, 36, '0'), seq DIV {aggregates} + 1, 'bench.raised', 1, \
+                   json_object('by', seq, 'note', 'a payload of an ordinary size'), '{{}}', UTC_TIMESTAMP(6) \
+                 FROM seq_0_to_{events} WHERE seq < {events}"
+            ),
         };
         self.conn.execute_unprepared(&sql).await?;
         Ok(())
@@ -172,7 +179,11 @@ impl BenchDatabase {
                  SELECT CAST(aggregate_id AS INTEGER) % 64, event_id FROM outbox_events ORDER BY event_id",
                 "PRAGMA wal_checkpoint(TRUNCATE)",
             ],
-            DatabaseKind::MariaDb => return not_there(),
+            DatabaseKind::MariaDb => &[
+                "DELETE FROM outbox_pending",
+                "INSERT INTO outbox_pending (lane, event_id) \
+                 SELECT CAST(aggregate_id AS SIGNED) % 64, event_id FROM outbox_events ORDER BY event_id",
+            ],
         };
         let mut queued = 0;
         for statement in statements {

@@ -14,6 +14,7 @@ mod growth;
 mod latency;
 mod machine;
 mod order;
+mod overhead;
 mod producer;
 mod relay;
 mod report;
@@ -56,6 +57,8 @@ enum Suite {
     Evolution(evolution::EvolutionArguments),
     /// What one sample of all gauges costs beside a long backlog.
     Sample(sample::SampleArguments),
+    /// Measures idle CPU use and the delay caused by slow or scheduled events.
+    Overhead(overhead::OverheadArguments),
     /// A steady stream of events for a long time, while relays are killed: does anything grow?
     Soak(soak::SoakArguments),
     #[command(hide = true)]
@@ -92,6 +95,7 @@ impl Suite {
             Self::Growth(arguments) => (postgres, arguments.rounds.json),
             Self::Evolution(arguments) => (None, arguments.rounds.json),
             Self::Sample(arguments) => (Some(arguments.database), arguments.rounds.json),
+            Self::Overhead(arguments) => (postgres, arguments.rounds.json),
             Self::Soak(_) => (postgres, false),
             Self::SoakPart(_) | Self::LatencyPart { .. } | Self::Drain { .. } => return None,
         })
@@ -117,6 +121,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Growth(arguments) => Box::pin(growth::run(&arguments)).await,
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,
         Suite::Sample(arguments) => Box::pin(sample::run(&arguments)).await,
+        Suite::Overhead(arguments) => Box::pin(overhead::run(&arguments)).await,
         Suite::Soak(arguments) => Box::pin(soak::run(&arguments)).await,
         Suite::SoakPart(arguments) => Box::pin(soak::run_part(&arguments)).await,
         Suite::LatencyPart { url } => Box::pin(latency::relay(&url)).await,

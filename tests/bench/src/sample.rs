@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use outbox_runtime::operate::Sampler;
+use outbox_runtime::operate::{Sampler, backlog};
 use sea_orm::{ConnectionTrait as _, Statement};
 
 use crate::{
@@ -28,20 +28,24 @@ pub(crate) async fn run(arguments: &SampleArguments) -> Result<()> {
     db.fill_queue().await?;
     let sampler = Sampler::new(db.conn.clone());
     let count = Statement::from_string(db.conn.get_database_backend(), "SELECT count(*) FROM outbox_pending");
-    let once = async |side| {
-        let began = Instant::now();
-        match side {
-            Side::Ours => drop(sampler.sample().await?),
-            Side::Rival => drop(db.conn.query_one_raw(count.clone()).await?),
-        }
-        Ok(began.elapsed().as_secs_f64() * 1e6)
-    };
-    // The first of each reads from the disk.
-    once(Side::Ours).await?;
-    once(Side::Rival).await?;
-    let name = format!("{} pending events", arguments.events);
-    let mut case = Case::of_two("sample", name, "µs", "all gauges", "SELECT count(*)", Goal::AtMost(1.0));
-    case.measure(&arguments.rounds, once).await?;
-    case.print(&arguments.rounds);
+    for only_backlog in [false, true] {
+        let once = async |side| {
+            let began = Instant::now();
+            match side {
+                Side::Ours if only_backlog => drop(backlog(&db.conn).await?),
+                Side::Ours => drop(sampler.sample().await?),
+                Side::Rival => drop(db.conn.query_one_raw(count.clone()).await?),
+            }
+            Ok(began.elapsed().as_secs_f64() * 1e6)
+        };
+        // Warm the caches.
+        once(Side::Ours).await?;
+        once(Side::Rival).await?;
+        let name = format!("{} pending events", arguments.events);
+        let ours = if only_backlog { "operate::backlog" } else { "all gauges" };
+        let mut case = Case::of_two("sample", name, "µs", ours, "SELECT count(*)", Goal::AtMost(1.0));
+        case.measure(&arguments.rounds, once).await?;
+        case.print(&arguments.rounds);
+    }
     db.drop().await
 }

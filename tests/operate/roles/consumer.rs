@@ -84,6 +84,7 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn a_consumer_has_the_rights_that_it_needs() {
     assert_enough("outbox_consumer", applies, &["DELETE FROM processed_events"]).await;
     let all = async |stage: &Stage, program: &Login| {

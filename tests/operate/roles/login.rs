@@ -28,7 +28,7 @@ const PASSWORD: &str = "secret";
 #[derive(Debug)]
 pub struct Stage {
     pub db: TestDb,
-    /// The database's name.
+    /// The database's name, abbreviated because `MySQL` limits role names to 32 characters.
     name: String,
 }
 
@@ -64,7 +64,7 @@ async fn on_stage<T>(kind: Kind, with_optional: bool, test: impl AsyncFnOnce(&St
     let db = TestDb::new(kind).await;
     models::create_tables(&db).await;
     make_ledger(&db.conn).await;
-    let name = db.url.rsplit('/').next().unwrap().to_owned();
+    let name = db.url.rsplit('/').next().unwrap().replace("outbox_test_", "ot");
     let stage = Stage { db, name };
     stage.drop_roles().await;
     let statements = page::statements(page::RIGHTS, with_optional);
@@ -91,7 +91,8 @@ impl Stage {
 
     /// Logs in with the rights of these roles and no others, but for the tables of the user's own.
     pub async fn login(&self, roles: &[&str]) -> Login {
-        let login = format!("{}_as_{}", self.name, roles.concat().replace("outbox", ""));
+        let initials: String = roles.iter().map(|role| &role["outbox_".len()..][..1]).collect();
+        let login = format!("{}_as_{initials}", self.name);
         if self.db.kind == Kind::Postgres {
             self.db.run(&format!("CREATE ROLE {login} LOGIN PASSWORD '{PASSWORD}'")).await;
         } else {
@@ -109,14 +110,20 @@ impl Stage {
             self.db.run(&format!("GRANT USAGE ON SEQUENCE ledger_id_seq TO {holder}")).await;
         } else {
             self.db.run(&format!("GRANT {holder} TO {login}")).await;
-            self.db.run(&format!("SET DEFAULT ROLE {holder} FOR {login}")).await;
+            self.db.run(&format!("SET DEFAULT ROLE {holder} /*M! FOR */ /*!80000 TO */ {login}")).await;
         }
         self.connect(&login).await
     }
 
     /// The program of the book's example.
     pub async fn shop(&self) -> Login {
-        let heading = if self.db.kind == Kind::Postgres { "\n### On PostgreSQL\n" } else { "\n### On MariaDB\n" };
+        let heading = if self.db.kind == Kind::Postgres {
+            "\n### On PostgreSQL\n"
+        } else if self.db.is_mysql().await {
+            "\n### On MySQL\n"
+        } else {
+            "\n### On MariaDB\n"
+        };
         for statement in page::statements(heading, true) {
             self.db.run(&self.named(&statement)).await;
         }
@@ -152,14 +159,13 @@ impl Stage {
             }
             return;
         }
-        for (is_role, word) in [("N", "USER"), ("Y", "ROLE")] {
-            let all = format!(
-                "SELECT user FROM mysql.user WHERE is_role = '{is_role}' AND LEFT(user, {}) = '{name}_'",
-                name.len() + 1
-            );
-            for role in self.db.texts(&all).await {
-                self.db.run(&format!("DROP {word} {role}")).await;
-            }
+        let accounts = format!(
+            "SELECT concat(/*M! IF(is_role = 'Y', 'ROLE ', 'USER ') */ /*!80000 'USER ' */, CAST(user AS char)) \
+             FROM mysql.user WHERE LEFT(user, {}) = '{name}_'",
+            name.len() + 1
+        );
+        for account in self.db.texts(&accounts).await {
+            self.db.run(&format!("DROP {account}")).await;
         }
     }
 }

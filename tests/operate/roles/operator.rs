@@ -158,6 +158,7 @@ async fn cleans(stage: &Stage, db: &DatabaseConnection) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn an_operator_has_the_rights_that_it_needs() {
     let repairs = async |stage: &Stage, operator: &Login| {
         repairs_events(stage, &operator.db).await;

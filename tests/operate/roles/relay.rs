@@ -121,6 +121,7 @@ async fn skips(stage: &Stage, Login { db, .. }: &Login) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn a_relay_has_the_rights_that_it_needs() {
     let plain = async |stage: &Stage, program: &Login| {
         publishes(stage, program).await;

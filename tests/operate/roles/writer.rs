@@ -59,6 +59,7 @@ async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
 async fn a_writer_has_the_rights_that_it_needs() {
     assert_enough("outbox_writer", saves, &["SELECT answer FROM outbox_requests"]).await;
     let all = async |stage: &Stage, program: &Login| {

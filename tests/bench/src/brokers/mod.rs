@@ -84,13 +84,7 @@ async fn measure<W: Wire>(broker: &str, arguments: &BrokersArguments) -> Result<
             if way == Way::Published {
                 continue;
             }
-            let Some(wire) = W::start().await? else {
-                #[allow(clippy::print_stderr, reason = "no figure")]
-                {
-                    eprintln!("{broker} is left out: it does not run here. `tests/run` installs it.\n");
-                }
-                return database.drop().await;
-            };
+            let wire = W::start().await?;
             let rate = |took: Duration| f64::from(*events) / took.as_secs_f64();
             if way == Way::Client {
                 // The first takes longer, with some brokers half a second.

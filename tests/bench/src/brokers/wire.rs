@@ -40,8 +40,7 @@ pub(super) trait Wire: Sized {
     type Publisher: Publisher;
     type Source: Source;
 
-    /// `None`: it is not installed here.
-    async fn start() -> Result<Option<Self>>;
+    async fn start() -> Result<Self>;
     async fn publisher(&self) -> Result<Self::Publisher>;
     async fn source(&self) -> Result<Self::Source>;
     /// By the client alone, as safely as our publisher does it, and to a place of its own.
@@ -61,15 +60,15 @@ impl Wire for Nats {
     type Publisher = NatsPublisher;
     type Source = NatsSource;
 
-    async fn start() -> Result<Option<Self>> {
-        let Some(server) = Server::nats().await? else { return Ok(None) };
+    async fn start() -> Result<Self> {
+        let server = Server::nats().await?;
         let client = async_nats::connect(format!("127.0.0.1:{}", server.port)).await?;
         let context = jetstream::new(client.clone());
         for name in ["outbox", "client"] {
             let (name, subjects) = (name.to_owned(), vec![format!("{name}.*")]);
             context.create_stream(jetstream::stream::Config { name, subjects, ..Default::default() }).await?;
         }
-        Ok(Some(Self { client, context, _server: server }))
+        Ok(Self { client, context, _server: server })
     }
 
     async fn publisher(&self) -> Result<NatsPublisher> {
@@ -102,13 +101,13 @@ impl Wire for Redis {
     type Publisher = RedisPublisher;
     type Source = RedisSource;
 
-    async fn start() -> Result<Option<Self>> {
-        let Some(server) = Server::redis().await? else { return Ok(None) };
+    async fn start() -> Result<Self> {
+        let server = Server::redis().await?;
         let client = redis::Client::open(format!("redis://127.0.0.1:{}/", server.port))?;
         // Half a second unless told otherwise.
         let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(Duration::from_secs(30)));
         let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
-        Ok(Some(Self { client, connection, _server: server }))
+        Ok(Self { client, connection, _server: server })
     }
 
     async fn publisher(&self) -> Result<RedisPublisher> {
@@ -141,12 +140,10 @@ impl Wire for Rabbit {
     type Publisher = RabbitPublisher;
     type Source = RabbitSource;
 
-    async fn start() -> Result<Option<Self>> {
+    async fn start() -> Result<Self> {
         let server = env::var("OUTBOX_TEST_RABBITMQ").unwrap_or_else(|_| "127.0.0.1:5672".into());
         let port = server.rsplit_once(':').context("host and port")?.1.parse()?;
-        if !answers(port).await {
-            return Ok(None);
-        }
+        ensure!(answers(port).await, "cannot reach RabbitMQ at {server}; set OUTBOX_TEST_RABBITMQ");
         let (address, exchange) = (format!("amqp://guest:guest@{server}"), format!("bench-{}", Uuid::now_v7()));
         let connection = lapin::Connection::connect(&address, lapin::ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
@@ -162,7 +159,7 @@ impl Wire for Rabbit {
             let (queue, exchange, key) = (queue.as_str().into(), name.as_str().into(), key.as_str().into());
             channel.queue_bind(queue, exchange, key, with::QueueBindOptions::default(), none.clone()).await?;
         }
-        Ok(Some(Self { address, exchange, channel }))
+        Ok(Self { address, exchange, channel })
     }
 
     async fn publisher(&self) -> Result<RabbitPublisher> {
@@ -212,13 +209,13 @@ impl Wire for Kafka {
     type Publisher = KafkaPublisher;
     type Source = KafkaSource;
 
-    async fn start() -> Result<Option<Self>> {
-        let Some(server) = Server::kafka(&["outbox", "client"]).await? else { return Ok(None) };
+    async fn start() -> Result<Self> {
+        let server = Server::kafka(&["outbox", "client"]).await?;
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", format!("127.0.0.1:{}", server.port));
         // As our publisher sets them.
         let producer = config.clone().set("linger.ms", "0").set("enable.idempotence", "true").create()?;
-        Ok(Some(Self { config, producer, _server: server }))
+        Ok(Self { config, producer, _server: server })
     }
 
     async fn publisher(&self) -> Result<KafkaPublisher> {

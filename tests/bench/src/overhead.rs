@@ -1,0 +1,100 @@
+//! Measures a relay's CPU use while idle, and the delay caused by events that it cannot publish yet.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result};
+use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
+use sea_orm::ConnectionTrait as _;
+use tokio::{sync::watch, time::sleep};
+
+use crate::{
+    database::{BenchDatabase, DatabaseKind},
+    report::{Case, GIVEN, Goal, Rounds, Side},
+};
+
+/// Number of publishable events queued behind the blocked ones.
+const READY: u32 = 1_000;
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct OverheadArguments {
+    /// Duration of each idle measurement, in seconds.
+    #[arg(long, default_value_t = 15, default_value_if("quick", GIVEN, "1"))]
+    seconds: u64,
+    /// Number of blocked events. Half belong to one slow aggregate and half are scheduled for later.
+    #[arg(long, default_value_t = 40_000, default_value_if("quick", GIVEN, "2000"))]
+    blocked: u32,
+    #[command(flatten)]
+    pub(crate) rounds: Rounds,
+}
+
+/// Takes 100 ms per event of the aggregate `slow`, and counts all other events.
+#[derive(Clone, Default)]
+struct Counting(watch::Sender<u32>);
+
+impl Publisher for Counting {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        if event.context.aggregate_id == "slow" {
+            sleep(Duration::from_millis(100)).await;
+        } else {
+            self.0.send_modify(|count| *count += 1);
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn run(arguments: &OverheadArguments) -> Result<()> {
+    let OverheadArguments { seconds, blocked, rounds } = arguments;
+    let mut case = Case::of_two("overhead", "idle".into(), "CPU µs", "relay", "one core", Goal::AtMost(0.01));
+    let db = BenchDatabase::make(DatabaseKind::Postgres).await?;
+    let relay = Relay::builder(db.conn.clone(), Counting::default()).start().await?;
+    relay.status().wait_for(|status| status.caught_up).await?;
+    for _ in 0..rounds.number {
+        let (began, used) = (Instant::now(), cpu_micros()?);
+        sleep(Duration::from_secs(*seconds)).await;
+        case.record(Side::Ours, cpu_micros()? - used);
+        case.record(Side::Rival, began.elapsed().as_secs_f64() * 1e6);
+    }
+    case.print(rounds);
+    relay.stop().await?;
+    db.drop().await?;
+
+    let name = format!("{READY} events behind {blocked} others in one lane");
+    let mut case = Case::of_two("overhead", name, "ms", "others blocked", "others publishable", Goal::Stated);
+    case.measure(rounds, async |side| drain_millis(*blocked, side == Side::Ours).await).await?;
+    case.print(rounds);
+    Ok(())
+}
+
+/// Returns the CPU time of this process's live threads. `/proc/self/stat` is too coarse for an idle process.
+fn cpu_micros() -> Result<f64> {
+    fs::read_dir("/proc/self/task")?.try_fold(0.0, |sum, thread| {
+        let statistics = fs::read_to_string(thread?.path().join("schedstat"))?;
+        Ok(sum + statistics.split(' ').next().context("schedstat is empty")?.parse::<f64>()? / 1e3)
+    })
+}
+
+/// Returns the time until the relay has published the [`READY`] events that are queued behind `ahead` others.
+async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
+    let db = BenchDatabase::with_lanes::<1>(DatabaseKind::Postgres).await?;
+    let (total, blocked) = (ahead + READY, if are_blocked { ahead } else { 0 });
+    db.fill_log(total, total).await?;
+    let queue = format!(
+        "INSERT INTO outbox_pending (lane, event_id, available_at) \
+         SELECT 0, event_id, CASE WHEN n >= {blocked} / 2 AND n < {blocked} THEN now() + interval '1 hour' END \
+         FROM outbox_events, CAST(aggregate_id AS bigint) n ORDER BY n; \
+         UPDATE outbox_events SET aggregate_id = 'slow', aggregate_sequence = aggregate_id::bigint + 1 \
+         WHERE aggregate_id::bigint < {blocked} / 2; \
+         ANALYZE outbox_events, outbox_pending"
+    );
+    db.conn.execute_unprepared(&queue).await?;
+    let (publisher, began) = (Counting::default(), Instant::now());
+    let relay = Relay::builder(db.conn.clone(), publisher.clone()).start().await?;
+    publisher.0.subscribe().wait_for(|count| *count >= total - blocked).await?;
+    let elapsed = began.elapsed();
+    relay.stop().await?;
+    db.drop().await?;
+    Ok(elapsed.as_secs_f64() * 1e3)
+}

@@ -1,0 +1,154 @@
+//! Kafka fixture: a new topic on an external cluster, on `tansu`, or on librdkafka's mock cluster.
+
+use std::{env, sync::mpsc, thread, time::Duration};
+
+use outbox_runtime::{
+    BoxError, KafkaPublisher, KafkaSource,
+    rdkafka::{
+        ClientConfig,
+        admin::{AdminClient, AdminOptions, NewTopic, TopicReplication},
+        client::DefaultClientContext,
+        mocking::MockCluster,
+    },
+    testing::conformance::Broker,
+};
+use tokio::sync::oneshot;
+use uuid::Uuid;
+
+use crate::support::{
+    server::{Server, Software, tansu},
+    signal::Signal,
+};
+
+const PARTITIONS: i32 = 3;
+
+pub struct Kafka {
+    bootstrap_servers: String,
+    topic: String,
+    cluster: Cluster,
+}
+
+enum Cluster {
+    /// Controlled by another process.
+    External,
+    Tansu(Box<Server>),
+    /// `MockCluster` is not `Send`, so a thread owns it. Each message sets whether the broker is available.
+    Mock(mpsc::Sender<(bool, oneshot::Sender<()>)>),
+}
+
+impl Kafka {
+    /// Creates a topic on the cluster at `OUTBOX_TEST_KAFKA`, or on a private broker if that is not set.
+    pub async fn start() -> Self {
+        match env::var("OUTBOX_TEST_KAFKA") {
+            Ok(servers) => Self::create_topic(servers, Cluster::External).await,
+            Err(_) => Self::private().await,
+        }
+    }
+
+    /// Starts a broker that the test may interrupt.
+    pub async fn private() -> Self {
+        if tansu().is_none() {
+            return Self::mock().await;
+        }
+        let server = Server::start(Software::Kafka).await;
+        Self::create_topic(format!("127.0.0.1:{}", server.port), Cluster::Tansu(Box::new(server))).await
+    }
+
+    async fn mock() -> Self {
+        const TOPIC: &str = "outbox";
+        let (control, requests) = mpsc::channel::<(bool, oneshot::Sender<()>)>();
+        let (started, address) = oneshot::channel();
+        thread::spawn(move || {
+            let cluster = MockCluster::new(1).unwrap();
+            cluster.create_topic(TOPIC, PARTITIONS, 1).unwrap();
+            started.send(cluster.bootstrap_servers()).unwrap();
+            for (is_available, done) in requests {
+                if is_available { cluster.broker_up(1) } else { cluster.broker_down(1) }.unwrap();
+                done.send(()).unwrap();
+            }
+        });
+        Self { bootstrap_servers: address.await.unwrap(), topic: TOPIC.into(), cluster: Cluster::Mock(control) }
+    }
+
+    async fn create_topic(bootstrap_servers: String, cluster: Cluster) -> Self {
+        let kafka = Self { bootstrap_servers, topic: format!("outbox-test-{}", Uuid::new_v4()), cluster };
+        let admin: AdminClient<DefaultClientContext> = kafka.config().create().unwrap();
+        // -1 selects the cluster's default replication factor.
+        let topic = NewTopic::new(&kafka.topic, PARTITIONS, TopicReplication::Fixed(-1));
+        let options = AdminOptions::new().request_timeout(Some(Duration::from_secs(30)));
+        let created = admin.create_topics([&topic], &options).await;
+        created.unwrap_or_else(|error| panic!("cannot reach {}: {error}", kafka.bootstrap_servers)).remove(0).unwrap();
+        kafka
+    }
+
+    /// Connects a child process to the [`destination`](Self::destination) of its parent.
+    pub fn at(destination: &str) -> Self {
+        let (servers, topic) = destination.rsplit_once('/').unwrap();
+        Self { bootstrap_servers: servers.into(), topic: topic.into(), cluster: Cluster::External }
+    }
+
+    /// Returns `bootstrap_servers/topic`.
+    pub fn destination(&self) -> String {
+        format!("{}/{}", self.bootstrap_servers, self.topic)
+    }
+
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the source of consumer instance 0 or 1. Together they cover all partitions.
+    pub fn part(&self, nth: usize) -> KafkaSource {
+        KafkaSource::assign(self.config(), "orders", &self.topic, if nth == 0 { 0..2 } else { 2..PARTITIONS }).unwrap()
+    }
+
+    pub fn config(&self) -> ClientConfig {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", &self.bootstrap_servers);
+        config.set("topic.metadata.refresh.interval.ms", "1000");
+        config
+    }
+
+    async fn set_available(&self, is_available: bool) -> Result<(), BoxError> {
+        match &self.cluster {
+            Cluster::External => return Err("cannot interrupt an external cluster; use `Kafka::private`".into()),
+            // It stores messages in memory, so a restart would lose them.
+            Cluster::Tansu(server) => server.signal(if is_available { Signal::CONT } else { Signal::STOP }),
+            Cluster::Mock(control) => {
+                let (done, applied) = oneshot::channel();
+                control.send((is_available, done))?;
+                applied.await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Broker for Kafka {
+    type Publisher = KafkaPublisher;
+    type Source = KafkaSource;
+
+    async fn publisher(&self) -> Result<KafkaPublisher, BoxError> {
+        let (mut config, topic) = (self.config(), self.topic.clone());
+        config.set("message.timeout.ms", "5000");
+        let publisher = KafkaPublisher::new(config)?;
+        // The mock cluster has the default topic, which keeps that default under test.
+        Ok(if matches!(self.cluster, Cluster::Mock(_)) { publisher } else { publisher.topic(move |_| topic.clone()) })
+    }
+
+    async fn source(&self, group: &str) -> Result<KafkaSource, BoxError> {
+        // Assign the partitions directly, because joining a group takes 30 seconds on tansu.
+        Ok(KafkaSource::assign(self.config(), group, &self.topic, 0..PARTITIONS)?)
+    }
+
+    async fn interrupt(&self) -> Result<bool, BoxError> {
+        self.set_available(false).await.map(|()| true)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        self.set_available(true).await
+    }
+
+    fn too_large(&self) -> Option<usize> {
+        Some(1 << 20)
+    }
+}

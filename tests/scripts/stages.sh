@@ -1,0 +1,196 @@
+# shellcheck shell=bash
+# Defines the stages. Sourced by tests/run, which calls each one in a subshell.
+
+DEFAULT_STAGES=(build unit ui integration doctests examples)
+FULL_STAGES=(versions kafka crash-matrix crash-mutations drills randomized model features benchmarks plain)
+
+# nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
+CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
+UI='package(outbox-ui-tests)'
+MODEL='package(outbox-model)'
+CRASH_MATRIX='test(=crash::matrix)'
+CRASH_MUTATIONS='test(/^crash::broken::/)'
+LOAD='test(/^drill::(alarm::estimate|backlog|crowd|held|killed|outage|released::followers|sweep)|^brokers::(killed|replicated)/)'
+BROKERS='test(/^brokers::/)'
+SEPARATE="($UI | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
+
+# Every build selects the same packages and features, so that Cargo compiles each dependency once.
+EVERYTHING=(--workspace --all-features --locked)
+
+# Usage: nextest FILTER [OPTION...]
+nextest() {
+  local options=("${@:2}")
+  [[ ${options[*]} == *--run-ignored* ]] || options+=(--run-ignored all)
+  # The tests spend much of their time waiting for timers and servers.
+  TMPDIR=$SCRATCH NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) * 3))} \
+    cargo nextest run --cargo-profile dev "${EVERYTHING[@]}" "${options[@]}" \
+    -E "($1) & (${filter:-all()}) - $CHILD_PROGRAMS"
+}
+
+# Runs a command with a time limit and shows its output only if it fails.
+run_quietly() {
+  local started=$SECONDS
+  timeout 300 "$@" &>"$SCRATCH/output" || { cat "$SCRATCH/output" >&2; die "command failed: $*"; }
+  echo "${*##*/}: $((SECONDS - started)) s"
+}
+
+stage_lint() {
+  cargo fmt --all --check
+  cargo clippy --quiet "${EVERYTHING[@]}" --all-targets -- -D warnings
+}
+
+# Builds the API documentation and the guide. Warnings and broken links are errors.
+stage_docs() {
+  RUSTDOCFLAGS=-Dwarnings cargo doc --quiet "${EVERYTHING[@]}" --lib --no-deps
+  require_crate mdbook@0.5.4 --no-default-features --features search
+  require_crate hyperlink@0.3.2
+  rm -rf target/book
+  run_quietly mdbook build book
+  if grep -E '^ *(WARN|ERROR)' "$SCRATCH/output"; then die "mdbook reported warnings"; fi
+  hyperlink target/book --check-anchors --sources book/src
+}
+
+stage_build() {
+  # Selecting outbox-macros would build it, and then its dependents, with other settings than the tests use.
+  cargo build --quiet "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
+}
+
+# The tests of plain `cargo test`. No server is configured, so a test that needs one fails.
+stage_unit() {
+  unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
+  nextest "not $SEPARATE" --run-ignored default
+}
+
+stage_ui() { nextest "$UI"; }
+
+stage_integration() {
+  require_services
+  nextest "not $SEPARATE" --run-ignored only
+}
+
+# Runs only the crash cases of `integration`, and prints the result of each.
+stage_crash() {
+  require_services
+  nextest 'test(=crash::fixed_cases)' --no-capture
+}
+
+stage_doctests() { cargo test --quiet --profile dev "${EVERYTHING[@]}" --doc; }
+
+# Usage: quickstart sqlite|postgres|mysql [--uninterrupted]
+quickstart() {
+  local database=outbox_test_${BASHPID}_0 url
+  case $1 in
+    sqlite) url='sqlite://quickstart.db?mode=rwc' ;;
+    postgres) postgres_sql -c "CREATE DATABASE $database"; url=$OUTBOX_TEST_POSTGRES/$database ;;
+    mysql) mysql_sql -e "CREATE DATABASE $database"; url=$OUTBOX_TEST_MARIADB/$database ;;
+  esac
+  TMPDIR=$SCRATCH tests/scripts/quickstart "$url" "${@:2}"
+}
+
+stage_examples() {
+  stage_build
+  require_packages nats-server:nats-server curl:curl
+  require_databases
+  for example in axum-service bring-your-own-broker external-api replay; do
+    run_quietly "$CARGO_TARGET_DIR/debug/$example"
+  done
+  local status=0
+  quickstart sqlite &
+  tests/scripts/orders || status=$?
+  wait $!
+  return "$status"
+}
+
+# Repeats the server tests and the quickstart on MySQL 8.4, PostgreSQL 18 and RabbitMQ 4.
+stage_versions() {
+  unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
+  require_conda_package mysql-server=8.4.2 OUTBOX_TEST_MYSQL_PREFIX
+  require_conda_package postgresql=18.6 OUTBOX_TEST_POSTGRES_PREFIX
+  require_conda_package rabbitmq-server=4.2.5 OUTBOX_TEST_RABBITMQ_PREFIX
+  stage_build
+  require_services
+  nextest "all() - $CRASH_MATRIX - $CRASH_MUTATIONS - ($BROKERS & test(/kafka|nats|redis/))" --run-ignored only
+  [[ -z $filter ]] || return 0
+  for database in sqlite postgres mysql; do quickstart "$database" --uninterrupted; done
+}
+
+stage_kafka() {
+  require_tansu
+  require_services
+  nextest "$BROKERS & test(kafka)"
+}
+
+stage_crash_matrix() {
+  require_tansu
+  require_services
+  nextest "$CRASH_MATRIX" --profile full --no-capture
+}
+
+stage_crash_mutations() {
+  require_services
+  nextest "$CRASH_MUTATIONS" --profile full --no-capture
+}
+
+stage_drills() {
+  require_tansu
+  require_services
+  OUTBOX_TEST_FULL=1 nextest "$LOAD | test(/^drill::/)" --profile full --test-threads 2
+}
+
+# Each repetition draws new seeds.
+stage_randomized() {
+  require_databases
+  nextest 'test(/^line::invariants|^save::model/)' --stress-count 10
+}
+
+stage_model() { nextest "$MODEL" --profile full; }
+
+# Checks each feature and each example without the features that the rest of the workspace enables.
+stage_features() {
+  for features in {sqlite,postgres,mysql}{,\,tracing} sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http}; do
+    echo "$features"
+    cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
+  done
+  for example in examples/*; do
+    echo "$example"
+    cargo clippy --quiet -p "${example#*/}" -- -D warnings
+  done
+}
+
+# Checks that the benchmarks run. Their figures are meaningless in a debug build.
+stage_benchmarks() {
+  stage_build
+  require_tansu
+  require_services
+  for suite in producer relay latency growth consumer upcast brokers sample overhead; do
+    run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
+    grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
+  done
+}
+
+# Unlike `unit`, this uses the default features and runs all tests of a binary in one process.
+stage_plain() {
+  unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
+  TMPDIR=$SCRATCH cargo test --quiet --locked --no-fail-fast
+}
+
+# Used by `tests/run -E EXPR`.
+stage_filtered() {
+  stage_build
+  require_services
+  nextest 'all()'
+}
+
+stage_coverage() {
+  cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
+  require_services
+  cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
+    -E "(${filter:-all()}) - $UI - $MODEL - $CRASH_MATRIX - $CHILD_PROGRAMS"
+  # A killed process can leave a corrupt profile.
+  cargo llvm-cov report --summary-only --failure-mode all
+}
+
+stage_soak() {
+  require_databases
+  cargo run --release -p outbox-bench -- soak --minutes "${minutes:?}"
+}

@@ -1,0 +1,98 @@
+# shellcheck shell=bash
+# Installs tools and manages the cache. Sourced by tests/run.
+
+if [[ ${OUTBOX_TEST_CACHE:-} ]]; then
+  CACHE=$(realpath -m "$OUTBOX_TEST_CACHE")
+elif ((EUID == 0)); then
+  # PostgreSQL refuses to run as root, and other users cannot read root's home directory.
+  CACHE=/var/cache/outbox-tests
+else
+  CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/outbox-tests
+fi
+TOOLS=$CACHE/tools
+PATH=$PATH:/usr/sbin
+
+die() {
+  echo "error: $*" >&2
+  exit 1
+}
+
+# Installs missing Debian packages. Each argument is PACKAGE:PROBE, where PROBE is a command or an absolute path pattern.
+require_packages() {
+  local entry probe missing=() sudo=()
+  for entry; do
+    probe=${entry#*:}
+    if [[ $probe == /* ]]; then compgen -G "$probe"; else command -v "$probe"; fi >/dev/null || missing+=("${entry%%:*}")
+  done
+  ((${#missing[@]})) || return 0
+  command -v apt-get >/dev/null || die "install the equivalents of these Debian packages: ${missing[*]}"
+  echo "Installing system packages with apt-get: ${missing[*]}"
+  ((EUID == 0)) || sudo=(sudo)
+  "${sudo[@]}" apt-get update -qq
+  "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# Runs COMMAND... to create DIRECTORY, unless an earlier installation completed.
+install_once() {
+  local directory=$1
+  [[ ! -e $directory/.installed ]] || return 0
+  echo "Installing ${directory##*/} in $TOOLS"
+  rm -rf "$directory"
+  "${@:2}"
+  touch "$directory/.installed"
+}
+
+# Adds the binaries of NAME@VERSION to PATH. Further arguments go to `cargo install`.
+require_crate() {
+  local root=$TOOLS/${1/@/-}
+  install_once "$root" env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=0 CARGO_INCREMENTAL=0 \
+    cargo install --quiet --locked --debug --root "$root" "$@"
+  PATH=$root/bin:$PATH
+}
+
+require_micromamba() {
+  command -v micromamba >/dev/null ||
+    die "the versions stage installs its servers with micromamba, which is not on PATH; see https://mamba.readthedocs.io"
+}
+
+# Installs NAME=VERSION from conda-forge and exports its prefix as VARIABLE.
+require_conda_package() {
+  local prefix=$TOOLS/${1/=/-}
+  install_once "$prefix" micromamba create --quiet --yes --prefix "$prefix" --override-channels -c conda-forge "$1"
+  export "$2=$prefix"
+}
+
+require_cloudevents_sdk() {
+  local version=2.2.0
+  require_packages python3-pip:pip3
+  export OUTBOX_TEST_PYTHON=$TOOLS/cloudevents-$version
+  install_once "$OUTBOX_TEST_PYTHON" env PIP_ROOT_USER_ACTION=ignore \
+    pip3 install --quiet --disable-pip-version-check --no-warn-conflicts \
+    --target "$OUTBOX_TEST_PYTHON" "cloudevents==$version"
+}
+
+# Makes the Kafka tests use tansu instead of librdkafka's mock cluster.
+require_tansu() {
+  require_crate tansu@0.6.0 --features dynostore
+  OUTBOX_TEST_TANSU=$(command -v tansu)
+  export OUTBOX_TEST_TANSU
+}
+
+prepare_build() {
+  command -v cargo >/dev/null || die "cargo is not on PATH; install Rust from https://rustup.rs"
+  require_packages gcc:cc g++:c++ make:make git:git python3:python3
+  cargo nextest --version &>/dev/null || require_crate cargo-nextest@0.9.143
+
+  # librdkafka's makefile ignores Cargo's profile and uses `-g -O2`, which takes minutes. Replace those flags.
+  export GNUMAKEFLAGS='CPPFLAGS=-fPIC\ -I.'
+
+  CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$CACHE/target}")
+  export CARGO_TARGET_DIR
+  # Cargo compares modification times, so it could take another checkout's artifacts for current ones.
+  local owner=$CARGO_TARGET_DIR/checkout
+  if [[ -e $owner && $(<"$owner") != "$PWD" ]]; then
+    cargo clean --quiet --workspace
+  fi
+  mkdir -p "$CARGO_TARGET_DIR"
+  echo "$PWD" >"$owner"
+}
