@@ -2,7 +2,7 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions kafka crash-matrix crash-mutations drills randomized model features benchmarks plain)
+FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized model features benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -11,6 +11,9 @@ MODEL='package(outbox-model)'
 CRASH_MATRIX='test(=crash::matrix)'
 CRASH_MUTATIONS='test(/^crash::broken::/)'
 LOAD='test(/^drill::(alarm::estimate|backlog|crowd|held|killed|outage|released::followers|sweep)|^brokers::(killed|replicated)/)'
+# High-volume tests that the default tier runs on fewer databases.
+LOAD+=' | test(/^(line::invariants|save::model)::.*::mariadb$/)'
+LOAD+=' | test(/^relay::(replay::v7_one_bad_row|load::what_is_due).*::(postgres|mariadb)$/)'
 BROKERS='test(/^brokers::/)'
 SEPARATE="($UI | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
 
@@ -101,16 +104,24 @@ stage_examples() {
   return "$status"
 }
 
-# Repeats the server tests and the quickstart on MySQL 8.4, PostgreSQL 18 and RabbitMQ 4.
-stage_versions() {
+select_recent_versions() {
   unset OUTBOX_TEST_POSTGRES OUTBOX_TEST_MARIADB OUTBOX_TEST_RABBITMQ
   require_conda_package mysql-server=8.4.2 OUTBOX_TEST_MYSQL_PREFIX
   require_conda_package postgresql=18.6 OUTBOX_TEST_POSTGRES_PREFIX
   require_conda_package rabbitmq-server=4.2.5 OUTBOX_TEST_RABBITMQ_PREFIX
+}
+
+stage_versions() {
+  select_recent_versions
   stage_build
   require_services
   nextest "all() - $CRASH_MATRIX - $CRASH_MUTATIONS - ($BROKERS & test(/kafka|nats|redis/))" --run-ignored only
-  [[ -z $filter ]] || return 0
+}
+
+stage_quickstart() {
+  select_recent_versions
+  stage_build
+  require_databases
   for database in sqlite postgres mysql; do quickstart "$database" --uninterrupted; done
 }
 
@@ -140,7 +151,7 @@ stage_drills() {
 # Each repetition draws new seeds.
 stage_randomized() {
   require_databases
-  nextest 'test(/^line::invariants|^save::model/)' --stress-count 10
+  nextest 'test(/^line::invariants|^save::model|^relay::cleanup::of_random/)' --stress-count 10
 }
 
 stage_model() { nextest "$MODEL" --profile full; }

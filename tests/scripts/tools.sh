@@ -52,7 +52,7 @@ require_crate() {
 
 require_micromamba() {
   command -v micromamba >/dev/null ||
-    die "the versions stage installs its servers with micromamba, which is not on PATH; see https://mamba.readthedocs.io"
+    die "micromamba is required to install MySQL 8.4, PostgreSQL 18 and RabbitMQ 4; see https://mamba.readthedocs.io"
 }
 
 # Installs NAME=VERSION from conda-forge and exports its prefix as VARIABLE.
