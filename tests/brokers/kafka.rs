@@ -130,6 +130,11 @@ impl Broker for Kafka {
     async fn publisher(&self) -> Result<KafkaPublisher, BoxError> {
         let (mut config, topic) = (self.config(), self.topic.clone());
         config.set("message.timeout.ms", "5000");
+        if tansu().is_some() {
+            // tansu 0.6.0 skips the rest of a record batch when a consumer resumes inside it (`fetch` in its
+            // `dynostore.rs`). The tests on the mock cluster keep batching enabled.
+            config.set("batch.num.messages", "1");
+        }
         let publisher = KafkaPublisher::new(config)?;
         // The mock cluster has the default topic, which keeps that default under test.
         Ok(if matches!(self.cluster, Cluster::Mock(_)) { publisher } else { publisher.topic(move |_| topic.clone()) })

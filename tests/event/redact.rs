@@ -151,6 +151,7 @@ enum Border {
 
 /// One thread: the subscriber is this thread's.
 #[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
 async fn a_handler_sees_it_and_no_log_line_and_no_error_in_a_table_does() {
     let lines = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt()

@@ -40,6 +40,7 @@ fn spans<'s>(all: &'s [SpanData], name: &str) -> Vec<&'s SpanData> {
 }
 
 #[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
 async fn a_request_and_what_follows_from_it_are_one_trace() {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();

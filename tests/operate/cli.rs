@@ -333,6 +333,7 @@ each_database! {
 }
 
 each_database! {
+    ignore = "arms a process-wide fault; requires nextest";
     async fn cleanup_that_fails_half_way_says_how_far_it_was(db: TestDb) {
         models::create_tables(&db).await;
         fill(&db, Filling::new(1, 10, 150)).await;

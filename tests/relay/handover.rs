@@ -47,6 +47,7 @@ each_database! {
 }
 
 each_database! {
+    ignore = "arms a process-wide fault; requires nextest";
     async fn stop_ends_the_holds_of_what_was_published_though_the_database_fails_once(db: TestDb) {
         models::create_tables(&db).await;
         let ids = orders(&db, 10, 3).await;

@@ -197,6 +197,7 @@ each_database! {
 }
 
 each_database! {
+    ignore = "arms a process-wide fault; requires nextest";
     /// The answer to a hold is lost, so the relay writes it once more.
     async fn a_hold_that_is_written_twice_takes_back_no_repair(db: TestDb) {
         let event_id = unlucky(&db).await;

@@ -135,6 +135,7 @@ impl Sink {
 
 /// One thread: the subscriber is this thread's.
 #[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
 async fn a_root_dropped_with_events_that_were_never_saved_is_warned_of() {
     let sink = Sink::default();
     let writer = sink.clone();
