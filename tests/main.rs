@@ -25,22 +25,22 @@
     reason = "a test fails by panicking, and tells a story from top to bottom"
 )]
 
-mod models;
+mod fixtures;
 mod support;
 
+mod admin;
+mod aggregate;
 #[cfg(feature = "brokers")]
 mod brokers;
-mod consume;
+mod consumer;
 #[cfg(feature = "brokers")]
 mod crash;
 mod drill;
+mod end_to_end;
 mod event;
-mod evolve;
 mod guide;
-mod line;
-mod operate;
 mod reference;
 mod relay;
 mod rooms;
-mod save;
+mod schema;
 mod store;

@@ -11,11 +11,13 @@ pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
-pub use crate::aggregate::generated::*;
 #[cfg(feature = "testing")]
 pub use crate::event::schema_of;
-use crate::event::{self, BoxError, DecodeError, Payload, RawEvent, UpcastFrom};
-pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
+pub use crate::{__describe_event as describe_event, aggregate::generated::*, event::EventSetDescriptor};
+use crate::{
+    event,
+    event::{BoxError, DecodeError, Payload, RawEvent, UpcastFrom},
+};
 
 /// A payload whose struct is gone.
 pub type Json = serde_json::Value;

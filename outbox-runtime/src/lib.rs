@@ -81,7 +81,7 @@
 //! | `opentelemetry` | one trace from `emit` to the consumer's handler, through the headers of the event |
 //! | `metrics` | counters, histograms and gauges through the `metrics` facade |
 //! | `cli` | the command line `outbox`, also to mount in a program of one's own |
-//! | `testing` | for tests: the lock of schemas (`evolve`), and tools for tests of your own (`testing`) |
+//! | `testing` | for tests: the lock of schemas (`schema`), and tools for tests of your own (`testing`) |
 
 // Some values are made for the log only.
 #![cfg_attr(not(feature = "tracing"), allow(unused_variables, clippy::match_same_arms))]
@@ -91,27 +91,31 @@ extern crate self as outbox_runtime;
 #[cfg(not(any(feature = "sqlite", feature = "postgres", feature = "mysql")))]
 compile_error!("outbox-runtime needs a database: switch on the feature `sqlite`, `postgres` or `mysql`");
 
+pub mod admin;
 mod aggregate;
+mod backoff;
 mod broker;
 #[cfg(feature = "cli")]
 pub mod cli;
-mod consume;
+mod consumer;
+mod db;
 mod event;
-#[cfg(feature = "testing")]
-pub mod evolve;
 mod fault;
-mod observe;
-pub mod operate;
+mod notify;
 pub mod prelude;
-mod publish;
 mod relay;
+pub mod replay;
+mod retention;
+#[cfg(feature = "testing")]
+pub mod schema;
 mod store;
+mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod waits;
+mod transport;
 
 #[cfg(feature = "metrics")]
-pub use observe::metrics;
+pub use telemetry::metrics;
 
 #[doc(hidden)]
 pub mod __private;
@@ -133,29 +137,41 @@ pub use aggregate::{
     OutboxTransaction, PendingEvent, RequestError, RequestKey, RootState, SaveError, Saved, StoredEvent, TxPolicy,
     save_all, transact, transact_once,
 };
+pub use backoff::RetryPolicy;
+#[cfg(feature = "http")]
+pub use broker::HttpPublisher;
+#[cfg(feature = "kafka")]
+pub use broker::KafkaPublisher;
+#[cfg(feature = "kafka")]
+pub use broker::KafkaSource;
+#[cfg(feature = "nats")]
+pub use broker::NatsPublisher;
+#[cfg(feature = "nats")]
+pub use broker::NatsSource;
 #[cfg(feature = "rabbitmq")]
 pub use broker::RabbitBroker;
-pub use broker::{BrokerError, PARTITIONS, partition_of};
-#[cfg(feature = "kafka")]
-pub use consume::KafkaSource;
-#[cfg(feature = "nats")]
-pub use consume::NatsSource;
 #[cfg(feature = "rabbitmq")]
-pub use consume::RabbitSource;
+pub use broker::RabbitPublisher;
+#[cfg(feature = "rabbitmq")]
+pub use broker::RabbitSource;
 #[cfg(feature = "redis")]
-pub use consume::RedisSource;
-pub use consume::{
-    Acknowledge, Acknowledged, CallError, Calls, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError,
-    Effects, Gap, HandlerError, Handlers, Incoming, MAX_RESPONSE, Missing, NoHandlers, On, OrderPolicy, Reconcile,
-    Reconciling, Source, SourceError, UnknownTypes,
+pub use broker::RedisPublisher;
+#[cfg(feature = "redis")]
+pub use broker::RedisSource;
+pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, partition_of};
+pub use consumer::{
+    CallError, Calls, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError, Effects, Gap, HandlerError,
+    Handlers, MAX_RESPONSE, Missing, NoHandlers, On, OrderPolicy, Reconcile, Reconciling, UnknownTypes,
 };
+pub use db::{StoreError, Tx, TxError};
 pub use event::{
     BoxError, CloudEventError, CloudEventMessage, CloudEvents, DecodeError, DomainEvent, Envelope, EventContext,
     EventDescriptor, EventOf, EventSet, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
     MAX_PAYLOAD_DEPTH, Payload, PayloadError, REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT,
     UpcastFrom, redacted,
 };
-pub use observe::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
+#[cfg(feature = "postgres")]
+pub use notify::{Notifier, NotifierError, NotifierStatus};
 /// Makes a struct with named fields an event that can be emitted.
 ///
 /// ```
@@ -224,27 +240,15 @@ pub use outbox_macros::EventSet;
 /// ```
 #[doc(inline)]
 pub use outbox_macros::aggregate;
-#[cfg(feature = "http")]
-pub use publish::HttpPublisher;
-#[cfg(feature = "kafka")]
-pub use publish::KafkaPublisher;
-#[cfg(feature = "nats")]
-pub use publish::NatsPublisher;
-#[cfg(feature = "rabbitmq")]
-pub use publish::RabbitPublisher;
-#[cfg(feature = "redis")]
-pub use publish::RedisPublisher;
-pub use publish::{BoxPublisher, LocalBus, LocalBusError, LocalSource, PublishError, Publisher, Router};
 pub use relay::{
     CleanupStatus, Notifications, PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus,
 };
-pub use store::{
-    ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupPace, DEFAULT_LANES, MAX_LANES, Retention, StoreError, Tx,
-    TxError, inbox_migrations, lane_of, migrations, outbox_migrations,
+pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupPace, Retention};
+pub use store::{DEFAULT_LANES, MAX_LANES, inbox_migrations, lane_of, migrations, outbox_migrations};
+pub use telemetry::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
+pub use transport::{
+    Acknowledge, Acknowledged, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
 };
-#[cfg(feature = "postgres")]
-pub use store::{Notifier, NotifierError, NotifierStatus};
-pub use waits::RetryPolicy;
 
 /// Compares the schemas of all events with their lock files: needs the feature `testing`.
 #[cfg(not(feature = "testing"))]

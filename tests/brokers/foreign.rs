@@ -1,13 +1,13 @@
 //! Messages that no outbox has published.
 
 use outbox_runtime::{
-    Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT, operate::parked,
+    Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT, admin::parked,
     testing::conformance::Broker as _,
 };
 
 use super::pair::Nats;
 use crate::{
-    consume::fixture::{Added, event},
+    consumer::fixture::{Added, event},
     support::{TestDb, each_database},
 };
 

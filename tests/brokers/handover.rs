@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::pair::Nats;
 use crate::{
-    consume::{
+    consumer::{
         fixture::{Added, add, event, make_ledger, within},
         shop::Gate,
     },

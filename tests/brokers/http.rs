@@ -17,8 +17,8 @@ use outbox_runtime::{BrokerError, HttpPublisher, PublishError, Publisher as _, R
 use standardwebhooks::Webhook;
 
 use crate::{
-    consume::fixture::event,
-    models,
+    consumer::fixture::event,
+    fixtures,
     relay::{orders, pending},
     support::{Kind, TestDb},
 };
@@ -136,7 +136,7 @@ async fn what_goes_wrong_tells_no_secret() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_is_honoured() {
     let db = TestDb::new(Kind::Sqlite).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 1, 1).await;
     let receiver = Receiver::start().await;
     receiver.answers(503, Some("2"));

@@ -7,7 +7,7 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use super::pair::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     drill::{child::Child, scale, tell},
-    models,
+    fixtures,
     relay::orders,
     support::{Kind, TestDb},
 };
@@ -44,7 +44,7 @@ async fn survives(broker: &str, port: u16, destination: &str) {
     tell(&format!("OUTBOX_TEST_SEED={seed}"));
     let mut chance = StdRng::seed_from_u64(seed);
     let (producer, consumer) = (TestDb::new(Kind::Postgres).await, TestDb::new(Kind::Postgres).await);
-    models::create_tables(&producer).await;
+    fixtures::create_tables(&producer).await;
     consumer.run("CREATE TABLE effects (nth bigserial PRIMARY KEY, aggregate_id text, sequence bigint)").await;
     let line = Line { broker, port: port.to_string(), destination, producer: &producer, consumer: &consumer };
     let (aggregates, of_each) = scale((250, 20), (5_000, 20));

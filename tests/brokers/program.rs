@@ -8,7 +8,7 @@ use outbox_runtime::{
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
 use super::pair::{Kafka, Nats, Rabbit, Redis};
-use crate::{drill::say, models::order::OrderEvent};
+use crate::{drill::say, fixtures::order::OrderEvent};
 
 fn setting(name: &str) -> String {
     env::var(format!("OUTBOX_CHILD_{name}")).unwrap()

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::pair::Kafka;
 use crate::{
-    consume::fixture::{Added, add, effects, event, make_ledger},
+    consumer::fixture::{Added, add, effects, event, make_ledger},
     support::{Kind, TestDb},
 };
 

@@ -8,7 +8,7 @@ use outbox_runtime::{
 use tokio::time::timeout;
 
 use super::pair::Redis;
-use crate::consume::fixture::event;
+use crate::consumer::fixture::event;
 
 async fn ask<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {
     let mut connection = redis.connection().await;

@@ -26,7 +26,7 @@ use super::{
     http::Receiver,
     pair::{Kafka, Rabbit},
 };
-use crate::consume::fixture::event;
+use crate::consumer::fixture::event;
 
 fn read(message: &Value) -> (BTreeMap<String, String>, Value) {
     let python = std::env::var("OUTBOX_TEST_PYTHON").expect("`tests/run` installs the SDK");

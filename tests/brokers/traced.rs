@@ -4,7 +4,7 @@ use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
 use outbox_runtime::{
     Consumer, Delivery, Relay, Tx,
-    operate::replay::{Replay, Selection},
+    replay::{Replay, Selection},
     testing::conformance::Broker,
 };
 use tracing::{Instrument as _, info_span};
@@ -13,7 +13,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::pair::{Kafka, Nats, Rabbit, Redis};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderEvent},
     },
@@ -28,7 +28,7 @@ async fn is_one_trace(broker: &impl Broker) {
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
     let db = TestDb::new(Kind::Sqlite).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let billing = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = billing.status();
     tokio::spawn(billing.run(broker.source("billing").await.unwrap()));

@@ -9,7 +9,7 @@ use std::{
 use sea_orm::EntityTrait as _;
 
 use super::{journal::Journal, stack::Stack};
-use crate::{models::order, support::TestDb};
+use crate::{fixtures::order, support::TestDb};
 
 /// Counted faults.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time
 use outbox_runtime::{
     BoxPublisher, CleanupPace, Consumer, DEFAULT_LANES, Delivery, Envelope, HandlerError, LocalBus, OrderPolicy,
     PublishError, Publisher, Relay, Retention, RetryPolicy, Source, Tx, TxPolicy,
-    operate::replay::{Replay, Selection},
+    replay::{Replay, Selection},
     testing::{
         conformance::Broker as _,
         fault::{Armed, Breakage, Fault, arm, break_promise},
@@ -22,7 +22,7 @@ use uuid::Uuid;
 use crate::{
     brokers::pair::{Kafka, Nats, Rabbit, Redis},
     drill::say,
-    models::order::{Order, OrderEvent},
+    fixtures::order::{Order, OrderEvent},
 };
 
 const AGGREGATES: u128 = 40;

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     brokers::pair::{Kafka, Nats, Rabbit, Redis},
-    models,
+    fixtures,
     support::{Kind, TestDb, link::Link, servers::DatabaseServer},
 };
 
@@ -112,7 +112,7 @@ impl Stack {
         if trouble != Trouble::Point(FaultPoint::DuringMigration) {
             producer.migrate().await;
         }
-        models::create_tables(&producer).await;
+        fixtures::create_tables(&producer).await;
         let consumer = if kind == Kind::Sqlite {
             producer.again()
         } else {

@@ -1,12 +1,12 @@
-//! `operate::backlog`: the figures of an alarm, on every database.
+//! `admin::backlog`: the figures of an alarm, on every database.
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, PublishError, operate};
+use outbox_runtime::{Envelope, PublishError, admin};
 
 use super::{Filling, fill, scale};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, quick},
     support::{
         Kind, TestDb, each_database,
@@ -16,8 +16,8 @@ use crate::{
 
 each_database! {
     async fn the_backlog_tells_what_waits_and_for_what(db: TestDb) {
-        models::create_tables(&db).await;
-        let nothing = operate::backlog(&db.conn).await.unwrap();
+        fixtures::create_tables(&db).await;
+        let nothing = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((nothing.pending, nothing.is_estimated, nothing.oldest, nothing.held), (0, false, None, 0));
         assert_eq!(nothing.lanes, Some(std::collections::BTreeMap::new()));
 
@@ -28,7 +28,7 @@ each_database! {
         let bad = ids[0].to_string();
         db.run(&format!("UPDATE outbox_events SET recorded_at = {hour} WHERE aggregate_id = '{bad}'")).await;
         let hour = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
-        let before = operate::backlog(&db.conn).await.unwrap();
+        let before = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((before.pending, before.held, before.quarantined, before.scheduled), (37, 0, 0, 0));
         assert!(hour(before.oldest) && !before.is_estimated, "{before:?}");
         assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
@@ -41,17 +41,17 @@ each_database! {
         publisher.recorder.wait_for(24).await;
         relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
         relay.stop().await.unwrap();
-        let after = operate::backlog(&db.conn).await.unwrap();
+        let after = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
         assert!(hour(after.oldest) && after.oldest_free.is_none(), "{after:?}");
         // What is scheduled is not late before its time.
         db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
-        assert_eq!(operate::backlog(&db.conn).await.unwrap().oldest, None);
+        assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
         // Afterwards only a relay is missing.
         let past = db.either("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
         db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
         db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
-        assert!(operate::backlog(&db.conn).await.unwrap().oldest_free.is_some());
+        assert!(admin::backlog(&db.conn).await.unwrap().oldest_free.is_some());
     }
 }
 
@@ -66,9 +66,9 @@ each_database! {
         };
         // Request an estimate early, so that a server which caches it fails the test.
         fill(&db, Filling::new(1, 10_000, 3)).await;
-        operate::backlog(&db.conn).await.unwrap();
+        admin::backlog(&db.conn).await.unwrap();
         fill(&db, Filling::new(20_000, 10_000, events / 10_000 - 3)).await;
-        let backlog = operate::backlog(&db.conn).await.unwrap();
+        let backlog = admin::backlog(&db.conn).await.unwrap();
         #[allow(clippy::cast_precision_loss, reason = "a ratio")]
         let ratio = backlog.pending as f64 / events as f64;
         assert!((1.0 / tolerance..=tolerance).contains(&ratio), "{backlog:?}");

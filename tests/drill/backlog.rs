@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use outbox_runtime::{Relay, operate};
+use outbox_runtime::{Relay, admin};
 
 use super::{Filling, assert_once_and_in_order, fill, tell};
 use crate::{
@@ -23,11 +23,11 @@ async fn a_backlog_of_200_000_raises_the_alarm_and_is_worked_off_in_order() {
     let pool = tap.pool(&db, 8).await;
     let relay = Relay::builder(pool.clone(), recorder.clone()).start().await.unwrap();
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
-    assert!(operate::backlog(&db.conn).await.unwrap().pending < ALERT);
+    assert!(admin::backlog(&db.conn).await.unwrap().pending < ALERT);
     relay.stop().await.unwrap();
 
     fill(&db, Filling::new(1, 2_000, EVENTS / 2_000)).await;
-    let alarm = operate::backlog(&db.conn).await.unwrap();
+    let alarm = admin::backlog(&db.conn).await.unwrap();
     assert!(alarm.pending > ALERT && alarm.is_estimated, "{alarm:?}");
     let waited = alarm.oldest.unwrap();
 
@@ -44,7 +44,7 @@ async fn a_backlog_of_200_000_raises_the_alarm_and_is_worked_off_in_order() {
     relay.status().wait_for(|status| status.caught_up && status.published == 200_000).await.unwrap();
     let (elapsed, statements) = (started.elapsed(), tap.take().len());
     relay.stop().await.unwrap();
-    let after = operate::backlog(&db.conn).await.unwrap();
+    let after = admin::backlog(&db.conn).await.unwrap();
     assert_eq!((after.pending, after.oldest, after.is_estimated), (0, None, false));
     assert_eq!(pending(&db).await, 0);
     let of = assert_once_and_in_order(&recorder.log());

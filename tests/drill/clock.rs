@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::{assert_in_order, child::Child};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, quick},
     support::{Kind, TestDb, publisher::Recorder},
 };
@@ -19,7 +19,7 @@ pub fn faked(offset: &str) -> Vec<(&'static str, String)> {
 }
 
 async fn a_wrong_clock_takes_nothing_over(db: TestDb, offset: &str, seconds: i64) {
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let lease = Duration::from_secs(4);
     let holder = quick(&db.conn, recorder.clone()).lease(lease).start().await.unwrap();

@@ -6,7 +6,7 @@ use rand::Rng as _;
 
 use super::{child::Child, scale};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, pending, quick},
     support::{Kind, TestDb, publisher::Recorder},
 };
@@ -14,7 +14,7 @@ use crate::{
 /// X4: it writes and relays; each start has a relay of another name.
 async fn a_killed_producer_leaves_nothing_behind(kind: Kind, kills: usize, all: i64) {
     let mut db = TestDb::new(kind).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let (mut sent, mut relays) = (HashSet::new(), HashSet::new());
     let each = (all / 2 / i64::try_from(kills).unwrap()).to_string();
     for _ in 0..kills {

@@ -12,7 +12,7 @@ use outbox_runtime::{Envelope, PublishError, Relay};
 
 use super::{assert_once_and_in_order, child::Child, scale, tell};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, pending},
     support::{
         Kind, TestDb,
@@ -27,7 +27,7 @@ const RELAYS: usize = 10;
 #[ignore = "requires PostgreSQL"]
 async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
     let judge = move |_: &Envelope| {

@@ -5,7 +5,7 @@ use std::{env, future::poll_fn, path::PathBuf, task::Poll, time::Duration};
 use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
 use sea_orm::{ConnectOptions, Database, sqlx::sqlite::SqliteJournalMode};
 
-use crate::models::order::Order;
+use crate::fixtures::order::Order;
 
 /// Says what it sends and what was taken, one line each.
 struct Aloud {

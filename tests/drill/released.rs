@@ -8,11 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, lane_of, operate::quarantine};
+use outbox_runtime::{Envelope, PublishError, admin::quarantine, lane_of};
 
 use super::{Filling, assert_once_and_in_order, fill, scale, tell, until};
 use crate::{
-    models::{self, tally::Tally},
+    fixtures::{self, tally::Tally},
     relay::{pending, quick},
     support::{
         Kind, TestDb, each_database,
@@ -36,13 +36,13 @@ fn refusing_while(is_bad: &Arc<AtomicBool>) -> Failing<impl Fn(&Envelope) -> Res
 /// The tally whose events were stored by hand, at its row.
 async fn tally(db: &TestDb) -> Tally {
     db.run("INSERT INTO tallies (id, total, paid) VALUES (1, 0, false)").await;
-    Tally::from(models::tally::Model { id: 1, total: 0, paid: false })
+    Tally::from(fixtures::tally::Model { id: 1, total: 0, paid: false })
 }
 
 each_database! {
     ignore = "load test";
     async fn followers_are_let_go_in_order_while_more_are_written(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let followers: i64 = scale(5_000, 100_000);
         let lane = i16::try_from(lane_of("tally", "1", 64).unwrap()).unwrap();
         fill(&db, Filling { lane: Some(lane), ..Filling::new(1, 1, followers + 1) }).await;
@@ -90,7 +90,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn a_read_that_has_seen_a_hold_strands_nothing_when_it_ends_after_the_release() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let lane = i16::try_from(lane_of("tally", "1", 64).unwrap()).unwrap();
     fill(&db, Filling { lane: Some(lane), ..Filling::new(1, 1, 50) }).await;
     let mut tally = tally(&db).await;

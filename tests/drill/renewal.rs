@@ -7,7 +7,7 @@ use std::{
 
 use super::{Slow, assert_once_and_in_order};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, pending, quick},
     support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
@@ -30,7 +30,7 @@ fn paced() -> (Slow<impl Fn(&outbox_runtime::Envelope) -> Option<Duration> + Clo
 #[ignore = "requires PostgreSQL"]
 async fn publishing_longer_than_the_lease_renews_it_in_one_statement_for_all_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 2, 200).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let (publisher, _) = paced();
@@ -55,7 +55,7 @@ async fn publishing_longer_than_the_lease_renews_it_in_one_statement_for_all_lan
 #[ignore = "requires PostgreSQL"]
 async fn a_lane_that_cannot_be_renewed_stops_before_the_next_send() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 2, 200).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let (publisher, sent) = paced();

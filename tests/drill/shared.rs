@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::assert_in_order;
 use crate::{
-    models,
+    fixtures,
     relay::{orders, patient, pending, quick},
     support::{
         Kind, TestDb,
@@ -18,7 +18,7 @@ use crate::{
 #[ignore = "requires PostgreSQL"]
 async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     // Each claim is written down; a lane's fence with two owners would break the key.
     db.run("CREATE TABLE claims (lane smallint, fence bigint, owner text, PRIMARY KEY (lane, fence))").await;
     db.run(
@@ -45,7 +45,7 @@ async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
         let db = Arc::new(db.connect_with(2).await);
         tokio::spawn(async move {
             for _ in 0..60 {
-                let mut order = models::order::Order::place(0);
+                let mut order = fixtures::order::Order::place(0);
                 (0..9).for_each(|by| order.raise(by));
                 order.save(&*db).await.unwrap();
                 tokio::task::yield_now().await;
@@ -89,7 +89,7 @@ async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
 #[ignore = "requires PostgreSQL"]
 async fn c6_no_transaction_is_open_during_a_slow_send_and_a_second_relay_goes_on() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     // This one gives half of its lanes away within seconds.
     let recorder = Recorder::new();
     let other = db.connect_with(3).await;

@@ -6,7 +6,7 @@ use outbox_runtime::{TxPolicy, transact};
 
 use super::{assert_once_and_in_order, scale};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     relay::{orders, patient, pending},
     support::{Failed, Kind, TestDb, publisher::Recorder},
 };
@@ -17,7 +17,7 @@ const WRITERS: usize = 8;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn c9_eight_writers_and_a_relay_meet_no_busy_database() {
     let db = TestDb::new(Kind::Sqlite).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     assert_eq!(db.texts("PRAGMA journal_mode").await, ["wal"]);
     let ids = orders(&db, WRITERS, 1).await;
     let recorder = Recorder::new();

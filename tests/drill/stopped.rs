@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::{assert_once_and_in_order, child::Child};
 use crate::{
-    models,
+    fixtures,
     relay::{orders, patient, pending, quick},
     support::{Kind, TestDb, publisher::Gated, signal::Signal},
 };
 
 async fn a_stopped_holder_marks_nothing_and_says_so(db: TestDb) {
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 5, 10).await;
     let dir = tempfile::tempdir().unwrap();
     let gate = dir.path().join("open");

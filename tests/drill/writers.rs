@@ -7,7 +7,7 @@ use rand::Rng as _;
 
 use super::{assert_once_and_in_order, scale};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     relay::{orders, patient, pending, quick},
     support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
 };
@@ -15,7 +15,7 @@ use crate::{
 each_database! {
     /// O4: sequences are drawn in one order and committed in another, while a relay reads all the time.
     async fn o4_events_of_transactions_that_commit_late_are_each_published_once(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let (writers, events, longest) = match db.kind {
             // One writes at a time.
             Kind::Sqlite => (scale(8, 16), scale(10, 50), 5),
@@ -74,7 +74,7 @@ each_database! {
 /// O5: one transaction stays open for longer than anything waits for, and nothing may give up on it.
 async fn a_transaction_open_for_long_is_published_after_its_commit(kind: Kind) {
     let db = TestDb::new(kind).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
     let tx = db.begin().await;

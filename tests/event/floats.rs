@@ -8,7 +8,7 @@ use proptest::{
 };
 
 use crate::{
-    models::{
+    fixtures::{
         self,
         payload::{Everything, Parcel, ParcelEvent},
     },
@@ -50,7 +50,7 @@ fn assert_same_bits(sent: &[(f64, f32)], read: &[(f64, f32)]) {
 
 each_database! {
     async fn the_ends_of_the_scale_come_back_bit_for_bit(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let doubles = [
             0.0, f64::MAX, f64::MIN, f64::MIN_POSITIVE, -f64::MIN_POSITIVE, f64::EPSILON, 5e-324, -5e-324,
             f64::MIN_POSITIVE / 3.0, 0.1, 1.0 / 3.0, 9_007_199_254_740_993.0, 1e17, 1.234_567_890_123_456_7e18, 1e22, 1e23,
@@ -64,7 +64,7 @@ each_database! {
 
 each_database! {
     async fn random_finite_floats_come_back_bit_for_bit(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let finite = (
             any::<u64>().prop_map(f64::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
             any::<u32>().prop_map(f32::from_bits).prop_filter("finite", |f| f.is_finite() && *f != 0.0),
@@ -84,7 +84,7 @@ each_database! {
 
 each_database! {
     async fn negative_zero_loses_its_sign_on_postgres_only(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let read = through(&db, &[(-0.0, -0.0)]).await[0];
         assert_eq!(read, (0.0, 0.0));
         let kept = db.kind != Kind::Postgres;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
     DecodeError, Envelope, EventDescriptor, RawEvent,
-    operate::{
+    admin::{
         parked,
         quarantine::{By, RepairError},
     },
@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 
 use self::shapes::PassportShown;
 use crate::{
-    consume::fixture::{Broker, event_of, last_errors, until, within},
+    consumer::fixture::{Broker, event_of, last_errors, until, within},
     support::{Kind, TestDb, log::Logged},
 };
 

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::round_trip::nest;
 use crate::{
-    models::{
+    fixtures::{
         self,
         odd::{Found, Inner, Odd, Stubborn},
         payload::{Everything, Keyed, Parcel},
@@ -70,8 +70,8 @@ fn every_odd_value_is_named_with_its_place() {
 
 each_database! {
     async fn s11_a_payload_that_cannot_be_stored_is_refused_and_the_root_goes_on(db: TestDb) {
-        models::create_tables(&db).await;
-        db.create_table(models::odd::Entity).await;
+        fixtures::create_tables(&db).await;
+        db.create_table(fixtures::odd::Entity).await;
         for (id, (what, kind, _)) in (0..).zip(oddities()) {
             let mut odd = Odd::with_id(id);
             odd.emit(Found { what: Inner::Pair(1.0, 1.0) });
@@ -100,8 +100,8 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn d4_a_payload_that_cannot_be_stored_costs_no_statement() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
-    db.create_table(models::odd::Entity).await;
+    fixtures::create_tables(&db).await;
+    db.create_table(fixtures::odd::Entity).await;
     let (tap, pool) = Wiretap::on(&db).await;
     for (what, ..) in oddities() {
         let mut odd = Odd::with_id(1);
@@ -118,7 +118,7 @@ async fn d4_a_payload_that_cannot_be_stored_costs_no_statement() {
 
 each_database! {
     async fn one_level_deeper_than_the_limit_is_refused(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         for deep in [nest(MAX_PAYLOAD_DEPTH), nest(MAX_PAYLOAD_DEPTH + 1), json!([nest(MAX_PAYLOAD_DEPTH + 20), 1])] {
             let mut parcel = Parcel::of(Everything { json: Some(deep), ..Default::default() });
             let refused = parcel.save(&db.conn).await;
@@ -130,7 +130,7 @@ each_database! {
 
 each_database! {
     async fn a_payload_built_from_the_row_is_checked_as_well(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut parcel = Parcel::with_id("p");
         parcel.emit_with(|row| Everything { text: format!("{}\0", row.id), ..Default::default() });
         let bad = parcel.pending()[0].event_id();

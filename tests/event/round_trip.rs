@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{
-    models::{
+    fixtures::{
         self,
         payload::{Empty, Everything, Parcel, ParcelEvent},
     },
@@ -73,7 +73,7 @@ pub fn samples() -> Vec<Everything> {
 
 each_database! {
     async fn every_value_comes_back_as_it_was_emitted(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         for sample in samples() {
             assert_comes_back(&db, sample).await;
         }
@@ -83,7 +83,7 @@ each_database! {
 
 each_database! {
     async fn d6_an_offset_is_kept_and_its_text_is_the_same(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let local = Some("2023-01-01T00:00:00+07:00".parse().unwrap());
         through(&db, Everything { local, ..Default::default() }).await;
         assert_eq!(db.log().await[0].payload["local"], "2023-01-01T00:00:00+07:00");
@@ -92,7 +92,7 @@ each_database! {
 
 each_database! {
     async fn a_relay_reads_the_same_values(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let samples = samples();
         let mut parcel = Parcel::with_id("p");
         for sample in &samples {
@@ -124,7 +124,7 @@ pub fn nest(depth: usize) -> Value {
 
 each_database! {
     async fn nesting_at_the_limit_comes_back_through_envelope_and_relay(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         // The payload itself is the first level.
         let deepest = Everything { json: Some(nest(MAX_PAYLOAD_DEPTH - 1)), ..Default::default() };
         assert_comes_back(&db, deepest.clone()).await;

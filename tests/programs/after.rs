@@ -1,4 +1,4 @@
-//! A service after its event changed. Started by `evolve::upgrade`.
+//! A service after its event changed. Started by `schema::upgrade`.
 #![allow(missing_docs, reason = "nobody reads them")]
 
 mod service;

@@ -7,7 +7,7 @@ use std::{
 
 use outbox_runtime::{
     ArchiveSink, ArchivedEvent, BoxError, CleanupPace, Retention,
-    operate::{Cleanup, CleanupError},
+    admin::{Cleanup, CleanupError},
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -16,7 +16,7 @@ use super::{
     retention::{HOUR, age, keeping, published_long_ago, soon},
 };
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, drop_after, each_database, publisher::Recorder},
 };
 
@@ -77,7 +77,7 @@ impl ArchiveSink for Shelf {
 
 each_database! {
     async fn what_the_archive_refuses_stays_and_comes_again(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 5, 3).await;
         published_long_ago(&db).await;
         db.run("INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, who, why) \
@@ -119,7 +119,7 @@ each_database! {
 
 each_database! {
     async fn after_a_crash_between_archive_and_deletion_the_batch_comes_again(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 12, 1).await;
         published_long_ago(&db).await;
         let shelf = Shelf::new(Mood::Waits);
@@ -160,7 +160,7 @@ each_database! {
         if !db.can_be_cut_off() {
             return;
         }
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 30, 1).await;
         let young = db.log().await[0].event_id.clone();
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id <> '{young}'")).await;
@@ -192,7 +192,7 @@ each_database! {
             // Its `jsonb` can always be read.
             return;
         }
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 1).await;
         published_long_ago(&db).await;
         let broken = db.log().await[1].event_id.clone();

@@ -4,7 +4,7 @@ use std::{collections::HashSet, env, time::Duration};
 
 use outbox_runtime::{
     CleanupPace, Retention,
-    operate::{Cleanup, CleanupError},
+    admin::{Cleanup, CleanupError},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
@@ -14,13 +14,13 @@ use super::{
     retention::{HOUR, age, keeping, published_long_ago},
 };
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, each_database, proxy::Wiretap, publisher::Recorder},
 };
 
 each_database! {
     async fn one_that_slept_through_the_end_of_its_term_deletes_nothing(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 4, 1).await;
         published_long_ago(&db).await;
         let shelf = Shelf::new(Mood::Waits);
@@ -45,7 +45,7 @@ each_database! {
 
 each_database! {
     async fn a_pass_by_hand_respects_the_relays_that_run(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 4, 1).await;
         published_long_ago(&db).await;
         // What a relay wants counts while its lease runs.
@@ -65,7 +65,7 @@ each_database! {
 
 each_database! {
     async fn rows_that_must_stay_are_passed_over_once(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 70, 1).await;
         let logged = db.log().await;
         let published: Vec<String> = logged[45..].iter().map(|event| format!("'{}'", event.event_id)).collect();
@@ -109,7 +109,7 @@ each_database! {
 
 each_database! {
     async fn of_random_ages_and_states_only_the_right_ones_go(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
         #[allow(clippy::print_stderr, reason = "to repeat a failure")]
         { eprintln!("OUTBOX_TEST_SEED={seed}"); }
@@ -177,7 +177,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn r5_twenty_idle_relays_send_about_as_many_cleanup_statements_as_one() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let pace = CleanupPace::default().every(Duration::from_millis(400));
     let is_ours = |sql: &&String| sql.contains("outbox_duties") || sql.contains("AS goes");
@@ -207,7 +207,7 @@ async fn r5_twenty_idle_relays_send_about_as_many_cleanup_statements_as_one() {
 
 each_database! {
     async fn the_duty_of_a_dead_cleaner_passes_on_after_its_lease(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 1).await;
         published_long_ago(&db).await;
         let shelf = Shelf::new(Mood::Waits);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Envelope, PublishError,
-    operate::{
+    admin::{
         Publication::{NotYet, Published, Unknown},
         published, quarantine,
     },
@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::quick;
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
@@ -29,7 +29,7 @@ async fn placed(db: &TestDb) -> Uuid {
 
 each_database! {
     async fn it_waits_for_the_acknowledgement(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let publisher = Gated::new();
         let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
         let event_id = placed(&db).await;
@@ -49,7 +49,7 @@ each_database! {
 
 each_database! {
     async fn without_a_relay_it_is_not_yet_and_never_failed(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let event_id = placed(&db).await;
         assert_eq!(published(&db.conn, event_id, Duration::ZERO).await.unwrap(), NotYet);
         assert_eq!(published(&db.conn, event_id, Duration::from_millis(100)).await.unwrap(), NotYet);
@@ -65,7 +65,7 @@ each_database! {
 
 each_database! {
     async fn what_was_never_committed_is_unknown(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         assert_eq!(published(&db.conn, Uuid::now_v7(), LONG).await.unwrap(), Unknown);
         let tx = db.conn.begin().await.unwrap();
         let event_id = Order::place(1).save(&tx).await.unwrap().events[0].event_id;
@@ -76,7 +76,7 @@ each_database! {
 
 each_database! {
     async fn a_quarantined_event_is_not_yet_published_until_it_is_repaired(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let judge = |event: &Envelope| match event.event_type.as_str() {
             outbox_runtime::SKIPPED_EVENT => Ok(()),
             _ => Err(PublishError::rejected("too large")),

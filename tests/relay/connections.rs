@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::{orders, patient, quick};
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
@@ -16,7 +16,7 @@ const OF_RELAYS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
 
 async fn a_program_at_the_end_of_its_pool_does_not_stop_its_relay(db: TestDb) {
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let pool = db.connect_with(4).await;
     let recorder = Recorder::new();
     let relay = quick(&pool, recorder.clone()).start().await.unwrap();
@@ -69,7 +69,7 @@ on_servers!(a_program_at_the_end_of_its_pool_does_not_stop_its_relay, a_relay_en
 #[ignore = "requires PostgreSQL"]
 async fn a_relay_opens_at_most_three_and_closes_them() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
     orders(&db, 200, 5).await;
@@ -84,7 +84,7 @@ async fn a_relay_opens_at_most_three_and_closes_them() {
 #[ignore = "requires PostgreSQL"]
 async fn a_relay_works_with_a_pool_of_three_itself() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let relay = quick(&db.connect_with(3).await, recorder.clone()).start().await.unwrap();
     orders(&db, 20, 5).await;

@@ -13,7 +13,7 @@ use outbox_runtime::{Envelope, PublishError, Publisher, RetryPolicy};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
@@ -22,7 +22,7 @@ use crate::{
 
 each_database! {
     async fn o2_a_later_event_is_not_sent_past_a_failed_earlier_one(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 20, 5).await;
         let tries: Arc<Mutex<HashMap<(String, i64), u32>>> = Arc::default();
         let seen = Arc::clone(&tries);
@@ -60,7 +60,7 @@ each_database! {
 
 each_database! {
     async fn a_failing_event_holds_its_aggregate_and_no_other(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 60, 2).await;
         let bad = ids[0].to_string();
         let mended = Arc::new(AtomicBool::new(false));
@@ -90,7 +90,7 @@ each_database! {
 
 each_database! {
     async fn a_publisher_that_hangs_is_cut_and_tried_again(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 2).await[0].to_string();
         let gated = Gated::new();
         let relay = quick(&db.conn, gated.clone()).publish_timeout(Duration::from_millis(50)).start().await.unwrap();
@@ -105,7 +105,7 @@ each_database! {
 
 each_database! {
     async fn a_broken_database_is_waited_out(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
         orders(&db, 5, 2).await;
@@ -129,7 +129,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn cut_connections_are_opened_again() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let pool = db.connect().await;
     let relay = quick(&pool, recorder.clone()).start().await.unwrap();
@@ -146,7 +146,7 @@ async fn cut_connections_are_opened_again() {
 
 each_database! {
     async fn a_pending_row_without_its_event_is_reported_and_stops_nobody(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         db.run("INSERT INTO outbox_pending (lane, event_id) SELECT lane, '00000000-0000-7000-8000-000000000001' FROM outbox_lanes WHERE lane = 7").await;
         orders(&db, 100, 2).await;
         let recorder = Recorder::new();
@@ -161,7 +161,7 @@ each_database! {
 
 each_database! {
     async fn an_unreadable_event_holds_its_aggregate_and_nobody_else(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 30, 3).await;
         let bad = ids[3];
         db.run(&format!("UPDATE outbox_events SET headers = '[1]' WHERE aggregate_id = '{bad}' AND aggregate_sequence = 2")).await;
@@ -201,7 +201,7 @@ impl Publisher for Alive {
 
 each_database! {
     async fn no_more_events_are_on_their_way_than_allowed(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 100, 2).await;
         let alive = Alive::default();
         let relay = quick(&db.conn, alive.clone()).max_in_flight(7).start().await.unwrap();
@@ -214,7 +214,7 @@ each_database! {
 
 each_database! {
     async fn p4_a_dead_broker_is_not_asked_in_a_hot_loop(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         Order::place(1).save(&db.conn).await.unwrap();
         let attempts = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&attempts);

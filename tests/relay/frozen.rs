@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use outbox_runtime::{
     PublishError, RetryPolicy,
-    operate::quarantine::{self, By},
+    admin::quarantine::{self, By},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
 
 use super::{age, orders, patient, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         Kind, TestDb,
         proxy::Wiretap,
@@ -31,7 +31,7 @@ const LOCK_WAITS: &str = "SELECT least(count(*), 1) FROM information_schema.inno
 #[ignore = "requires PostgreSQL"]
 async fn a_relay_frozen_before_its_commit_keeps_no_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let mut options = ConnectOptions::new(format!("{}&statement-cache-capacity=0", db.url_at(tap.address)));
     options.max_connections(8).sqlx_logging(false).test_before_acquire(false);
@@ -59,7 +59,7 @@ const TABLE_WAITS: &str = "SELECT count(*) FROM information_schema.processlist \
 #[ignore = "requires MariaDB"]
 async fn a_relay_frozen_before_its_commit_keeps_no_lanes_on_mariadb() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let mut options = ConnectOptions::new(db.url_at(tap.address));
     options.max_connections(8).sqlx_logging(false).test_before_acquire(false);
@@ -100,7 +100,7 @@ async fn a_relay_frozen_before_its_commit_keeps_no_lanes_on_mariadb() {
 /// The relay's answer to the event waits for the repair, and its renewal for that.
 async fn a_repair_frozen_half_way_does_not_silence_the_relay(kind: Kind) {
     let db = TestDb::new(kind).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let bad = orders(&db, 1, 1).await[0].to_string();
     let judge = move |event: &outbox_runtime::Envelope| {
         if event.context.aggregate_id == bad { Err(PublishError::rejected_for_now("later")) } else { Ok(()) }
@@ -149,7 +149,7 @@ async fn a_repair_frozen_half_way_does_not_silence_the_relay_on_mariadb() {
 #[ignore = "requires PostgreSQL"]
 async fn a_repair_that_is_frozen_is_ended_by_the_server() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 1, 1).await;
     let publisher =
         Failing { recorder: Recorder::new(), judge: |_: &outbox_runtime::Envelope| Err(PublishError::rejected("no")) };

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::{lane_of, orders, patient, pending, quick};
 use crate::{
-    models,
+    fixtures,
     support::{
         TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
@@ -23,7 +23,7 @@ use crate::{
 
 each_database! {
     async fn stop_ends_what_is_in_flight_and_gives_the_lanes_back(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 10, 3).await;
         let gated = Gated::new();
         let relay = patient(&db.conn, gated.clone()).start().await.unwrap();
@@ -49,7 +49,7 @@ each_database! {
 each_database! {
     ignore = "arms a process-wide fault; requires nextest";
     async fn stop_ends_the_holds_of_what_was_published_though_the_database_fails_once(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 10, 3).await;
         let refused = Arc::new(Mutex::new(BTreeSet::new()));
         let judge = move |event: &Envelope| {
@@ -83,7 +83,7 @@ each_database! {
 each_database! {
     /// X1, X5: acknowledged and not marked, or not sent at all.
     async fn a_dropped_relays_events_are_published_by_the_next_with_the_same_ids(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 20, 5).await;
         let first = Recorder::new();
         let dying = quick(&db.conn, first.clone()).start().await.unwrap();
@@ -101,7 +101,7 @@ each_database! {
 
 each_database! {
     async fn a_second_relay_has_its_half_within_two_renewals(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 100, 20).await;
         let recorder = Recorder::new();
         let lease = Duration::from_secs(6);
@@ -128,7 +128,7 @@ each_database! {
 
 each_database! {
     async fn a_relay_whose_lane_was_taken_over_marks_nothing_and_stops(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 3).await[0];
         let lane = lane_of(&db, id).await;
         let gated = Gated::new();
@@ -162,7 +162,7 @@ each_database! {
 each_database! {
     /// L5: a publish that lasts longer than the lease. Renewals go on beside it.
     async fn a_slow_publish_does_not_cost_the_lease(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 1, 1).await;
         let gated = Gated::new();
         let relay = quick(&db.conn, gated.clone())

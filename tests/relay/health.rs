@@ -6,7 +6,7 @@ use outbox_runtime::{Health, RelayStatus};
 
 use super::{orders, outage::Outage, quick};
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
@@ -22,7 +22,7 @@ fn says(health: &Health, why: &str) -> bool {
 #[ignore = "requires PostgreSQL"]
 async fn a_relay_is_not_ready_while_the_broker_or_the_database_is_away() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let outage = Outage::new();
     outage.is_down.store(false, Ordering::SeqCst);
     let relay = quick(&db.connect().await, outage.clone()).start().await.unwrap();

@@ -9,14 +9,12 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{
-    Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT, operate::quarantine,
-};
+use outbox_runtime::{Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT, admin::quarantine};
 use tokio::sync::{mpsc, watch};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
@@ -49,7 +47,7 @@ async fn state_of(db: &TestDb, id: &str) -> Vec<String> {
 
 each_database! {
     async fn p2_a_head_that_keeps_failing_is_quarantined_and_its_followers_wait(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 10, 4).await;
         let bad = ids[0].to_string();
         let is_bad = Arc::new(AtomicBool::new(true));
@@ -94,7 +92,7 @@ each_database! {
 
 each_database! {
     async fn attempts_do_not_depend_on_the_number_of_relays(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = orders(&db, 1, 2).await[0].to_string();
         let tries = watch::Sender::new(0);
         let count = tries.clone();
@@ -128,7 +126,7 @@ each_database! {
 
 each_database! {
     async fn a_skipped_event_leaves_a_marker_and_its_aggregate_goes_on(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 3).await[0].to_string();
         let publisher = Failing {
             recorder: Recorder::new(),
@@ -154,7 +152,7 @@ each_database! {
 
 each_database! {
     async fn an_event_is_tried_for_ever_where_that_is_wanted(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 2).await[0].to_string();
         let tries = Arc::new(Mutex::new(0));
         let publisher = Failing {
@@ -181,7 +179,7 @@ each_database! {
 each_database! {
     /// Held and released while new events of the same aggregate keep coming.
     async fn a_long_line_is_let_go_in_order_under_constant_emission(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut hot = Order::place(0);
         (1..1_500).for_each(|by| hot.raise(by));
         let saved = outbox_runtime::save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
@@ -224,7 +222,7 @@ each_database! {
 each_database! {
     /// The answer of a relay that has lost the lane meanwhile neither holds nor quarantines anything.
     async fn a_stale_relay_holds_nothing(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 1, 2).await;
         let gated = Gated::new();
         let rejects = Rejects(gated.clone());
@@ -251,7 +249,7 @@ impl Publisher for Rejects {
 each_database! {
     /// A relay that dies between a publish and what follows leaves holds that the next one goes on with.
     async fn holds_are_taken_over(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 20, 5).await;
         let tries: Arc<Mutex<HashMap<(String, i64), u32>>> = Arc::default();
         let publisher = Failing {
@@ -304,7 +302,7 @@ each_database! {
 each_database! {
     async fn rows_flagged_by_hand_are_freed(kind: Kind) {
         let db = TestDb::new(kind).await;
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 5, 2).await;
         db.run("UPDATE outbox_pending SET held = true").await;
         let recorder = Recorder::new();

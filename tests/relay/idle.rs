@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use outbox_runtime::Relay;
 
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
 
@@ -14,7 +14,7 @@ use crate::{
 #[ignore = "requires PostgreSQL"]
 async fn an_idle_relay_sends_less_than_two_statements_a_second() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let relay = Relay::builder(pool, Recorder::new()).start().await.unwrap();
     let beats = |statements: &[String]| statements.iter().filter(|sql| sql.contains("INTO outbox_relays")).count();

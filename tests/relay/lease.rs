@@ -9,13 +9,13 @@ use uuid::Uuid;
 
 use super::{age, orders, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{TestDb, each_database, publisher::Recorder},
 };
 
 each_database! {
     async fn four_relays_that_start_at_once_share_the_lanes(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let mut pools = Vec::new();
         for _ in 0..4 {
@@ -40,7 +40,7 @@ each_database! {
 
 each_database! {
     async fn the_fence_rises_with_every_claim(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         for round in 1..=3 {
             let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
             assert_eq!(db.count("SELECT min(fence) FROM outbox_lanes").await, round);
@@ -53,7 +53,7 @@ each_database! {
 each_database! {
     /// The renewal before it went with it, and soon nothing was sent any more.
     async fn a_claim_that_fails_costs_no_other_lane(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
         let mut status = relay.status();
@@ -86,7 +86,7 @@ each_database! {
 each_database! {
     /// L2: the lease of a relay that vanished is free after one lease of the database's time, not before.
     async fn lanes_of_a_vanished_relay_are_free_when_the_lease_ends(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let relay = quick(&db.conn, Recorder::new()).lease(Duration::from_mins(1)).start().await.unwrap();
         relay.status().wait_for(|status| status.lanes == 64).await.unwrap();
         drop(relay);

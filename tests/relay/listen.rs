@@ -11,7 +11,7 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as 
 
 use super::quick;
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
 
@@ -31,7 +31,7 @@ async fn until_it_listens(relay: &Relay) {
 
 async fn postgres() -> TestDb {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     db
 }
 

@@ -10,7 +10,7 @@ use outbox_runtime::{Envelope, PublishError, Publisher, Router, save_all, testin
 
 use super::{orders, outage::Outage, patient, pending, quick};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderRaised},
     },
@@ -32,7 +32,7 @@ async fn scheduled(db: &TestDb, many: usize, at: chrono::DateTime<Utc>) {
 
 each_database! {
     async fn what_is_due_at_one_instant_is_not_loaded_at_once(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let (many, hour) = (1_500, Duration::from_hours(1));
         scheduled(&db, many, Utc::now() + hour).await;
         let gated = Gated::new();
@@ -57,7 +57,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn heads_on_their_way_are_not_looked_for_in_a_hot_loop() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     scheduled(&db, 300, Utc::now() + Duration::from_secs(1)).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let gated = Gated::new();
@@ -89,7 +89,7 @@ impl Publisher for Hanging {
 
 each_database! {
     async fn a_way_that_hangs_leaves_slots_to_the_others(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 300, 1).await;
         let up = Recorder::new();
         let router = Router::new(Hanging).when(|event| event.event_type == "order.raised", up.clone());
@@ -116,7 +116,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn the_backlog_of_a_way_that_is_away_is_not_read_for_each_commit() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 4_000, 1).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let (up, down) = (Recorder::new(), Outage::new());

@@ -7,7 +7,7 @@ use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _}
 
 use super::{orders, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{Kind, TestDb, publisher::Recorder},
 };
 
@@ -46,7 +46,7 @@ async fn c5_sixteen_emitters_and_four_relays_lose_nothing_and_keep_every_order()
     const EMITTERS: usize = 16;
     const EACH: i64 = 25;
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let ids = orders(&db, EMITTERS, 1).await;
     let recorder = Recorder::new();
     let mut relays = Vec::new();

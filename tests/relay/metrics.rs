@@ -9,7 +9,7 @@ use super::{
     retention::{HOUR, age, keeping, published_long_ago, soon},
 };
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderEvent},
     },
@@ -47,7 +47,7 @@ async fn publications_rejections_and_quarantines_are_counted() {
     metrics::describe();
 
     let db = TestDb::new(Kind::Sqlite).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let judge = |event: &Envelope| match event.payload["total_cents"].as_i64() {
         Some(13) => Err(PublishError::rejected("unlucky")),
         _ => Ok(()),
@@ -87,7 +87,7 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
     metrics::describe();
 
     let db = TestDb::new(Kind::Sqlite).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 3, 1).await;
     let bus = LocalBus::new(["billing"]).unwrap();
     let relay = patient(&db.conn, bus.clone()).start().await.unwrap();

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy,
-    operate::quarantine::{self, By, RepairError},
+    admin::quarantine::{self, By, RepairError},
     testing::fault::{Fault, FaultPoint, arm},
 };
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use super::{patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{TestDb, each_database, publisher::Recorder},
 };
 
@@ -61,7 +61,7 @@ impl Publisher for Asking {
 
 /// An order of which the second event is in question; that event.
 async fn unlucky(db: &TestDb) -> Uuid {
-    models::create_tables(db).await;
+    fixtures::create_tables(db).await;
     let mut order = Order::place(0);
     order.raise(13);
     order.raise(1);
@@ -152,7 +152,7 @@ each_database! {
 
 each_database! {
     async fn whoever_reads_an_event_reads_it_repaired(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut order = Order::place(0);
         (1..40).for_each(|by| order.raise(by));
         order.save(&db.conn).await.unwrap();

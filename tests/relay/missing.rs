@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use super::{orders, patient, pending};
 use crate::{
-    models::{self, order::Order, tally::Tally},
+    fixtures::{self, order::Order, tally::Tally},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -30,7 +30,7 @@ async fn soon<F: Future>(what: &str, future: F) -> F::Output {
 each_database! {
     /// After an outage both kinds were refused, and those without a topic fill the memory.
     async fn what_was_refused_in_an_outage_is_found_behind_what_has_no_topic(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut tallies: Vec<Tally> = (0..TALLIES).map(|id| Tally::open(id, 1)).collect();
         save_all(&mut tallies, &db.conn).await.unwrap();
         orders(&db, 30, 1).await;
@@ -56,7 +56,7 @@ each_database! {
 each_database! {
     /// They come first in the queue; and when the next relay starts, they are held, and all are due.
     async fn many_aggregates_without_a_topic_hide_no_others(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut tallies: Vec<Tally> = (0..TALLIES).map(|id| Tally::open(id, 1)).collect();
         save_all(&mut tallies, &db.conn).await.unwrap();
         let has_topic = Arc::new(AtomicBool::new(false));

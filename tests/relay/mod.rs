@@ -43,7 +43,7 @@ use outbox_runtime::{Publisher, Relay, RelayBuilder, RetryPolicy};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
-use crate::{models::order::Order, support::TestDb};
+use crate::{fixtures::order::Order, support::TestDb};
 
 pub use listen::store_in_silence;
 pub use retention::age;

@@ -8,15 +8,18 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{CleanupPace, Envelope, PublishError, Retention, RetryPolicy, operate::quarantine};
+use outbox_runtime::{CleanupPace, Envelope, PublishError, Retention, RetryPolicy, admin::quarantine};
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::{age, orders, pending, quick};
 use crate::{
-    models::{self, order::Order},
-    support::{Kind, TestDb, each_database, publisher::Failing, publisher::Recorder},
+    fixtures::{self, order::Order},
+    support::{
+        Kind, TestDb, each_database,
+        publisher::{Failing, Recorder},
+    },
 };
 
 /// Well below the time for which MariaDB waits for a lock (50 s).
@@ -44,7 +47,7 @@ each_database! {
             // One writer at a time, whoever it is.
             return;
         }
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 6, 4).await;
         let (failing, poison, skipped) = (ids[1].to_string(), ids[2].to_string(), ids[3].to_string());
         let is_bad = Arc::new(AtomicBool::new(true));
@@ -110,7 +113,7 @@ each_database! {
         if db.kind == Kind::Sqlite {
             return;
         }
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 20, 5).await;
         db.run("DELETE FROM outbox_pending").await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;

@@ -9,14 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, Publisher, Router, operate::quarantine::Which, save_all};
+use outbox_runtime::{Envelope, PublishError, Publisher, Router, admin::quarantine::Which, save_all};
 
 use tokio::sync::Barrier;
 use uuid::Uuid;
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order, tally::Tally},
+    fixtures::{self, order::Order, tally::Tally},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -55,7 +55,7 @@ impl Publisher for Outage {
 
 each_database! {
     async fn an_outage_burns_no_attempt_writes_no_row_and_ends_by_itself(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 300, 3).await;
         let outage = Outage::new();
         let pause = Duration::from_millis(200);
@@ -84,7 +84,7 @@ each_database! {
 each_database! {
     /// Of two kinds, and more than there is room for: the relay looks for something that the broker takes.
     async fn an_outage_of_everything_is_no_matter_of_one_kind(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut tallies: Vec<Tally> = (0..60).map(|id| Tally::open(id, 1)).collect();
         tallies.iter_mut().for_each(|tally| tally.raise(1));
         save_all(&mut tallies, &db.conn).await.unwrap();
@@ -105,7 +105,7 @@ each_database! {
 
 each_database! {
     async fn one_probe_at_a_time(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 100, 1).await;
         let (now, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let calls = tokio::sync::watch::Sender::new(0_usize);
@@ -140,7 +140,7 @@ impl Publisher for Probed {
 
 each_database! {
     async fn rejections_of_many_aggregates_in_a_row_count_as_an_outage(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 60, 2).await;
         let is_down = Arc::new(AtomicBool::new(true));
         let down = Arc::clone(&is_down);
@@ -163,7 +163,7 @@ each_database! {
         assert_eq!(db.rows("outbox_holds").await, 4);
         is_down.store(false, Ordering::SeqCst);
         publisher.recorder.wait_for(56 * 2).await;
-        outbox_runtime::operate::quarantine::retry_all(&db.conn, &Which::default()).await.unwrap();
+        outbox_runtime::admin::quarantine::retry_all(&db.conn, &Which::default()).await.unwrap();
         publisher.recorder.wait_for(120).await;
         for id in ids {
             assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2]);
@@ -175,7 +175,7 @@ each_database! {
 
 each_database! {
     async fn one_route_that_is_down_does_not_stop_the_others(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 200, 3).await;
         let of_down: HashSet<String> = ids.iter().take(100).map(ToString::to_string).collect();
         let (up, down) = (Recorder::new(), Outage::new());
@@ -227,7 +227,7 @@ impl Publisher for Runs {
 
 each_database! {
     async fn of_a_run_that_fails_half_way_only_the_acknowledged_part_is_marked(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 10, 20).await;
         let runs = Runs { recorder: Recorder::new(), longest: Arc::default(), refused: Arc::default() };
         let relay = patient(&db.conn, runs.clone()).start().await.unwrap();
@@ -249,7 +249,7 @@ each_database! {
 async fn what_waits_behind_a_closed_route_does_not_fill_the_memory() {
     const BOTH: usize = 40;
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     // One in each of so many lanes, so that the first read brings them all.
     let mut ids = BTreeMap::new();
     while ids.len() < BOTH {

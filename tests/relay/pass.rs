@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::quick;
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{Kind, TestDb, publisher::Gated},
 };
 
@@ -68,7 +68,7 @@ async fn nor_is_one_that_stands_under_a_former_name_of_its_aggregate() {
 #[ignore = "requires PostgreSQL"]
 async fn rows_of_a_read_from_before_a_lane_was_emptied_are_not_taken() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let gated = Gated::new();
     let relay = |publisher: Gated| {
         quick(&db.conn, publisher).lease(Duration::from_secs(15)).publish_timeout(Duration::from_secs(11))

@@ -5,7 +5,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{Kind, TestDb, publisher::Recorder},
 };
 
@@ -51,7 +51,7 @@ const ANALYZE: &str = "ANALYZE outbox_pending, outbox_events";
 
 async fn drains_by_index(statistics_come_first: bool) {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     // What a connection has counted is told when it is closed at the latest.
     let pool = db.connect().await;
     fill(&pool).await;
@@ -95,7 +95,7 @@ async fn with_statistics_of_a_full_queue() {
 #[ignore = "requires PostgreSQL"]
 async fn many_events_and_holds_after_a_quiet_time() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     db.run("ALTER TABLE outbox_holds SET (autovacuum_enabled = false)").await;
     let (pool, recorder) = (db.connect().await, Recorder::new());
@@ -134,7 +134,7 @@ async fn many_events_and_holds_after_a_quiet_time() {
 async fn what_was_published_costs_the_next_read_little() {
     const SAVES: usize = 600;
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     // Only of a table that was vacuumed does it believe how small it is.
     db.run("VACUUM outbox_pending").await;

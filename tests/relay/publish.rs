@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         TestDb, each_database,
         publisher::{Gated, Recorder},
@@ -16,7 +16,7 @@ use crate::{
 
 each_database! {
     async fn publishes_what_was_committed_in_sequence_order(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut order = Order::place(100);
         let id = order.save(&db.conn).await.unwrap().aggregate_id.clone();
         let recorder = Recorder::new();
@@ -36,7 +36,7 @@ each_database! {
 
 each_database! {
     async fn a_backlog_over_many_aggregates_arrives_once_and_in_order(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 300, 10).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).batch(100).start().await.unwrap();
@@ -53,7 +53,7 @@ each_database! {
 
 each_database! {
     async fn one_aggregate_with_a_long_backlog_arrives_in_order(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 1, 2_000).await;
         let recorder = Recorder::new();
         let relay = patient(&db.conn, recorder.clone()).batch(50).start().await.unwrap();
@@ -66,7 +66,7 @@ each_database! {
 
 each_database! {
     async fn a_slow_aggregate_delays_only_itself(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         // Far more than a relay keeps of one aggregate, and before everything else in the queue.
         let slow = orders(&db, 1, 500).await[0].to_string();
         let others = orders(&db, 200, 2).await;
@@ -110,7 +110,7 @@ impl outbox_runtime::Publisher for Slow {
 #[ignore = "requires PostgreSQL"]
 async fn o1_a_late_commit_with_a_lower_position_is_published() {
     let db = TestDb::new(crate::support::Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
     let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
     let late = db.conn.begin().await.unwrap();
@@ -126,7 +126,7 @@ async fn o1_a_late_commit_with_a_lower_position_is_published() {
 
 each_database! {
     async fn sixteen_writers_and_two_relays_keep_every_aggregates_order(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 8, 1).await;
         let recorder = Recorder::new();
         let relays = [

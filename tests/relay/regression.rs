@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use super::{lane_of, orders, patient, pending, quick};
 use crate::{
-    models::{self, account::Account, order::Order, tally::Tally},
+    fixtures::{self, account::Account, order::Order, tally::Tally},
     support::{
         Kind, TestDb, each_database,
         proxy::Wiretap,
@@ -27,7 +27,7 @@ const NEVER: Duration = Duration::from_hours(1);
 each_database! {
     /// The second commit of a pair came while a read was under way that could not see it.
     async fn a_commit_during_a_read_is_seen_by_the_next(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
         for pair in 1..=150 {
@@ -42,7 +42,7 @@ each_database! {
 each_database! {
     /// Roots were saved together, and one of them had nothing to tell.
     async fn a_root_without_an_event_silences_no_other(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
         for nth in 1..=5 {
@@ -56,7 +56,7 @@ each_database! {
 each_database! {
     /// A pass that restarted came by rows that were in memory already.
     async fn without_a_failure_nothing_is_sent_twice(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut hot = Order::place(0);
         (1..1_500).for_each(|by| hot.raise(by));
         hot.save(&db.conn).await.unwrap();
@@ -73,7 +73,7 @@ each_database! {
     /// A success beside it in the lane is no reason to try a poison event again at once.
     async fn successes_in_the_same_lane_do_not_shorten_the_back_off(kind: Kind) {
         let db = TestDb::with_one_lane(kind).await;
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = orders(&db, 1, 1).await[0].to_string();
         let tries = Arc::new(Mutex::new(Vec::new()));
         let count = tokio::sync::watch::Sender::new(0);
@@ -117,7 +117,7 @@ each_database! {
 each_database! {
     /// The events of lanes that wait after a failure filled the memory, and no other lane was read.
     async fn poison_in_one_lane_does_not_starve_the_others(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let all = orders(&db, 200, 30).await;
         let lane = lane_of(&db, all[0]).await;
         let mut poison = std::collections::BTreeSet::new();
@@ -146,7 +146,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn a_full_line_is_not_read_in_a_busy_loop() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let mut hot = Order::place(0);
     (1..3_000).for_each(|by| hot.raise(by));
     save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
@@ -166,7 +166,7 @@ async fn a_full_line_is_not_read_in_a_busy_loop() {
 each_database! {
     /// It ended the relay without a word.
     async fn a_publisher_that_panics_is_a_failed_publish(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 3).await[0].to_string();
         let calls = Arc::new(AtomicU32::new(0));
         let publisher = Failing {
@@ -188,7 +188,7 @@ each_database! {
 
 each_database! {
     async fn a_closed_pool_ends_the_relay_with_a_typed_error(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let pool = db.connect().await;
         let recorder = Recorder::new();
         let relay = quick(&pool, recorder.clone()).start().await.unwrap();
@@ -211,7 +211,7 @@ each_database! {
 each_database! {
     /// It ended the relay, and every relay after it.
     async fn a_way_that_cannot_be_told_ends_no_relay(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let (raises, others) = (Recorder::new(), Recorder::new());
         let is_small = |event: &Envelope| event.payload["by_cents"].as_i64().expect("a number of cents") < 100;
         let router = Router::new(others.clone()).when(is_small, raises.clone());
@@ -236,7 +236,7 @@ each_database! {
 
 each_database! {
     async fn a_broker_that_asks_for_more_time_than_there_is_ends_no_relay(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = orders(&db, 1, 2).await[0].to_string();
         let judge = move |event: &Envelope| {
             let is_bad = event.context.aggregate_id == bad;
@@ -268,7 +268,7 @@ impl Publisher for Eager {
 each_database! {
     /// It ended the relay, and every relay after it.
     async fn a_publisher_that_panics_before_it_returns_is_a_failed_publish(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 3).await[0].to_string();
         let recorder = Recorder::new();
         let publisher = Eager { recorder: recorder.clone(), fails: AtomicBool::new(true) };
@@ -283,7 +283,7 @@ each_database! {
     /// It was taken for the one before it, by the number alone.
     async fn an_event_does_not_wait_for_that_of_another_aggregate_with_its_id(db: TestDb) {
         let db = TestDb::with_one_lane(db.kind).await;
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let judge = |event: &Envelope| {
             if event.context.aggregate_type == "tally" { Err(PublishError::rejected("no")) } else { Ok(()) }
         };

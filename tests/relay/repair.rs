@@ -2,14 +2,14 @@
 
 use outbox_runtime::{
     Envelope, PublishError, Retention,
-    operate::quarantine::{self, By, RepairError, Which},
+    admin::quarantine::{self, By, RepairError, Which},
 };
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{OrderPlaced, OrderRaised},
     },
@@ -34,7 +34,7 @@ fn superstitious() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + C
 
 each_database! {
     async fn a_payload_is_replaced_and_the_original_kept(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 20).await[0].to_string();
         let publisher = superstitious();
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
@@ -73,7 +73,7 @@ each_database! {
 
 each_database! {
     async fn who_repaired_what_outlives_the_event(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 16).await[0].to_string();
         let publisher = superstitious();
         let relay = quick(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
@@ -99,7 +99,7 @@ each_database! {
 
 each_database! {
     async fn an_event_of_an_unknown_type_can_be_skipped_and_not_replaced(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 1, 16).await;
         db.run("UPDATE outbox_events SET event_type = 'order.forgotten' WHERE aggregate_sequence = 14").await;
         let publisher = superstitious();
@@ -121,7 +121,7 @@ each_database! {
 
 each_database! {
     async fn an_event_that_the_log_has_lost_can_be_skipped(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 16).await[0].to_string();
         let publisher = superstitious();
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
@@ -143,7 +143,7 @@ each_database! {
 
 each_database! {
     async fn p3_everything_that_an_outage_has_quarantined_goes_with_one_call(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 40, 15).await;
         let publisher = superstitious();
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
@@ -175,7 +175,7 @@ each_database! {
         let (publisher, elsewhere) = (superstitious(), superstitious());
         let mut relays = Vec::new();
         for (db, publisher) in [(&here, &publisher), (&there, &elsewhere)] {
-            models::create_tables(db).await;
+            fixtures::create_tables(db).await;
             orders(db, 1, 16).await;
             let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
             relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();

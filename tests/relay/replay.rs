@@ -10,17 +10,15 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
-    operate::{
-        Cleanup, quarantine,
-        replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
-    },
+    admin::{Cleanup, quarantine},
+    replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
     transact,
 };
 use uuid::Uuid;
 
 use super::{age, orders, patient, pending, quick};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderRaised},
     },
@@ -62,7 +60,7 @@ fn assert_in_order(recorder: &Recorder, ids: &[Uuid], events: i64) {
 
 each_database! {
     async fn ids_sequences_and_payloads_are_those_of_the_log(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 50, 7).await;
         let live = publish_all(&db).await;
         let again = Recorder::new();
@@ -85,7 +83,7 @@ each_database! {
 
 each_database! {
     async fn a_selection_leaves_out_everything_else(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 3, 9).await;
         publish_all(&db).await;
         let replayed = async |selection: Selection| {
@@ -107,7 +105,7 @@ each_database! {
 
 each_database! {
     async fn a_replay_that_was_cut_off_is_resumed_and_skips_nothing(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 60, 10).await;
         publish_all(&db).await;
         let gated = Gated::new();
@@ -154,7 +152,7 @@ each_database! {
 
 each_database! {
     async fn of_two_that_resume_one_wins_and_the_other_hears_of_it(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 1, 3).await;
         publish_all(&db).await;
         let gated = Gated::new();
@@ -179,7 +177,7 @@ each_database! {
 
 each_database! {
     async fn a_pending_event_is_waited_for_and_never_overtaken(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 4, 5).await;
         let again = Recorder::new();
         let (said, mut passes) = tokio::sync::watch::channel(Vec::new());
@@ -201,7 +199,7 @@ each_database! {
 
 each_database! {
     async fn behind_a_quarantined_head_it_ends_and_says_so(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 3, 1).await;
         publish_all(&db).await;
         let event_id = Uuid::parse_str(&db.log().await[0].event_id).unwrap();
@@ -237,7 +235,7 @@ each_database! {
 
 each_database! {
     async fn behind_a_head_that_has_failed_for_long_it_ends_and_says_so(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 2, 2).await;
         let failing = ids[0].to_string();
         let judge = move |event: &Envelope| {
@@ -277,7 +275,7 @@ each_database! {
             // One writer at a time, whoever it is.
             return;
         }
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 2, 3).await;
         publish_all(&db).await;
         let open = db.begin().await;
@@ -292,7 +290,7 @@ each_database! {
 
 each_database! {
     async fn r2_a_history_gap_is_refused_before_anything_is_sent(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 2, 5).await;
         publish_all(&db).await;
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1])).await;
@@ -311,7 +309,7 @@ each_database! {
 
 each_database! {
     async fn v7_one_bad_row_in_ten_thousand_is_named_and_policy_decides(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 100, 100).await;
         db.run("DELETE FROM outbox_pending").await;
         let bad = ids[50];
@@ -338,7 +336,7 @@ each_database! {
 
 each_database! {
     async fn an_unavailable_publisher_is_waited_for_and_a_rejection_is_a_matter_of_policy(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 2, 3).await;
         publish_all(&db).await;
         let calls = Arc::new(AtomicUsize::new(0));
@@ -362,7 +360,7 @@ each_database! {
 
 each_database! {
     async fn a_rate_is_kept(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 7).await;
         publish_all(&db).await;
         let begun = Instant::now();
@@ -374,7 +372,7 @@ each_database! {
 
 each_database! {
     async fn two_replays_beside_a_live_relay_each_send_all_in_order(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 20, 5).await;
         let live = Recorder::new();
         let relay = quick(&db.conn, live.clone()).start().await.unwrap();
@@ -403,7 +401,7 @@ each_database! {
 
 each_database! {
     async fn cleanup_spares_what_a_living_replay_may_want(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 2).await;
         publish_all(&db).await;
         let gated = Gated::new();

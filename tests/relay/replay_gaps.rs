@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Envelope, PublishError,
-    operate::replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
+    replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
 };
 use uuid::Uuid;
 
 use super::{orders, patient, pending};
 use crate::{
-    models,
+    fixtures,
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -61,7 +61,7 @@ async fn delete(db: &TestDb, aggregate: Uuid, condition: &str) {
 }
 
 async fn sorted(db: &TestDb) -> Vec<Uuid> {
-    models::create_tables(db).await;
+    fixtures::create_tables(db).await;
     let mut ids = orders(db, 4, 6).await;
     publish_all(db).await;
     ids.sort_by_key(Uuid::to_string);

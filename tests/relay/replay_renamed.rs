@@ -1,11 +1,11 @@
 //! Replays of aggregates that were renamed: counted under the former name, their later events stand under the new one.
 
-use outbox_runtime::operate::replay::{Replay, ReplayError, Selection};
+use outbox_runtime::replay::{Replay, ReplayError, Selection};
 use uuid::Uuid;
 
 use super::orders;
 use crate::{
-    models,
+    fixtures,
     support::{TestDb, each_database, publisher::Recorder},
 };
 
@@ -18,7 +18,7 @@ async fn rename(db: &TestDb, aggregate: Uuid, from: i64) {
 }
 
 async fn published(db: &TestDb, events: i64) -> Vec<Uuid> {
-    models::create_tables(db).await;
+    fixtures::create_tables(db).await;
     let ids = orders(db, 3, events).await;
     db.run("DELETE FROM outbox_pending").await;
     ids

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{orders, pending, quick};
 use crate::{
-    models::{self, order::OrderEvent},
+    fixtures::{self, order::OrderEvent},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -52,7 +52,7 @@ pub async fn cleaned(status: &mut watch::Receiver<RelayStatus>) -> RelayStatus {
 
 each_database! {
     async fn without_retention_the_log_row_goes_with_its_acknowledgement(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 5, 3).await;
         let bad = ids[0].to_string();
         let publisher = Failing {
@@ -76,7 +76,7 @@ each_database! {
 
 each_database! {
     async fn without_retention_a_repair_goes_too_and_so_does_what_is_left_from_before(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 2, 2).await;
         let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
         relay.status().wait_for(|status| status.published == 4).await.unwrap();
@@ -95,7 +95,7 @@ each_database! {
 
 each_database! {
     async fn what_is_kept_for_a_time_goes_after_it(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let ids = orders(&db, 6, 2).await;
         let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
         let mut status = relay.status();
@@ -118,7 +118,7 @@ each_database! {
 
 each_database! {
     async fn unless_told_a_relay_deletes_nothing(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 1).await;
         let relay = quick(&db.conn, Recorder::new()).cleanup_pace(soon()).start().await.unwrap();
         relay.status().wait_for(|status| status.published == 3 && status.caught_up).await.unwrap();
@@ -132,7 +132,7 @@ each_database! {
 
 each_database! {
     async fn an_event_published_late_counts_from_its_publication(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 3, 1).await;
         age(&db, "outbox_events", "recorded_at", 10, "1 = 1").await;
         orders(&db, 2, 1).await;
@@ -151,7 +151,7 @@ each_database! {
 
 each_database! {
     async fn every_publication_is_written_down_where_they_are_audited(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 2, 3).await;
         let relay = quick(&db.conn, Recorder::new()).relay_id("first").audit_publications(true).start().await.unwrap();
         relay.status().wait_for(|status| status.published == 6).await.unwrap();
@@ -175,7 +175,7 @@ each_database! {
 
 each_database! {
     async fn of_relays_with_different_times_the_longest_counts(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         // What a relay wants counts while its lease runs.
         let lease = Duration::from_secs(10);
         let forever = quick(&db.conn, Recorder::new()).retention(Retention::Forever).lease(lease).start().await.unwrap();
@@ -241,7 +241,7 @@ each_database! {
 each_database! {
     /// R2: what an offline consumer still needs is not published, so it stays, however short the retention.
     async fn r2_what_an_offline_consumer_still_needs_stays(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 4, 2).await;
         age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
         let bus = LocalBus::new(["billing"]).unwrap();
@@ -263,7 +263,7 @@ each_database! {
 
 each_database! {
     async fn publishing_does_not_wait_for_the_archive(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 2, 1).await;
         published_long_ago(&db).await;
         let (arrived, mut seen) = watch::channel(0);

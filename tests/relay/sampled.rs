@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use outbox_runtime::{StoreError, metrics, operate::Sampler};
+use outbox_runtime::{StoreError, admin::Sampler, metrics};
 
 use super::{orders, retention::age};
 use crate::{
-    models,
+    fixtures,
     support::{Kind, TestDb, each_database},
 };
 
@@ -33,7 +33,7 @@ const PARKED: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggr
 
 each_database! {
     async fn gauges_follow_the_tables(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
         // The future stays on this thread between two looks at the recorder.

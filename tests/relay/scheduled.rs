@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, operate::quarantine, save_all, testing::let_time_pass};
+use outbox_runtime::{Envelope, PublishError, admin::quarantine, save_all, testing::let_time_pass};
 
 use super::{orders, patient, pending};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderRaised},
     },
@@ -19,7 +19,7 @@ use crate::{
 
 each_database! {
     async fn a_scheduled_event_and_what_follows_it_wait_for_its_time(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let at = Utc::now() + Duration::from_millis(700);
         let mut late = Order::place(0);
         late.raise(1);
@@ -50,7 +50,7 @@ each_database! {
 
 each_database! {
     async fn many_scheduled_events_are_not_read_again_and_again(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let far = Utc::now() + Duration::from_hours(1);
         let mut late: Vec<Order> = (0..300).map(|_| Order::place(0)).collect();
         for order in &mut late {
@@ -72,7 +72,7 @@ each_database! {
 each_database! {
     /// It may have been scheduled long ago.
     async fn a_scheduled_event_that_is_refused_waits_since_its_time(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let hour = Duration::from_hours(1);
         let at = Utc::now() + hour;
         let mut late = Order::place(0);

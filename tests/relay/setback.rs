@@ -6,7 +6,7 @@ use outbox_runtime::{Envelope, PublishError, RetryPolicy};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models,
+    fixtures,
     support::{
         Kind, TestDb, each_database,
         proxy::Wiretap,
@@ -23,7 +23,7 @@ async fn soon<F: Future>(what: &str, future: F) -> F::Output {
 
 each_database! {
     async fn marks_and_holds_that_failed_are_made_up_for(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = orders(&db, 3, 2).await[0].to_string();
         let gated = Gated::new();
         let relay = quick(&db.conn, gated.clone())
@@ -67,7 +67,7 @@ each_database! {
 each_database! {
     /// It was tried again and again before all others.
     async fn a_hold_that_the_database_refuses_keeps_back_no_other(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = orders(&db, 1, 1).await[0];
         let trigger = format!(
             "CREATE TRIGGER refusal BEFORE INSERT ON outbox_holds WHEN NEW.aggregate_id = '{bad}' \
@@ -95,7 +95,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn a_read_that_takes_too_long_asks_for_less_the_next_time() {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 200, 1).await;
     db.run(
         "CREATE FUNCTION slow(payload jsonb) RETURNS jsonb LANGUAGE plpgsql STABLE AS \
@@ -117,7 +117,7 @@ async fn a_read_that_takes_too_long_asks_for_less_the_next_time() {
 each_database! {
     /// It had been emptied to be given away, and then the other relay was gone.
     async fn a_lane_that_is_kept_after_all_is_read_again(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let gated = Gated::new();
         let relay = quick(&db.conn, gated.clone())
             .poll(Duration::from_millis(5), RARELY)
@@ -145,7 +145,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn acknowledgements_of_a_lost_lane_do_not_come_back() {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     orders(&db, 1, 1).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let pool = tap.pool(&db, 8).await;

@@ -13,7 +13,7 @@ use outbox_runtime::{Envelope, PublishError, Router};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -56,7 +56,7 @@ fn away() -> PublishError {
 
 each_database! {
     async fn one_event_that_the_broker_never_takes_stops_no_other(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 1, 2).await);
         let publisher = bad.answering(away);
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
@@ -84,7 +84,7 @@ each_database! {
 each_database! {
     /// A success beside it is no reason to send it again at once.
     async fn an_event_that_is_never_taken_is_not_tried_in_a_hot_loop(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 1, 1).await);
         let publisher = bad.answering(away);
         let relay = quick(&db.conn, publisher.clone())
@@ -104,7 +104,7 @@ each_database! {
 
 each_database! {
     async fn many_events_refused_for_good_do_not_hide_a_good_one(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 30, 1).await);
         let publisher = bad.answering(|| PublishError::rejected("too large"));
         let relay = patient(&db.conn, publisher.clone()).suspect_after(5).max_in_flight(3).start().await.unwrap();
@@ -124,7 +124,7 @@ each_database! {
 
 each_database! {
     async fn bad_events_at_the_lowest_positions_do_not_block_their_route(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 90, 1).await);
         let (up, down) = (Recorder::new(), bad.answering(away));
         let elsewhere = orders(&db, 1, 1).await[0].to_string();
@@ -147,7 +147,7 @@ each_database! {
 each_database! {
     /// They fill the memory, and nothing but them would be tried.
     async fn long_lines_that_nobody_takes_do_not_hide_a_good_event(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 6, 150).await);
         let publisher = bad.answering(away);
         // The lines are shortened at each try: between two of them there is time to see what is there.
@@ -171,7 +171,7 @@ each_database! {
 
 each_database! {
     async fn a_long_line_that_nobody_takes_does_not_fill_its_route(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 1, 300).await);
         let (up, down) = (Recorder::new(), bad.answering(away));
         let elsewhere = orders(&db, 1, 1).await[0].to_string();
@@ -193,7 +193,7 @@ each_database! {
 each_database! {
     /// More of them than a relay keeps in mind at a time.
     async fn events_that_count_as_an_outage_do_not_hide_a_good_one(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 150, 1).await);
         let publisher = bad.answering(|| PublishError::rejected("too large"));
         let relay = quick(&db.conn, publisher.clone())

@@ -7,7 +7,7 @@ use sea_orm::ConnectionTrait as _;
 
 use super::{patient, pending, quick};
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::{Order, OrderEvent},
     },
@@ -23,7 +23,7 @@ async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
     const WRITERS: i64 = 6;
     const ROUNDS: i64 = 25;
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     db.run("CREATE TABLE effects (event_id uuid PRIMARY KEY)").await;
     let name = db.texts("SELECT current_database()::text").await.remove(0);
     db.run(&format!("ALTER DATABASE {name} SET default_transaction_isolation = 'serializable'")).await;
@@ -88,7 +88,7 @@ async fn isolation(db: &sea_orm::DatabaseConnection) -> String {
 each_database! {
     /// Nothing holds a connection while it waits for a second one.
     async fn a_pool_of_one_connection_for_each_part_is_enough(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;
         let bus = LocalBus::new(["billing"]).unwrap();
         let billing = Consumer::builder(db.connect_with(1).await, "billing")
@@ -128,7 +128,7 @@ async fn outboxes_in_two_schemas_of_one_database_keep_to_themselves() {
     let mut parts = Vec::new();
     for (name, orders) in [("shop", 3), ("\"Ware house\"", 5)] {
         let schema = db.schema(name, 4).await;
-        models::create_tables(&schema).await;
+        fixtures::create_tables(&schema).await;
         let recorder = Recorder::new();
         let relay = quick(&schema.conn, recorder.clone()).start().await.unwrap();
         // Both have all lanes: neither sees the other's leases.

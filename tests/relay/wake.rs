@@ -7,7 +7,7 @@ use sea_orm::TransactionTrait as _;
 
 use super::quick;
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
@@ -15,7 +15,7 @@ const NEVER: Duration = Duration::from_hours(1);
 
 each_database! {
     async fn commits_of_this_process_wake_a_relay_that_hardly_polls(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
@@ -38,7 +38,7 @@ each_database! {
 
 each_database! {
     async fn a_joined_save_arms_quick_polls(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone())
             .lease(NEVER)

@@ -10,14 +10,14 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PublishError, Router, SKIPPED_EVENT,
-    operate::quarantine::{self, By},
+    admin::quarantine::{self, By},
     save_all,
 };
 use serde_json::json;
 
 use super::{orders, outage::Outage, patient, pending};
 use crate::{
-    models::{self, order::Order},
+    fixtures::{self, order::Order},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -33,7 +33,7 @@ async fn soon<F: Future>(what: &str, future: F) -> F::Output {
 each_database! {
     /// The consumers there wait for its number.
     async fn the_marker_of_a_skipped_event_goes_the_way_of_the_event(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let id = orders(&db, 1, 3).await[0].to_string();
         let judge = |event: &Envelope| {
             if event.payload["by_cents"] == 1 { Err(PublishError::rejected("no")) } else { Ok(()) }
@@ -55,7 +55,7 @@ each_database! {
 each_database! {
     /// It waited in memory for a way that is closed.
     async fn a_replaced_event_takes_its_new_way_at_once(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         orders(&db, 1, 2).await;
         let is_away = Arc::new(AtomicBool::new(false));
         let away = Arc::clone(&is_away);
@@ -84,7 +84,7 @@ each_database! {
     /// What waited for them filled the memory together.
     async fn many_closed_ways_stop_no_open_one(db: TestDb) {
         const CLOSED: i64 = 12;
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut waiting: Vec<Order> = (0..CLOSED * 10).map(|nth| Order::place(nth / 10 + 1)).collect();
         save_all(&mut waiting, &db.conn).await.unwrap();
         let (up, down) = (Recorder::new(), Outage::new());

@@ -12,7 +12,7 @@ CRASH_MATRIX='test(=crash::matrix)'
 CRASH_MUTATIONS='test(/^crash::broken::/)'
 LOAD='test(/^drill::(alarm::estimate|backlog|crowd|held|killed|outage|released::followers|sweep)|^brokers::(killed|replicated)/)'
 # High-volume tests that the default tier runs on fewer databases.
-LOAD+=' | test(/^(line::invariants|save::model)::.*::mariadb$/)'
+LOAD+=' | test(/^(end_to_end::invariants|aggregate::model)::.*::mariadb$/)'
 LOAD+=' | test(/^relay::(replay::v7_one_bad_row|load::what_is_due).*::(postgres|mariadb)$/)'
 BROKERS='test(/^brokers::/)'
 SEPARATE="($UI | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
@@ -151,7 +151,7 @@ stage_drills() {
 # Each repetition draws new seeds.
 stage_randomized() {
   require_databases
-  nextest 'test(/^line::invariants|^save::model|^relay::cleanup::of_random/)' --stress-count 10
+  nextest 'test(/^end_to_end::invariants|^aggregate::model|^relay::cleanup::of_random/)' --stress-count 10
 }
 
 stage_model() { nextest "$MODEL" --profile full; }

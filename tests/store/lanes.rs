@@ -3,7 +3,7 @@
 use outbox_runtime::{SaveError, lane_of, prelude::*};
 
 use crate::{
-    models::{
+    fixtures::{
         self,
         order::Order,
         payload::{Empty, Parcel},
@@ -34,7 +34,7 @@ fn the_lane_of_an_aggregate_never_changes() {
 
 each_database! {
     async fn the_lane_stored_is_the_lane_computed(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         Order::place(1).save(&db.conn).await.unwrap();
         Seat::take("a/b~", 7, "x").save(&db.conn).await.unwrap();
         for id in ["", "42", "日本", "a/b", &"k".repeat(255)] {
@@ -56,7 +56,7 @@ each_database! {
 
 each_database! {
     async fn without_the_number_of_lanes_a_save_fails_and_loses_nothing(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         db.run("DELETE FROM outbox_meta").await;
         let mut tally = Tally::open(1, 0);
         assert!(matches!(tally.save(&db.conn).await, Err(SaveError::Db { .. })));

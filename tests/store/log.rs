@@ -4,7 +4,7 @@ use outbox_runtime::{Tx, prelude::*};
 use sea_orm::{Database, EntityTrait as _};
 
 use crate::{
-    models::{
+    fixtures::{
         self,
         payload::{Everything, Parcel, ParcelEvent},
         tally::Tally,
@@ -14,7 +14,7 @@ use crate::{
 
 each_database! {
     async fn the_view_says_pending_and_then_published(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut tally = Tally::open(1, 0);
         tally.raise(1);
         let ids: Vec<_> = tally.pending().iter().map(|event| event.event_id().to_string()).collect();
@@ -35,7 +35,7 @@ each_database! {
 #[ignore = "requires PostgreSQL"]
 async fn o1_an_event_committed_late_is_not_passed_over() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let slow = db.begin().await;
     Tally::open(1, 0).save(&slow).await.unwrap();
     let recorder = Recorder::new();
@@ -54,7 +54,7 @@ async fn o1_an_event_committed_late_is_not_passed_over() {
 #[ignore = "requires PostgreSQL"]
 async fn n8_payloads_are_the_same_without_a_statement_cache() {
     let db = TestDb::new(Kind::Postgres).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let pool = Database::connect(format!("{}?statement-cache-capacity=0", db.url)).await.unwrap();
     let event = Everything { text: "{\"a\": 'b'}".into(), signed: i64::MIN, double: 0.1, ..Default::default() };
     let mut parcel = Parcel::of(event.clone());
@@ -70,7 +70,7 @@ async fn n8_payloads_are_the_same_without_a_statement_cache() {
 
 each_database! {
     async fn a_rolled_back_number_is_not_missing_from_the_log(db: TestDb) {
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         for round in 0..20 {
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
@@ -84,7 +84,7 @@ each_database! {
         }
         let sequences: Vec<_> = db.log().await.iter().map(|event| event.sequence).collect();
         assert_eq!(sequences, (1..=11).collect::<Vec<_>>());
-        let row = models::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
+        let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
         assert_eq!(row.total, 10);
         // The queue stands in the order of the log.
         let queued = db.texts("SELECT CAST(e.aggregate_sequence AS text) FROM outbox_pending p \

@@ -6,7 +6,7 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::sync::oneshot;
 
 use crate::{
-    models::{
+    fixtures::{
         self,
         customer::Customer,
         payload::{Empty, Parcel},
@@ -20,7 +20,7 @@ use crate::{
 #[ignore = "requires MariaDB"]
 async fn s5_a_row_with_a_text_key_is_saved_once_and_said_to_be() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let mut parcel = Parcel::with_id("p-1");
     parcel.emit(Empty {});
     let mut clone = parcel.clone();
@@ -45,7 +45,7 @@ async fn s13_no_statement_of_ours_says_returning() {
 #[ignore = "requires MariaDB"]
 async fn s16_keys_made_by_the_database_are_those_of_their_rows() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let mut customers = ["ana", "bob", "eve"].map(Customer::register);
     let saved = save_all(&mut customers, &db.conn).await.unwrap();
     let rows = db.texts("SELECT id || ' ' || name FROM customers ORDER BY id").await;
@@ -60,7 +60,7 @@ async fn s16_keys_made_by_the_database_are_those_of_their_rows() {
 #[ignore = "requires MariaDB"]
 async fn ids_that_differ_in_case_or_trailing_spaces_are_not_mixed_up() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     for id in ["a", "A", "a ", "á"] {
         let mut parcel = Parcel::with_id(id);
         parcel.emit(Empty {});
@@ -80,7 +80,7 @@ async fn ids_that_differ_in_case_or_trailing_spaces_are_not_mixed_up() {
 #[ignore = "requires MariaDB"]
 async fn the_time_zone_of_the_session_does_not_matter() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let far = db.connect_with(1).await;
     far.execute_unprepared("SET time_zone = '+11:00'").await.unwrap();
     Tally::open(1, 0).save(&far).await.unwrap();
@@ -133,7 +133,7 @@ async fn deadlock(db: &TestDb, locked: oneshot::Sender<()>, go: oneshot::Receive
 #[ignore = "requires MariaDB"]
 async fn nothing_is_let_through_after_a_deadlock_that_was_swallowed() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let mut tallies = [Tally::open(1, 0), Tally::open(2, 0)];
     save_all(&mut tallies, &db.conn).await.unwrap();
     let runs = std::sync::atomic::AtomicU32::new(0);
@@ -167,7 +167,7 @@ async fn nothing_is_let_through_after_a_deadlock_that_was_swallowed() {
 #[ignore = "requires MariaDB"]
 async fn a_save_after_a_deadlock_that_was_swallowed_is_refused() {
     let db = TestDb::new(Kind::MariaDb).await;
-    models::create_tables(&db).await;
+    fixtures::create_tables(&db).await;
     let mut tallies = [Tally::open(1, 0), Tally::open(2, 0)];
     save_all(&mut tallies, &db.conn).await.unwrap();
     let (locked, is_locked) = oneshot::channel();

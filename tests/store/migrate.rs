@@ -5,7 +5,7 @@ use sea_orm::{ConnectionTrait as _, DbErr};
 use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaManager};
 
 use crate::{
-    models::{self, tally::Tally},
+    fixtures::{self, tally::Tally},
     support::{Failed, Kind, TestDb, each_database},
 };
 
@@ -69,7 +69,7 @@ each_database! {
         db.run("CREATE TABLE outbox_events (id bigint PRIMARY KEY, published_at timestamp NULL)").await;
         db.run("ALTER TABLE outbox_events RENAME TO old_outbox").await;
         db.migrate().await;
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         let mut tally = Tally::open(1, 0);
         tally.save(&db.conn).await.unwrap();
         tally.raise(5);
@@ -97,7 +97,7 @@ each_database! {
         assert!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().is_empty());
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
         WithLanes::<64>::status(&db.conn).await.unwrap();
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         db.run("DROP TABLE tallies").await;
 
@@ -161,7 +161,7 @@ each_database! {
         assert_lanes::<WithLanes<16>>(&db, 16).await;
         assert_lanes::<WithLanes<1024>>(&db, 1024).await;
         WithLanes::<7>::up(&db.conn, None).await.unwrap();
-        models::create_tables(&db).await;
+        fixtures::create_tables(&db).await;
         for id in 0..50 {
             Tally::open(id, 0).save(&db.conn).await.unwrap();
         }

@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, LocalBus, RetryPolicy, Tx, lane_of, migrations, operate::quarantine};
+use outbox_runtime::{Consumer, Delivery, LocalBus, RetryPolicy, Tx, admin::quarantine, lane_of, migrations};
 use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 use crate::{
     drill::until,
-    models::order::OrderEvent,
+    fixtures::order::OrderEvent,
     relay::quick,
     support::{Kind, TestDb, publisher::Recorder},
 };

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 
 use outbox_runtime::{
     DomainEvent, EventDescriptor, Payload, RawEvent,
-    evolve::{SchemaLock, any_payload},
+    schema::{SchemaLock, any_payload},
 };
 use outbox_ui_tests::{
     changelog::{CrateSent, CrateWeight, Currency, FlatBase, FlatLaid, Money, PurchasePlaced, Shape, Tree, WireFormed},

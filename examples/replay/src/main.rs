@@ -17,8 +17,8 @@ mod balance;
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_runtime::{
-    operate::replay::{Replay, Selection},
     prelude::*,
+    replay::{Replay, Selection},
 };
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
 use sea_orm_migration::{MigrationTrait, MigratorTrait};

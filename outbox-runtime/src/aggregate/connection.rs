@@ -2,7 +2,7 @@
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction};
 
-use crate::store::Tx;
+use crate::db::Tx;
 
 /// Where the row and its events are written, in one transaction. Sealed.
 ///

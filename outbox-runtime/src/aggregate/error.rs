@@ -4,8 +4,8 @@ use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
+    db::{RIGHTS, TxError, lacks_a_right, may_miss_tables},
     event::PayloadError,
-    store::{RIGHTS, TxError, lacks_a_right, may_miss_tables},
 };
 
 /// Why `save`, `save_all` or `delete` wrote nothing.

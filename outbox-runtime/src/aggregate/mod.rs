@@ -28,11 +28,14 @@ pub use transact::{TxPolicy, transact};
 
 /// What generated code calls.
 pub(crate) mod generated {
-    pub use super::load::{find, find_locked, load, load_locked};
-    pub use super::row::{
-        Hooked, VersionNumber, Write, WriteError, current_version, delete_row, delete_versioned_row, lock_row,
-        next_version, write_row, write_versioned_row,
+    pub use super::{
+        flat::Flat,
+        load::{find, find_locked, load, load_locked},
+        row::{
+            Hooked, VersionNumber, Write, WriteError, current_version, delete_row, delete_versioned_row, lock_row,
+            next_version, write_row, write_versioned_row,
+        },
+        save::{delete, save},
+        watched::Watched,
     };
-    pub use super::save::{delete, save};
-    pub use super::{flat::Flat, watched::Watched};
 }

@@ -4,7 +4,10 @@ use sea_orm::DatabaseConnection;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{MAX_REQUEST_ANSWER, RequestError, RequestKey, TxPolicy, transact};
-use crate::store::{Tx, TxError, requests};
+use crate::{
+    db::{Tx, TxError},
+    store::outbox::idempotency,
+};
 
 /// Runs `work` as [`transact`] does, and stores its answer under the request's key in the same transaction. A repeat of the
 /// request gets that answer, and `work` does not run.
@@ -24,7 +27,7 @@ use crate::store::{Tx, TxError, requests};
 /// a client that hangs up, and the driver does not stand that.
 ///
 /// The answer goes through JSON for the first as for all others, so that they get the same; it has at most
-/// [`MAX_REQUEST_ANSWER`] bytes. Keys stay until [`operate::forget_requests`](crate::operate::forget_requests) deletes them.
+/// [`MAX_REQUEST_ANSWER`] bytes. Keys stay until [`admin::forget_requests`](crate::admin::forget_requests) deletes them.
 /// The table is part of [`outbox_migrations`](crate::outbox_migrations).
 ///
 /// # Errors
@@ -70,7 +73,7 @@ where
     request.check()?;
     let once = async move |tx: &Tx| -> Result<T, Failure<E>> {
         let RequestKey { key, fingerprint } = request;
-        if let Some(answered) = requests::claim(tx, &key, &fingerprint).await.map_err(RequestError::Store)? {
+        if let Some(answered) = idempotency::claim(tx, &key, &fingerprint).await.map_err(RequestError::Store)? {
             if answered.fingerprint != fingerprint {
                 return Err(RequestError::Reused { key }.into());
             }
@@ -83,7 +86,7 @@ where
         }
         // Else the next statement would fail with less to say.
         tx.verdict().await.map_err(RequestError::Tx)?;
-        requests::answer(tx, &key, &answer).await.map_err(RequestError::Store)?;
+        idempotency::answer(tx, &key, &answer).await.map_err(RequestError::Store)?;
         Ok(serde_json::from_str(&answer).map_err(RequestError::Answer)?)
     };
     transact(db, policy, once).await.map_err(|Failure(error)| error)

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::{
     event::{DomainEvent, Headers, PayloadError, to_payload},
-    observe::trail,
+    telemetry::propagation,
 };
 
 /// An event that was emitted and is not saved yet.
@@ -61,7 +61,7 @@ impl<M> PendingEvent<M> {
             available_at: None,
             event_type: E::TYPE,
             schema_version: E::VERSION,
-            headers: trail::headers(),
+            headers: propagation::headers(),
             body,
         }
     }

@@ -2,7 +2,7 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::store::{StoreError, TxError, may_miss_tables};
+use crate::db::{StoreError, TxError, may_miss_tables};
 
 /// The longest idempotency key, in characters.
 pub const MAX_REQUEST_KEY: usize = 255;

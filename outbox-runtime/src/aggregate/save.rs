@@ -14,11 +14,12 @@ use super::{
     within::{Appended, Failure, within},
 };
 use crate::{
-    observe::span::{self, Instrument as _},
+    db::is_event_stored_already,
     store::{
-        append::{NewEvent, append},
-        is_event_stored_already, lane_hash,
+        lane_hash,
+        outbox::append::{NewEvent, append},
     },
+    telemetry::{span, span::Instrument as _},
 };
 
 /// An event as it was stored.

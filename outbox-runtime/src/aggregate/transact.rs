@@ -5,9 +5,9 @@ use std::time::Duration;
 use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel, TransactionOptions};
 
 use crate::{
+    backoff::Waits,
+    db::{Tx, TxError},
     fault::{FaultPoint, reach},
-    store::{Tx, TxError},
-    waits::Waits,
 };
 
 /// How [`transact`] opens its transaction and how often it reruns it.

@@ -11,7 +11,7 @@ use async_trait::async_trait;
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, DbErr, ExecResult, QueryResult, Statement};
 
 use super::row::{Hooked, WriteError};
-use crate::store::{Open, dialect::PROBE};
+use crate::{db::Open, store::dialect::PROBE};
 
 /// What is written through it is noted, and refused once the transaction is over.
 #[derive(Debug)]

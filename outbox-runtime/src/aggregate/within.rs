@@ -10,13 +10,12 @@ use super::{
     row::{Hooked, WriteError},
 };
 use crate::{
+    db::{Scope, TxError, begin, is_gone, latest},
     fault::{FaultPoint, reach},
+    notify::signal,
     store::{
-        Scope, TxError,
-        append::{dialect_of, event_exists},
-        begin,
         dialect::{POISON, RELEASE, ROLLBACK_TO},
-        is_gone, latest, signal,
+        outbox::append::{dialect_of, event_exists},
     },
 };
 
@@ -110,7 +109,7 @@ where
                 }
                 Err(Failure { error, .. }) => {
                     if let Err(error) = tx.rollback().await {
-                        crate::observe::detail!(%error, "ROLLBACK failed");
+                        crate::telemetry::detail!(%error, "ROLLBACK failed");
                     }
                     Err(explain::<A>(error, &appended, db).await)
                 }
@@ -195,7 +194,7 @@ where
             if let Err(error) = mended {
                 // SQLite ends a transaction by itself when its disk is full, or when a trigger asks for it; MariaDB
                 // after a deadlock.
-                crate::observe::detail!(%error, "the savepoint of a failed save could not be undone");
+                crate::telemetry::detail!(%error, "the savepoint of a failed save could not be undone");
                 failure.lost = true;
                 is_gone(tx).await;
             }

@@ -1,17 +1,39 @@
-//! What the publisher and the source of one broker share: names, and how to reach it.
+//! Broker adapters and the code they share.
 
-#[cfg(feature = "rabbitmq")]
-mod amqp;
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
+mod decode;
+#[cfg(feature = "_broker")]
+mod destination;
 mod error;
+#[cfg(feature = "http")]
+mod http;
+#[cfg(feature = "kafka")]
+mod kafka;
+mod local;
+#[cfg(feature = "nats")]
+mod nats;
 mod partition;
 #[cfg(any(feature = "http", feature = "nats"))]
-pub(crate) mod percent;
+mod percent;
+#[cfg(feature = "rabbitmq")]
+mod rabbitmq;
+#[cfg(feature = "redis")]
+mod redis;
+#[cfg(any(feature = "nats", feature = "rabbitmq", feature = "redis"))]
+mod resumable;
 
+#[cfg(feature = "kafka")]
+pub use self::kafka::{KafkaPublisher, KafkaSource};
+#[cfg(feature = "nats")]
+pub use self::nats::{NatsPublisher, NatsSource};
 #[cfg(feature = "rabbitmq")]
-pub use amqp::RabbitBroker;
-#[cfg(feature = "rabbitmq")]
-pub(crate) use amqp::{answered, is_precondition};
+pub use self::rabbitmq::{RabbitBroker, RabbitPublisher, RabbitSource};
+#[cfg(feature = "redis")]
+pub use self::redis::{RedisPublisher, RedisSource};
 pub use error::BrokerError;
+#[cfg(feature = "http")]
+pub use http::HttpPublisher;
+pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use partition::{PARTITIONS, partition_of};
 
 /// The topic, subject, exchange or stream of all events, unless told.

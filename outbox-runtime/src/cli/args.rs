@@ -7,8 +7,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::{
-    publish::{BoxPublisher, Publisher},
     store::DEFAULT_LANES,
+    transport::{BoxPublisher, Publisher},
 };
 
 const EXIT_CODES: &str = "\

@@ -10,7 +10,7 @@ use super::{
     answer::{Answer, Failure, plural},
     repair::confirm,
 };
-use crate::{observe::chain, operate::Cleanup};
+use crate::{admin::Cleanup, telemetry::chain};
 
 pub(super) async fn cleanup(
     db: &DatabaseConnection,

@@ -6,10 +6,10 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::answer::{Answer, Failure, plural, table};
-use crate::operate::{self, Severity};
+use crate::{admin, admin::Severity};
 
 pub(super) async fn doctor(db: &DatabaseConnection) -> Result<Answer, Failure> {
-    let findings = operate::examine(db).await?;
+    let findings = admin::examine(db).await?;
     let word = |severity| match severity {
         Severity::Good => "good",
         Severity::Note => "note",

@@ -11,8 +11,11 @@ use super::{
     payload::shown,
 };
 use crate::{
-    operate::events::{self, EventState, Find, LoggedEvent},
-    store::ArchivedEvent,
+    admin::{
+        events,
+        events::{EventState, Find, LoggedEvent},
+    },
+    retention::ArchivedEvent,
 };
 
 pub(super) async fn events(db: &DatabaseConnection, command: Events) -> Result<Answer, Failure> {

@@ -8,7 +8,7 @@ use super::{
     answer::{Answer, Failure, plural},
     args::Part,
 };
-use crate::store::{MAX_LANES, doctor, inbox_migrations, outbox_migrations};
+use crate::store::{MAX_LANES, inbox_migrations, outbox_migrations, stats::doctor};
 
 /// Where it is written which migrations ran.
 const OUTBOX: &str = "outbox_migrations";

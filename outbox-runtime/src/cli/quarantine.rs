@@ -13,10 +13,14 @@ use super::{
     payload::shown,
     repair::confirm,
 };
-use crate::operate::{
-    self,
-    parked::{self, ParkedEvent, Reason, Trial},
-    quarantine::{self, By, QuarantinedEvent, RepairError},
+use crate::{
+    admin,
+    admin::{
+        parked,
+        parked::{ParkedEvent, Reason, Trial},
+        quarantine,
+        quarantine::{By, QuarantinedEvent, RepairError},
+    },
 };
 
 pub(super) async fn quarantine(db: &DatabaseConnection, command: Quarantine) -> Result<Answer, Failure> {
@@ -183,7 +187,7 @@ async fn list(
 
 /// A consumer whose name is mistyped has nothing either.
 async fn others(db: &DatabaseConnection, than: Option<&str>) -> Result<String, Failure> {
-    let mut others: Vec<_> = operate::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
+    let mut others: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
     others.dedup();
     others.retain(|other| Some(other.as_str()) != than);
     if others.is_empty() {

@@ -4,10 +4,9 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::answer::{Answer, Failure, plural};
-use crate::operate::{
-    self,
-    parked::{self, Reason},
-    quarantine::{self, Which},
+use crate::{
+    admin,
+    admin::{parked, parked::Reason, quarantine, quarantine::Which},
 };
 
 pub(super) async fn release(
@@ -36,7 +35,7 @@ async fn count(
 ) -> Result<u64, Failure> {
     let is_of = |wanted: Option<&str>, found: &str| wanted.is_none_or(|wanted| wanted == found);
     if aggregate_type.is_none() && event_type.is_none() && consumer.is_none() {
-        return Ok(operate::backlog(db).await?.quarantined);
+        return Ok(admin::backlog(db).await?.quarantined);
     }
     let (mut behind, mut counted) = (None, 0);
     loop {

@@ -18,9 +18,9 @@ use super::{
     repair::confirm,
 };
 use crate::{
-    observe::chain,
-    operate::replay::{Gaps, NamedEvent, OnBadEvent, Outcome, Replay, ReplayError, Selection},
-    publish::BoxPublisher,
+    replay::{Gaps, NamedEvent, OnBadEvent, Outcome, Replay, ReplayError, Selection},
+    telemetry::chain,
+    transport::BoxPublisher,
 };
 
 pub(super) async fn replay(

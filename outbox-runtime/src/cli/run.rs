@@ -14,7 +14,7 @@ use super::{
     args::{Cli, Command},
     cleanup, doctor, events, migrate, quarantine, release, replay, status, top,
 };
-use crate::observe;
+use crate::telemetry;
 
 /// Does what the arguments say, prints to standard output, and complaints to standard error.
 ///
@@ -71,7 +71,7 @@ pub async fn run_to(mut cli: Cli, out: &mut (dyn Write + Send), complaints: &mut
             let (code, text) = match &failure {
                 Failure::Usage(text) => (2, text.clone()),
                 Failure::Refused(text) => (4, text.clone()),
-                Failure::Failed(error) => (1, observe::chain(&**error)),
+                Failure::Failed(error) => (1, telemetry::chain(&**error)),
             };
             let text = urls.iter().fold(plain(&text), |text, url| text.replace(url, "this URL"));
             // Whoever reads them has closed the pipe.
@@ -143,7 +143,7 @@ async fn connect(url: Option<&str>) -> Result<DatabaseConnection, Failure> {
     let mut options = ConnectOptions::new(url.clone());
     options.max_connections(4).sqlx_logging(false).connect_timeout(PATIENCE).acquire_timeout(PATIENCE);
     Database::connect(options).await.map_err(|error| {
-        let cause = observe::chain(&error).replace(&url, "this URL");
+        let cause = telemetry::chain(&error).replace(&url, "this URL");
         format!("the database cannot be reached; does it run, and are address and login right? {cause}").into()
     })
 }

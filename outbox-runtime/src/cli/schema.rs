@@ -6,7 +6,7 @@ use super::{
     answer::{Answer, Failure, plural, table},
     args::Schema,
 };
-use crate::evolve::{SchemaLock, differences};
+use crate::schema::{SchemaLock, differences};
 
 pub(super) fn schema(command: &Schema) -> Result<Answer, Failure> {
     match command {

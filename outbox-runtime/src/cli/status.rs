@@ -6,10 +6,10 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::answer::{Answer, Failure, age, plural, table};
-use crate::operate::{self, Status};
+use crate::{admin, admin::Status};
 
 pub(super) async fn status(db: &DatabaseConnection) -> Result<Answer, Failure> {
-    let status = operate::status(db).await?;
+    let status = admin::status(db).await?;
     Ok(Answer::new(screen(&status), json(&status)))
 }
 

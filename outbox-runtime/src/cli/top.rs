@@ -12,7 +12,7 @@ use super::{
     answer::{Failure, plain, with},
     status,
 };
-use crate::operate;
+use crate::admin;
 
 /// Until Ctrl-C, or so many times.
 pub(super) async fn top(
@@ -32,7 +32,7 @@ pub(super) async fn top(
     for _ in 0..times.unwrap_or(u32::MAX) {
         let look = async {
             ticks.tick().await;
-            operate::status(db).await
+            admin::status(db).await
         };
         let seen = tokio::select! {
             seen = look => seen?,

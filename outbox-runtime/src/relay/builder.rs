@@ -13,15 +13,18 @@ use super::listen;
 use super::{
     Relay, RelayStatus, cleanup,
     engine::Engine,
-    lease::{self, Terms},
+    lease,
+    lease::Terms,
     poison::{Listener, PoisonPolicy, Quarantined},
     retention,
     wake::{Heard, Wake},
 };
 use crate::{
-    publish::Publisher,
-    store::{CleanupPace, Retention, StoreError, archive::Sink, connections::Connections, lanes::Lanes},
-    waits::RetryPolicy,
+    backoff::RetryPolicy,
+    db::{StoreError, pool::Connections},
+    retention::{CleanupPace, Retention, archive::Sink},
+    store::outbox::lanes::Lanes,
+    transport::Publisher,
 };
 
 /// Why a relay did not start.

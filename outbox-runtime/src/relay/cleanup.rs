@@ -7,13 +7,15 @@ use tokio::sync::watch;
 
 use super::{RelayStatus, builder::Settings, handle::Cleaning, wake::Pauses};
 use crate::{
-    observe::{self, metrics},
-    store::{
-        Retention, StoreError,
+    db::StoreError,
+    retention::{
+        Retention,
         cleanup::{Ended, Failure, Rest as _, Work, next_look, pass},
-        duty::{Duty, Look, Term},
-        retention::is_forever,
+        policy::is_forever,
     },
+    store::cleanup::lease::{Duty, Look, Term},
+    telemetry,
+    telemetry::metrics,
 };
 
 /// What a relay does about old events, as of its last step.
@@ -176,8 +178,8 @@ impl Cleaner {
     }
 
     fn failed(&self, what: &str, error: &(dyn std::error::Error + 'static)) {
-        let text = format!("{what}: {}", observe::chain(error));
-        observe::warning!(relay = %self.duty.me(), "{text}");
+        let text = format!("{what}: {}", telemetry::chain(error));
+        telemetry::warning!(relay = %self.duty.me(), "{text}");
         metrics::count(metrics::CLEANUP_FAILURES, 1);
         self.tell(|status| status.last_error = Some(text.into()));
     }

@@ -15,28 +15,30 @@ use super::{
     RelayStatus,
     builder::Settings,
     hold::{HoldOutcome, Holds},
-    lease::{self, Held, Round, Terms},
-    mark::{self, Acknowledged, Marks},
-    operation::{self, Operation, aside, in_time, outcome},
+    lease,
+    lease::{Held, Round, Terms},
+    mark,
+    mark::{Acknowledged, Marks},
+    operation,
+    operation::{Operation, aside, in_time, outcome},
     pass::Passes,
     queue::{Key, Next, Queue},
-    read::{self, Findings, Pace},
+    read,
+    read::{Findings, Pace},
     refill,
     route::Routes,
     send::{Sent, send},
-    wake::{self, Wake},
+    wake,
+    wake::Wake,
 };
 use crate::{
+    db::StoreError,
     fault::{Breakage, is_broken},
-    observe::{
-        self,
-        span::{self, Instrument as _},
-    },
-    publish::Publisher,
-    store::{
-        Retention, StoreError,
-        lanes::{Lanes, Lease},
-    },
+    retention::Retention,
+    store::outbox::lanes::{Lanes, Lease},
+    telemetry,
+    telemetry::{span, span::Instrument as _},
+    transport::Publisher,
 };
 
 /// Sends handled before the loop looks at anything else again.
@@ -145,7 +147,7 @@ impl<P: Publisher> Engine<P> {
 
     /// Ends when it is asked to, or when nothing it could wait for will help.
     pub(super) async fn run(mut self) -> Result<(), StoreError> {
-        observe::notice!(relay = %self.relay_id, lanes = self.held.len(), "relay started");
+        telemetry::notice!(relay = %self.relay_id, lanes = self.held.len(), "relay started");
         let mut sends = FuturesUnordered::new();
         loop {
             let began = Instant::now();
@@ -342,8 +344,8 @@ impl<P: Publisher> Engine<P> {
     }
 
     pub(super) fn failed(&mut self, what: &str, error: &(dyn std::error::Error + 'static)) {
-        let text = format!("{what}: {}", observe::chain(error));
-        observe::warning!(relay = %self.relay_id, "{text}");
+        let text = format!("{what}: {}", telemetry::chain(error));
+        telemetry::warning!(relay = %self.relay_id, "{text}");
         self.shown.last_error = Some(text.into());
     }
 
@@ -386,13 +388,13 @@ impl<P: Publisher> Engine<P> {
         match wake::within(self.terms.ttl, goodbye).await {
             Some(Ok(())) => {
                 self.held.clear();
-                observe::notice!(relay = %self.relay_id, published = self.shown.published, "relay stopped");
+                telemetry::notice!(relay = %self.relay_id, published = self.shown.published, "relay stopped");
             }
             Some(Err(error)) => {
                 self.failed("the lanes could not be given back; they are free when their leases end", &error);
             }
             None => {
-                observe::warning!(relay = %self.relay_id, "the database did not answer; lanes are free when their leases end");
+                telemetry::warning!(relay = %self.relay_id, "the database did not answer; lanes are free when their leases end");
             }
         }
         self.report();

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinHandle};
 
 use super::{CleanupStatus, RelayError, wake::within};
-use crate::{observe::Health, store::StoreError};
+use crate::{db::StoreError, telemetry::Health};
 
 /// How long a server may take to take leave of a connection.
 const GOODBYE: Duration = Duration::from_secs(5);

@@ -13,10 +13,13 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::{operation::in_time, poison::Quarantined, queue::Key, setback::Setbacks};
-use crate::store::{
-    StoreError,
-    holds::{self, DueHold, Hold, HoldState, Released, TakenHead, Written},
-    lanes::Lease,
+use crate::{
+    db::StoreError,
+    store::outbox::{
+        holds,
+        holds::{DueHold, Hold, HoldState, Released, TakenHead, Written},
+        lanes::Lease,
+    },
 };
 
 /// Holds written in one transaction, or looked at at once, at most.

@@ -7,11 +7,9 @@ use tokio::time::Instant;
 
 use super::operation::in_time;
 use crate::{
+    db::StoreError,
     fault::{Breakage, FaultPoint, is_broken, reach},
-    store::{
-        StoreError,
-        lanes::{Lanes, Lease},
-    },
+    store::outbox::lanes::{Lanes, Lease},
 };
 
 /// A lane that this relay holds.

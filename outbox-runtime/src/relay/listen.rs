@@ -9,18 +9,13 @@ use sea_orm::{
 use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
-use super::{
-    handle::Notifications,
-    wake::{self, Heard},
-};
+use super::{handle::Notifications, wake, wake::Heard};
 use crate::{
-    observe,
-    store::{
-        StoreError,
-        channel::{Channel, Word, connection_of_its_own},
-        dialect::notify,
-    },
-    waits::Waits,
+    backoff::Waits,
+    db::StoreError,
+    notify::channel::{Channel, Word, connection_of_its_own},
+    store::dialect::notify,
+    telemetry,
 };
 
 /// As it is listed in `pg_stat_activity`.
@@ -97,10 +92,10 @@ impl Listener {
             if was_working {
                 waits = outage();
             }
-            let reason = observe::chain(&lost);
+            let reason = telemetry::chain(&lost);
             let is_news = was_working || heard.borrow().state == Notifications::Starting;
             if is_news {
-                observe::warning!(relay = %self.relay_id, "notifications do not arrive, polling goes on: {reason}");
+                telemetry::warning!(relay = %self.relay_id, "notifications do not arrive, polling goes on: {reason}");
             }
             let state = Notifications::NotArriving(Arc::from(reason));
             heard.send_if_modified(|heard| {
@@ -139,7 +134,7 @@ impl Listener {
         heard.send_modify(|heard| heard.said.commits = heard.said.commits.wrapping_add(1));
         self.probe(&channel, &mut listener, heard).await?;
         heard.send_modify(|heard| heard.state = Notifications::Working);
-        observe::notice!(relay = %self.relay_id, channel = channel.as_str(), "notifications arrive");
+        telemetry::notice!(relay = %self.relay_id, channel = channel.as_str(), "notifications arrive");
         loop {
             if let Some(received) = wake::within(self.ping_every, listener.try_recv()).await {
                 let word = received?.ok_or(Lost::Closed)?.payload().parse();
@@ -160,7 +155,7 @@ impl Listener {
         // It asks for server processes, too.
         let Some(other) = connection_of_its_own(&self.direct, NAME, wake::LISTEN_PATIENCE) else { return Ok(()) };
         let Ok(other) = other.acquire().await else {
-            observe::detail!(relay = %self.relay_id, "no second connection: whether there is a pooler is not known");
+            telemetry::detail!(relay = %self.relay_id, "no second connection: whether there is a pooler is not known");
             return Ok(());
         };
         let mut other = other.detach();

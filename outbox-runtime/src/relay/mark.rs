@@ -7,13 +7,10 @@ use tokio::time::Instant;
 
 use super::{operation::in_time, setback::Setbacks};
 use crate::{
+    db::StoreError,
     fault::{FaultPoint, reach},
-    store::{
-        StoreError,
-        lanes::Lease,
-        pending::{self, Published},
-        retention::Marking,
-    },
+    retention::policy::Marking,
+    store::outbox::{lanes::Lease, pending, pending::Published},
 };
 
 /// An acknowledged event and the lease it was sent under.

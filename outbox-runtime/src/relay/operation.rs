@@ -6,7 +6,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::task::JoinSet;
 
 use super::wake;
-use crate::store::StoreError;
+use crate::db::StoreError;
 
 /// At most one of its kind at a time.
 pub(super) type Operation<T> = Option<BoxFuture<'static, T>>;

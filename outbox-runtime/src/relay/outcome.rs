@@ -11,16 +11,20 @@ use super::{
     mark::Acknowledged,
     pass::Blocked as BlockedEvents,
     queue::Admission,
-    read::{self, Findings, Plan},
+    read,
+    read::{Findings, Plan},
     room::Gate,
     send::way_of,
     wake::Woken,
 };
 use crate::{
+    db::StoreError,
     fault::{Breakage, is_broken},
-    observe::{self, metrics},
-    publish::Publisher,
-    store::{StoreError, lanes::Lease, pending::PendingRow, signal},
+    notify::signal,
+    store::outbox::{lanes::Lease, pending::PendingRow},
+    telemetry,
+    telemetry::metrics,
+    transport::Publisher,
 };
 
 impl<P: Publisher> Engine<P> {
@@ -130,7 +134,7 @@ impl<P: Publisher> Engine<P> {
         for (event_id, problem) in &admission.broken {
             // Each read meets it again.
             if self.reported.insert(*event_id) {
-                observe::failure!(%event_id, problem, "a pending event cannot be published; its aggregate waits");
+                telemetry::failure!(%event_id, problem, "a pending event cannot be published; its aggregate waits");
             }
             self.shown.last_error = Some(format!("event {event_id} cannot be published: {problem}").into());
         }
@@ -213,7 +217,7 @@ impl<P: Publisher> Engine<P> {
                     // What was marked last may have left word of more behind it.
                     self.queue.drop_waiting(lease.lane);
                 }
-                observe::notice!(relay = %self.relay_id, lanes = leases.len(), "lanes handed over");
+                telemetry::notice!(relay = %self.relay_id, lanes = leases.len(), "lanes handed over");
             }
             Err(error) => {
                 self.failed_on_database("lanes could not be given back", error);
@@ -228,7 +232,7 @@ impl<P: Publisher> Engine<P> {
             return;
         }
         if self.held.remove(&lane).is_some() {
-            observe::warning!(relay = %self.relay_id, lane, "lease_lost: another relay has the lane; nothing of it is sent or marked any more");
+            telemetry::warning!(relay = %self.relay_id, lane, "lease_lost: another relay has the lane; nothing of it is sent or marked any more");
             self.shown.lost_lanes += 1;
             metrics::count(metrics::LOST_LANES, 1);
         }

@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::{read::Plan, trail::Trail};
 use crate::{
     event::EventContext,
-    store::pending::{Doubt, PendingRow},
+    store::outbox::pending::{Doubt, PendingRow},
 };
 
 /// How many times as long as its reads took the cursor stays at the end of a pass that met rows for a closed route.

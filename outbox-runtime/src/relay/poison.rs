@@ -5,10 +5,10 @@ use std::{fmt, sync::Arc, time::Duration};
 use uuid::Uuid;
 
 use crate::{
+    backoff::RetryPolicy,
     event::{Envelope, SKIPPED_EVENT},
-    publish::PublishError,
-    store::holds::HoldState,
-    waits::RetryPolicy,
+    store::outbox::holds::HoldState,
+    transport::PublishError,
 };
 
 /// What a relay does with an event that was rejected as often as allowed, or for good.
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoisonPolicy {
-    /// It waits for a repair: see [`operate::quarantine`](crate::operate::quarantine).
+    /// It waits for a repair: see [`admin::quarantine`](crate::admin::quarantine).
     #[default]
     Quarantine,
     /// It is tried on and on. The waits grow to the longest and stay there.

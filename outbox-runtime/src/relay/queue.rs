@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     fault::{Breakage, is_broken},
-    store::pending::PendingRow,
+    store::outbox::pending::PendingRow,
 };
 
 /// Which line an event stands in.

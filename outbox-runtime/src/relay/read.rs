@@ -15,13 +15,14 @@ use super::{
     setback::Setbacks,
 };
 use crate::{
+    backoff::Waits,
+    db::StoreError,
     fault::{Breakage, is_broken},
-    store::{
-        StoreError,
+    store::outbox::{
         lanes::Lease,
-        pending::{self, Doubt, LaneRead, PendingRow},
+        pending,
+        pending::{Doubt, LaneRead, PendingRow},
     },
-    waits::Waits,
 };
 
 /// What a read looks at.

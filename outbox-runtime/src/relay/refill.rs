@@ -12,12 +12,9 @@ use super::{
     read::Findings,
 };
 use crate::{
-    publish::Publisher,
-    store::{
-        StoreError,
-        lanes::Lease,
-        pending::{self, PendingRow},
-    },
+    db::StoreError,
+    store::outbox::{lanes::Lease, pending, pending::PendingRow},
+    transport::Publisher,
 };
 
 /// So many in a row, then a read, if one is due.

@@ -14,18 +14,20 @@ use super::{
     hold::{HoldOutcome, Holding},
     item::{Head, Item},
     mark::Acknowledged,
-    poison::{self, Quarantined, Sentence},
+    poison,
+    poison::{Quarantined, Sentence},
     queue::Key,
     room::{READS_PAST, Rooms},
     send::{Sent, way_of},
 };
 use crate::{
-    observe::{self, metrics},
-    publish::{PublishError, Publisher},
-    store::{
+    store::outbox::{
         holds::{DueHold, Hold, HoldState, Released, TakenHead, Written},
         lanes::Lease,
     },
+    telemetry,
+    telemetry::metrics,
+    transport::{PublishError, Publisher},
 };
 
 fn taken_head(key: &Key, event_id: Uuid, seen: DateTime<Utc>) -> TakenHead {
@@ -66,7 +68,7 @@ impl<P: Publisher> Engine<P> {
         let rest = items.split_off(acknowledged);
         for item in &items {
             if self.routes.succeeded(item.route, &key, began) {
-                observe::notice!(relay = %self.relay_id, "the broker takes events again");
+                telemetry::notice!(relay = %self.relay_id, "the broker takes events again");
                 self.queue.reopen(item.route);
                 self.passes.want_restarts();
                 self.pace.now();
@@ -131,7 +133,7 @@ impl<P: Publisher> Engine<P> {
             self.failed(what, error);
         } else {
             // One line for a burst of sends that were under way together.
-            self.shown.last_error = Some(format!("{what}: {}", observe::chain(error)).into());
+            self.shown.last_error = Some(format!("{what}: {}", telemetry::chain(error)).into());
         }
         self.queue.landed(key.clone(), rest);
         if self.is_leaving(lane) {
@@ -158,8 +160,8 @@ impl<P: Publisher> Engine<P> {
     /// The broker is away for this event and not for others: it waits with its aggregate, and nothing is held against it.
     fn put_aside(&mut self, key: &Key, lease: Lease, rest: &[Item], error: &PublishError, wait: Duration) {
         let Some(head) = rest.first() else { return };
-        let reason = observe::chain(error);
-        observe::warning!(relay = %self.relay_id, event_id = %head.id(), reason, "the broker takes others and not this event; its aggregate waits");
+        let reason = telemetry::chain(error);
+        telemetry::warning!(relay = %self.relay_id, event_id = %head.id(), reason, "the broker takes others and not this event; its aggregate waits");
         self.shown.last_error = Some(format!("event {} was not taken, others were: {reason}", head.id()).into());
         let sentence = Sentence {
             state: HoldState::Retrying,
@@ -175,7 +177,7 @@ impl<P: Publisher> Engine<P> {
         let Some(head) = rest.first() else { return };
         let context = &head.envelope.context;
         let attempt = head.head_of_hold.map_or(0, |head| head.attempts).saturating_add(1);
-        let reason = observe::chain(error);
+        let reason = telemetry::chain(error);
         let settings = &self.settings;
         let sentence = poison::judge(settings.poison, &settings.retries, &head.envelope, attempt, error, &reason);
         let news = (sentence.state == HoldState::Quarantined).then(|| Quarantined {
@@ -187,7 +189,7 @@ impl<P: Publisher> Engine<P> {
             attempts: attempt,
             error: reason.clone(),
         });
-        observe::warning!(relay = %self.relay_id, event_id = %head.id(), attempt, reason, "an event was rejected; its aggregate waits");
+        telemetry::warning!(relay = %self.relay_id, event_id = %head.id(), attempt, reason, "an event was rejected; its aggregate waits");
         self.shown.last_error = Some(format!("event {} was rejected: {reason}", head.id()).into());
         self.shown.rejected += 1;
         metrics::count(metrics::REJECTED, 1);
@@ -298,7 +300,7 @@ impl<P: Publisher> Engine<P> {
             }
             HoldOutcome::Swept(leases, Ok(freed)) => {
                 if freed > 0 {
-                    observe::failure!(relay = %self.relay_id, freed, lanes = ?leases, "pending rows were marked as held without a hold; they were freed");
+                    telemetry::failure!(relay = %self.relay_id, freed, lanes = ?leases, "pending rows were marked as held without a hold; they were freed");
                     self.pace.now();
                 }
             }
@@ -333,14 +335,14 @@ impl<P: Publisher> Engine<P> {
         if let Some(news) = news {
             self.shown.quarantined += 1;
             metrics::count_of(metrics::QUARANTINED, "event_type", &news.event_type);
-            observe::failure!(
+            telemetry::failure!(
                 relay = %self.relay_id, event_id = %news.event_id, event_type = %news.event_type, attempts = news.attempts,
                 error = %news.error, "an event was quarantined; its aggregate waits for a repair"
             );
             if let Some(listener) = &self.settings.on_quarantine
                 && catch_unwind(AssertUnwindSafe(|| (listener.0)(&news))).is_err()
             {
-                observe::failure!(relay = %self.relay_id, "the listener for quarantined events panicked");
+                telemetry::failure!(relay = %self.relay_id, "the listener for quarantined events panicked");
             }
         }
     }
@@ -369,7 +371,7 @@ impl<P: Publisher> Engine<P> {
                 }
             }
             Err(broken) => {
-                observe::failure!(event_id = %row.event_id, problem = broken.problem, "a held event cannot be published; its aggregate waits");
+                telemetry::failure!(event_id = %row.event_id, problem = broken.problem, "a held event cannot be published; its aggregate waits");
                 self.shown.last_error =
                     Some(format!("event {} cannot be published: {}", row.event_id, broken.problem).into());
             }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::{RelayBuilder, RelayError, builder::Settings};
 use crate::{
-    publish::Publisher,
-    store::{ArchiveSink, CleanupPace, Retention, archive::Sink},
+    retention::{ArchiveSink, CleanupPace, Retention, archive::Sink},
+    transport::Publisher,
 };
 
 impl<P: Publisher> RelayBuilder<P> {

@@ -10,7 +10,7 @@ use super::{
     pass::{Blocked, Passes},
     queue::{Key, Line, Queue},
 };
-use crate::{event::Envelope, publish::Publisher, store::lanes::Lease};
+use crate::{event::Envelope, store::outbox::lanes::Lease, transport::Publisher};
 
 /// Aggregates in memory for a broker that is away: one to try it with, and some more.
 const KEPT_FOR_PAUSED: usize = 64;

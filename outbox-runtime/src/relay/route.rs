@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::queue::Key;
-use crate::waits::{RetryPolicy, Waits};
+use crate::backoff::{RetryPolicy, Waits};
 
 /// The routes of a publisher, by their numbers.
 #[derive(Debug)]

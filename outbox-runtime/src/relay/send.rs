@@ -14,12 +14,12 @@ use super::{item::Item, queue::Key, wake};
 use crate::{
     event::Envelope,
     fault::{FaultPoint, reach},
-    observe::{
-        metrics,
-        span::{self, Instrument as _, Span},
+    store::outbox::lanes::Lease,
+    telemetry::{
+        metrics, span,
+        span::{Instrument as _, Span},
     },
-    publish::{PublishError, Publisher},
-    store::lanes::Lease,
+    transport::{PublishError, Publisher},
 };
 
 fn span_of(item: &Item) -> Span {

@@ -8,9 +8,12 @@ use tokio::{
 };
 
 use super::Notifications;
-use crate::store::{
-    cleanup::Rest,
-    signal::{self, Awaited, Said},
+use crate::{
+    notify::{
+        signal,
+        signal::{Awaited, Said},
+    },
+    retention::cleanup::Rest,
 };
 
 /// Why the wait ended.

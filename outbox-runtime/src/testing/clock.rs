@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use crate::store::{StoreError, passing};
+use crate::{db::StoreError, store::passing};
 
 /// Makes everything in the tables older by so much: retries and scheduled events are due earlier, events and inbox rows come nearer to
 /// their horizon.

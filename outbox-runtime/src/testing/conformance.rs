@@ -28,7 +28,10 @@
 mod cases;
 mod session;
 
-use crate::{consume::Source, event::BoxError, publish::Publisher};
+use crate::{
+    event::BoxError,
+    transport::{Publisher, Source},
+};
 
 /// A publisher, the source that gets what it publishes, and a hand on the server between them.
 pub trait Broker: Send + Sync {

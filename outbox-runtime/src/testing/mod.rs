@@ -26,5 +26,5 @@ pub mod fault {
 
     pub use crate::fault::{Armed, Fault, FaultPoint, UnknownPoint, arm};
     #[doc(hidden)]
-    pub use crate::fault::{Breakage, break_promise};
+    pub use crate::{fault::Breakage, fault::break_promise};
 }

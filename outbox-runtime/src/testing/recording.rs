@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::{
     event::Envelope,
-    publish::{PublishError, Publisher},
+    transport::{PublishError, Publisher},
 };
 
 /// Takes every event and remembers it, in the order in which they came; clones share what they remember.

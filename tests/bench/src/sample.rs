@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
-use outbox_runtime::operate::{Sampler, backlog};
+use outbox_runtime::admin::{Sampler, backlog};
 use sea_orm::{ConnectionTrait as _, Statement};
 
 use crate::{
@@ -42,7 +42,7 @@ pub(crate) async fn run(arguments: &SampleArguments) -> Result<()> {
         once(Side::Ours).await?;
         once(Side::Rival).await?;
         let name = format!("{} pending events", arguments.events);
-        let ours = if only_backlog { "operate::backlog" } else { "all gauges" };
+        let ours = if only_backlog { "admin::backlog" } else { "all gauges" };
         let mut case = Case::of_two("sample", name, "µs", ours, "SELECT count(*)", Goal::AtMost(1.0));
         case.measure(&arguments.rounds, once).await?;
         case.print(&arguments.rounds);

@@ -11,8 +11,8 @@ use super::postgres;
 #[cfg(feature = "sqlite")]
 use super::sqlite;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
-use crate::store::alone;
-use crate::store::{StoreError, duty::Term};
+use crate::db::autocommit;
+use crate::{db::StoreError, store::cleanup::lease::Term};
 
 /// Work that one does for all, kept in a table of duties.
 #[derive(Debug)]
@@ -109,8 +109,8 @@ impl Dialect {
                 let values: [Value; 5] =
                     [consumer.into(), horizon_ms.into(), self.uuids(ids), owner.into(), term.fence.into()];
                 // First: without its inbox row nobody would find what belongs to an event.
-                alone::run(db, &self.statement(self.effects().forget, values.clone())).await?;
-                alone::run(db, &self.statement(self.cleanup().inbox_delete, values)).await
+                autocommit::run(db, &self.statement(self.effects().forget, values.clone())).await?;
+                autocommit::run(db, &self.statement(self.cleanup().inbox_delete, values)).await
             }
         }
     }

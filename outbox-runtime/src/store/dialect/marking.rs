@@ -9,7 +9,11 @@ use super::mysql;
 use super::postgres;
 #[cfg(feature = "sqlite")]
 use super::sqlite;
-use crate::store::{StoreError, lanes::Lease, pending::Published, retention::Marking};
+use crate::{
+    db::StoreError,
+    retention::policy::Marking,
+    store::outbox::{lanes::Lease, pending::Published},
+};
 
 impl Dialect {
     /// As [`Dialect::mark`], and what `marking` says of each row that was deleted.

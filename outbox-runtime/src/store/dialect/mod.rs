@@ -44,12 +44,12 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
-use super::{
-    StoreError,
+use super::outbox::{
     append::NewEvent,
     lanes::Lease,
     pending::{Doubt, LaneRead, Published},
 };
+use crate::db::StoreError;
 
 /// Answers an error inside an aborted `PostgreSQL` transaction and nothing elsewhere.
 pub(crate) const PROBE: &str = "SELECT 1";
@@ -302,12 +302,12 @@ impl Dialect {
         per_dialect!(self, await append(tx, events))
     }
 
-    /// See [`pending::read`](super::pending::read).
+    /// See [`pending::read`](super::outbox::pending::read).
     pub(crate) fn read(self, lanes: &[LaneRead], known: &[Uuid], most: i64, is_short: bool) -> Statement {
         per_dialect!(self, read(lanes, known, most, is_short))
     }
 
-    /// See [`pending::reads_in_one_order`](super::pending::reads_in_one_order).
+    /// See [`pending::reads_in_one_order`](super::outbox::pending::reads_in_one_order).
     pub(crate) fn reads_in_one_order(self) -> bool {
         match self {
             #[cfg(feature = "sqlite")]
@@ -317,7 +317,7 @@ impl Dialect {
         }
     }
 
-    /// See [`pending::reads_one_snapshot`](super::pending::reads_one_snapshot).
+    /// See [`pending::reads_one_snapshot`](super::outbox::pending::reads_one_snapshot).
     pub(crate) fn reads_one_snapshot(self) -> bool {
         match self {
             #[cfg(feature = "mysql")]
@@ -327,7 +327,7 @@ impl Dialect {
         }
     }
 
-    /// See [`pending::blocked`](super::pending::blocked).
+    /// See [`pending::blocked`](super::outbox::pending::blocked).
     pub(crate) fn blocked(self, doubts: &[Doubt]) -> Statement {
         per_dialect!(self, blocked(doubts))
     }
@@ -355,7 +355,7 @@ impl Dialect {
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
             _ => {
                 let statement = self.statement(self.texts().claim, values);
-                super::alone::all(db, || statement.clone()).await
+                crate::db::autocommit::all(db, || statement.clone()).await
             }
         }
     }
@@ -372,7 +372,7 @@ impl Dialect {
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
             _ => {
                 let statement = self.statement(self.texts().renew, values);
-                super::alone::all(db, || statement.clone()).await
+                crate::db::autocommit::all(db, || statement.clone()).await
             }
         }
     }

@@ -15,14 +15,14 @@ use sea_orm::{
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{StoreError, Texts};
-use crate::store::{
-    TxError,
-    append::{NewEvent, share_out},
-    begin,
-    lanes::Lease,
-    latest,
-    pending::{Doubt, Published},
+use super::Texts;
+use crate::{
+    db::{StoreError, TxError, begin, latest},
+    store::outbox::{
+        append::{NewEvent, share_out},
+        lanes::Lease,
+        pending::{Doubt, Published},
+    },
 };
 
 /// How our tables compare text: byte by byte, trailing spaces included. Text out of JSON must say so too, or it is

@@ -6,7 +6,7 @@ mod mysql;
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 
 use super::Dialect;
-use crate::store::StoreError;
+use crate::db::StoreError;
 
 /// Statements that begin with consumer and event id.
 #[derive(Debug)]
@@ -205,7 +205,7 @@ impl Dialect {
             #[cfg(feature = "mysql")]
             Self::Mysql => mysql::make_due(db, text, values).await,
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
-            _ => crate::store::alone::run(db, &self.statement(text, values)).await,
+            _ => crate::db::autocommit::run(db, &self.statement(text, values)).await,
         }
     }
 

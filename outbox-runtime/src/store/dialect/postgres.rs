@@ -12,12 +12,13 @@ use uuid::Uuid;
 pub(super) use append::append;
 pub(super) use read::read;
 
-use super::{StoreError, Texts};
-use crate::store::{
-    alone,
-    lanes::Lease,
-    pending::{Doubt, Published},
-    plans,
+use super::Texts;
+use crate::{
+    db::{StoreError, autocommit, plans},
+    store::outbox::{
+        lanes::Lease,
+        pending::{Doubt, Published},
+    },
 };
 
 pub(super) const TEXTS: Texts = Texts {
@@ -233,7 +234,7 @@ pub(super) async fn mark(
         let values = [relay.into(), lanes, fences, Value::from(ids)];
         Statement::from_sql_and_values(DbBackend::Postgres, MARK, values)
     };
-    let rows = alone::all(db, statement).await?;
+    let rows = autocommit::all(db, statement).await?;
     Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
 }
 

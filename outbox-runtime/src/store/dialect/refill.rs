@@ -55,7 +55,7 @@ LEFT JOIN outbox_holds k
 WHERE p.lane = ?5 AND p.held = 0 ORDER BY e.aggregate_sequence";
 
 impl Dialect {
-    /// See [`pending::refill`](crate::store::pending::refill).
+    /// See [`pending::refill`](crate::store::outbox::pending::refill).
     pub(crate) fn refill(self) -> &'static str {
         match self {
             #[cfg(feature = "mysql")]

@@ -6,7 +6,7 @@ use super::Dialect;
 #[cfg(feature = "mysql")]
 use super::mysql;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
-use crate::store::plans;
+use crate::db::plans;
 
 impl Dialect {
     /// Name, id, most: the next of the flagged rows are not held any more.

@@ -7,7 +7,7 @@ use sea_orm::{Statement, Value};
 use uuid::Uuid;
 
 use super::Dialect;
-use crate::store::replays::{Place, Selected};
+use crate::store::outbox::replays::{Place, Selected};
 
 /// Statements that differ in their text only.
 #[derive(Debug)]

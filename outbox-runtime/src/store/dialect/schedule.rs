@@ -41,7 +41,7 @@ const MYSQL: &str = "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lan
       state = VALUES(state), released_through = NULL, attempt_count = 0, retry_at = VALUES(retry_at), last_error = NULL";
 
 impl Dialect {
-    /// See [`holds::write`](crate::store::holds::write).
+    /// See [`holds::write`](crate::store::outbox::holds::write).
     pub(crate) fn schedule(self) -> &'static str {
         match self {
             #[cfg(feature = "mysql")]

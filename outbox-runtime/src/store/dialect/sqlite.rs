@@ -13,13 +13,14 @@ use sea_orm::{
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{StoreError, Texts};
-use crate::store::{
-    TxError,
-    append::{NewEvent, share_out},
-    begin,
-    lanes::Lease,
-    pending::{Doubt, LaneRead, Published},
+use super::Texts;
+use crate::{
+    db::{StoreError, TxError, begin},
+    store::outbox::{
+        append::{NewEvent, share_out},
+        lanes::Lease,
+        pending::{Doubt, LaneRead, Published},
+    },
 };
 
 /// The database's clock in whole microseconds since 1970; it ticks in milliseconds.

@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     event::{BoxError, Envelope},
-    publish::{PublishError, Publisher},
+    transport::{PublishError, Publisher},
 };
 
 fn claim(holds: bool, what: impl FnOnce() -> String) -> Result<(), BoxError> {

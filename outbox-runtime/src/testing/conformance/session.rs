@@ -12,9 +12,8 @@ use uuid::Uuid;
 
 use super::Broker;
 use crate::{
-    consume::{Incoming, Source, SourceError},
     event::{BoxError, Envelope, RawEvent},
-    publish::{PublishError, Publisher},
+    transport::{Incoming, PublishError, Publisher, Source, SourceError},
 };
 
 /// For everything that a working broker does.

@@ -7,7 +7,10 @@ use outbox_runtime::{
     CloudEventMessage, CloudEvents, Envelope, KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, PARTITIONS,
     Publisher, RabbitBroker, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, Source,
     async_nats::{self, HeaderMap, jetstream},
-    lapin::{self, BasicProperties, Channel, ExchangeKind, options as with, types::AMQPValue, types::FieldTable},
+    lapin::{
+        self, BasicProperties, Channel, ExchangeKind, options as with,
+        types::{AMQPValue, FieldTable},
+    },
     partition_of,
     rdkafka::{
         ClientConfig,

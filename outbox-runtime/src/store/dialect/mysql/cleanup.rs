@@ -5,14 +5,15 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Valu
 use uuid::Uuid;
 
 use super::{get_uuid, statement, uuids};
-use crate::store::{
-    StoreError, TxError, begin,
-    dialect::{
-        Dialect,
-        cleanup::{CleanupTexts, Cursor, DutyTexts},
+use crate::{
+    db::{StoreError, TxError, begin, latest},
+    store::{
+        cleanup::lease::{LOG, Term},
+        dialect::{
+            Dialect,
+            cleanup::{CleanupTexts, Cursor, DutyTexts},
+        },
     },
-    duty::{LOG, Term},
-    latest,
 };
 
 macro_rules! duty {

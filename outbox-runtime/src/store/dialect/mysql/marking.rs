@@ -4,7 +4,11 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, Value};
 use uuid::Uuid;
 
 use super::{DELETE, TEXTS, leases, statement, uuids};
-use crate::store::{StoreError, TxError, begin, lanes::Lease, latest, pending::Published, retention::Marking};
+use crate::{
+    db::{StoreError, TxError, begin, latest},
+    retention::policy::Marking,
+    store::outbox::{lanes::Lease, pending::Published},
+};
 
 /// In microseconds, the longest time that a live relay wants the log kept; our own is ?2.
 macro_rules! keeps {

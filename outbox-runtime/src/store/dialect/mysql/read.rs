@@ -5,7 +5,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{list, uuids};
-use crate::store::pending::LaneRead;
+use crate::store::outbox::pending::LaneRead;
 
 const HEAD: &str = "(SELECT lane, position, event_id, sequence_name, available_at \
     FROM outbox_pending FORCE INDEX (outbox_pending_reading) \

@@ -6,10 +6,9 @@
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, QueryResult, Value};
 use uuid::Uuid;
 
-use crate::store::{
-    StoreError, TxError, begin,
-    dialect::mysql::{get_uuid, statement, uuids},
-    latest,
+use crate::{
+    db::{StoreError, TxError, begin, latest},
+    store::dialect::mysql::{get_uuid, statement, uuids},
 };
 
 /// All but the quarantined keep reason and attempts.

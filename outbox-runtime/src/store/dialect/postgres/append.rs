@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, Statement, Value};
 use uuid::Uuid;
 
-use crate::store::append::NewEvent;
+use crate::store::outbox::append::NewEvent;
 
 /// One event, as most saves have it. It takes the server three quarters of what the other statement takes.
 ///

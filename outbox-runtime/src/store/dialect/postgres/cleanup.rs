@@ -4,10 +4,12 @@ use chrono::{DateTime, Utc};
 use sea_orm::{DatabaseConnection, DbBackend, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
-use crate::store::{
-    StoreError, alone,
-    dialect::cleanup::{CleanupTexts, Cursor, DutyTexts},
-    duty::{LOG, Term},
+use crate::{
+    db::{StoreError, autocommit},
+    store::{
+        cleanup::lease::{LOG, Term},
+        dialect::cleanup::{CleanupTexts, Cursor, DutyTexts},
+    },
 };
 
 macro_rules! duty {
@@ -134,7 +136,7 @@ pub(in crate::store::dialect) async fn delete_log(
 ) -> Result<u64, StoreError> {
     let values: [Value; 5] =
         [keeps_ms.into(), Value::from(ids.to_vec()), LOG.into(), (&term.owner).into(), term.fence.into()];
-    let row = alone::one(db, &Statement::from_sql_and_values(DbBackend::Postgres, DELETE, values)).await?;
+    let row = autocommit::one(db, &Statement::from_sql_and_values(DbBackend::Postgres, DELETE, values)).await?;
     let gone: i64 = row.map_or(Ok(0), |row| row.try_get("", "gone"))?;
     Ok(u64::try_from(gone).unwrap_or(0))
 }

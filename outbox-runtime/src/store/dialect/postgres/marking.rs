@@ -4,7 +4,11 @@ use sea_orm::{DatabaseConnection, DbBackend, Statement, Value};
 use uuid::Uuid;
 
 use super::{MUCH, leases};
-use crate::store::{StoreError, alone, lanes::Lease, pending::Published, plans, retention::Marking};
+use crate::{
+    db::{StoreError, autocommit, plans},
+    retention::policy::Marking,
+    store::outbox::{lanes::Lease, pending::Published},
+};
 
 /// Whether the log row goes, and which publications are late, hangs on the longest time that a live relay wants it kept.
 const MARK: &str = "\
@@ -54,6 +58,6 @@ pub(in crate::store::dialect) async fn mark(
         ];
         Statement::from_sql_and_values(DbBackend::Postgres, MARK, values)
     };
-    let rows = alone::all(db, statement).await?;
+    let rows = autocommit::all(db, statement).await?;
     Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
 }

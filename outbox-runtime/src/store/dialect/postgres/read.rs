@@ -3,7 +3,7 @@
 use sea_orm::{DbBackend, Statement, Value};
 use uuid::Uuid;
 
-use crate::store::{pending::LaneRead, plans};
+use crate::{db::plans, store::outbox::pending::LaneRead};
 
 /// The events of some rows of the queue, but for those that are known.
 ///

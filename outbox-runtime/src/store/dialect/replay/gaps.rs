@@ -5,7 +5,7 @@ use sea_orm::Statement;
 use super::Built;
 use crate::store::{
     dialect::Dialect,
-    replays::{Place, Selected},
+    outbox::replays::{Place, Selected},
 };
 
 impl Built {

@@ -4,10 +4,12 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Tran
 use uuid::Uuid;
 
 use super::{statement, uuids};
-use crate::store::{
-    StoreError, TxError, begin,
-    dialect::cleanup::{CleanupTexts, Cursor, DutyTexts},
-    duty::{LOG, Term},
+use crate::{
+    db::{StoreError, TxError, begin},
+    store::{
+        cleanup::lease::{LOG, Term},
+        dialect::cleanup::{CleanupTexts, Cursor, DutyTexts},
+    },
 };
 
 macro_rules! duty {

@@ -4,7 +4,11 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionOptions, Valu
 use serde_json::json;
 
 use super::{DELETE, HELD, leases, list, statement};
-use crate::store::{StoreError, TxError, begin, lanes::Lease, pending::Published, retention::Marking};
+use crate::{
+    db::{StoreError, TxError, begin},
+    retention::policy::Marking,
+    store::outbox::{lanes::Lease, pending::Published},
+};
 
 /// In microseconds, the longest time that a live relay wants the log kept; our own is ?2.
 macro_rules! keeps {

@@ -1,0 +1,23 @@
+//! What an operator does with a running outbox.
+
+mod backlog;
+mod cleanup;
+mod confirm;
+mod doctor;
+pub mod events;
+pub mod parked;
+pub mod quarantine;
+
+mod requests;
+#[cfg(feature = "metrics")]
+mod sampler;
+mod status;
+
+pub use backlog::{Backlog, backlog};
+pub use cleanup::{Cleaned, Cleanup, CleanupError};
+pub use confirm::{Publication, published};
+pub use doctor::{Finding, Severity, examine};
+pub use requests::{REQUEST_HORIZON, forget_requests};
+#[cfg(feature = "metrics")]
+pub use sampler::Sampler;
+pub use status::{LaneOwner, ParkedCount, RebuildLife, RelayLife, Status, status};

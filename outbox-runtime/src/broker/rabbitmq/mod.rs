@@ -1,0 +1,9 @@
+//! The `RabbitMQ` adapter.
+
+mod connection;
+mod publisher;
+mod source;
+
+pub use connection::RabbitBroker;
+pub use publisher::RabbitPublisher;
+pub use source::RabbitSource;

@@ -1,0 +1,4 @@
+//! Transactions that stay consistent after failures and cancellation.
+
+pub(crate) mod guard;
+pub(crate) mod tx;

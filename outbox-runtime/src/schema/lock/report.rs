@@ -1,0 +1,59 @@
+//! What a check has found when nothing is wrong.
+
+use std::fmt;
+
+use crate::schema::Compatibility;
+
+/// All events agree with their lock files.
+///
+/// ```
+/// use outbox_runtime::{EventDescriptor, schema::SchemaLock, prelude::*};
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "door.opened", version = 1)]
+/// struct DoorOpened {
+///     by: String,
+/// }
+///
+/// let directory = std::env::temp_dir().join(format!("lock-{}", std::process::id()));
+/// let doors = || EventDescriptor::all().filter(|event| event.event_type == "door.opened");
+/// let report = SchemaLock::new(&directory).add_missing(true).check_events(doors())?;
+/// assert_eq!((report.event_types, report.added.len()), (1, 1));
+/// assert_eq!(SchemaLock::new(&directory).check_events(doors())?.added.len(), 0);
+/// # std::fs::remove_dir_all(directory)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockReport {
+    /// How many event types were compared.
+    pub event_types: usize,
+    /// The versions that were added to the files by this check.
+    pub added: Vec<LockedVersion>,
+}
+
+/// A version that was added to its file. See [`LockReport`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockedVersion {
+    /// The wire name.
+    pub event_type: String,
+    /// The version.
+    pub version: u16,
+    /// What it means for others; `None` for the first version.
+    pub compatibility: Option<Compatibility>,
+}
+
+impl fmt::Display for LockReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let types = self.event_types;
+        write!(f, "{types} event type{} locked", if types == 1 { " is" } else { "s are" })?;
+        for LockedVersion { event_type, version, compatibility } in &self.added {
+            write!(f, "\n`{event_type}` version {version} added")?;
+            if let Some(compatibility) = compatibility {
+                write!(f, ", {compatibility}")?;
+            }
+        }
+        Ok(())
+    }
+}

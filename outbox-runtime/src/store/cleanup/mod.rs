@@ -1,0 +1,3 @@
+//! Queries that delete expired rows.
+
+pub(crate) mod lease;

@@ -1,0 +1,11 @@
+//! The producer's tables.
+
+pub(crate) mod append;
+pub(crate) mod confirm;
+pub(crate) mod holds;
+pub(crate) mod idempotency;
+pub(crate) mod lanes;
+pub(crate) mod log;
+pub(crate) mod pending;
+pub(crate) mod repair;
+pub(crate) mod replays;

@@ -1,0 +1,5 @@
+//! Read-only queries for status reports, metrics and diagnostics.
+
+pub(crate) mod backlog;
+pub(crate) mod doctor;
+pub(crate) mod survey;

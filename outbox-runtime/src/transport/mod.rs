@@ -1,0 +1,13 @@
+//! The interfaces that broker adapters implement: [`Publisher`] for relays and [`Source`] for consumers.
+
+mod error;
+mod publisher;
+mod router;
+mod source;
+
+pub use error::{PublishError, SourceError};
+pub use publisher::{BoxPublisher, Publisher};
+pub use router::Router;
+#[cfg(feature = "_broker")]
+pub(crate) use router::as_emitted;
+pub use source::{Acknowledge, Acknowledged, Incoming, Source};

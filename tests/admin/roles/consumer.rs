@@ -1,0 +1,108 @@
+//! A consumer, whose inbox may stand in a database of its own.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    CallError, CleanupPace, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
+};
+
+use super::{Login, Stage, assert_enough, assert_exact};
+use crate::{
+    consumer::fixture::{Added, Broker, add, event, parked, soon, until, within},
+    relay::age,
+};
+
+const HOUR: Duration = Duration::from_hours(1);
+
+/// Refuses 13.
+async fn book(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    if added.amount == 13 {
+        return Err("unlucky".into());
+    }
+    add(added, delivery, tx).await
+}
+
+/// Applies, tells duplicates, waits for what is missing, tries again, gives up, and takes many at once.
+async fn applies(stage: &Stage, Login { db, .. }: &Login) {
+    let consumer = Consumer::builder(db.clone(), "billing").retries(soon()).batch(10).on(book);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    let events: Vec<Envelope> = (1..=14).map(|sequence| event("a", sequence)).collect();
+    broker.settle(&events[0]).await;
+    broker.settle(&events[0]).await;
+    broker.settle(&events[2]).await;
+    for event in &events[1..] {
+        broker.deliver(event).await;
+    }
+    for _ in &events[1..] {
+        broker.acknowledged().await;
+    }
+    until(&mut status, |status| status.applied == 12 && status.quarantined == 1).await;
+    assert_eq!(parked(&stage.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+
+    // In any order.
+    let consumer = Consumer::builder(db.clone(), "search").order(OrderPolicy::Ignore).retries(soon()).on(book);
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    for event in events.iter().rev() {
+        broker.settle(event).await;
+    }
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+    Sampler::new(db.clone()).sample().await.unwrap();
+}
+
+/// Makes a call before an event is applied, and forgets what is old.
+async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
+    let consumer = Consumer::builder(db.clone(), "mail")
+        .redelivery_window(HOUR)
+        .inbox_retention(HOUR)
+        .cleanup_pace(CleanupPace::default().every(Duration::from_millis(20)).rest(0))
+        .retries(soon())
+        .calls(async |event: Added, _: Delivery, effects: Effects| {
+            let send = async || match event.amount {
+                2 => Err(CallError::refused("no such address")),
+                amount => Ok(amount),
+            };
+            effects.may_happen_twice("mail", send).await?;
+            Ok(())
+        })
+        .on(book);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    broker.settle(&event("b", 1)).await;
+    broker.settle(&event("b", 2)).await;
+    until(&mut status, |status| status.quarantined == 1).await;
+    age(&stage.db, "processed_events", "processed_at", 2, "consumer_name = 'mail'").await;
+    until(&mut status, |status| status.cleaned == 1).await;
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn a_consumer_has_the_rights_that_it_needs() {
+    assert_enough("outbox_consumer", applies, &["DELETE FROM processed_events"]).await;
+    let all = async |stage: &Stage, program: &Login| {
+        applies(stage, program).await;
+        calls_and_forgets(stage, program).await;
+    };
+    let denied = [
+        "INSERT INTO outbox_events (event_id) VALUES ('00000000-0000-7000-8000-000000000000')",
+        "SELECT payload FROM outbox_events",
+        "DELETE FROM outbox_pending",
+        "INSERT INTO outbox_pending (lane, event_id) VALUES (1, '00000000-0000-7000-8000-000000000000')",
+        "UPDATE outbox_sequences SET last_sequence = 0",
+        "UPDATE outbox_lanes SET claimed_by = 'x'",
+        "SELECT answer FROM outbox_requests",
+        "UPDATE consumer_gates SET closed_by = 'x'",
+        "DELETE FROM consumer_positions",
+        "DELETE FROM consumer_repairs",
+        "DROP TABLE processed_events",
+    ];
+    assert_exact("outbox_consumer", all, &denied).await;
+}

@@ -1,0 +1,186 @@
+//! Whoever looks after the outbox: counts, repairs, replays, cleans.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, HandlerError, PublishError, RetryPolicy, Tx, admin,
+    admin::{
+        Cleanup, Publication, REQUEST_HORIZON, Sampler, Severity, events, forget_requests, parked, quarantine,
+        quarantine::{By, Which},
+    },
+    replay::{Replay, ReplayError, Selection},
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+use serde_json::json;
+
+use super::{Login, Stage, assert_enough, assert_exact};
+use crate::{
+    consumer::fixture::{Broker, event_of, until, within},
+    fixtures::order::{OrderEvent, OrderRaised},
+    relay::{age, orders, quick},
+    support::publisher::{Failing, Recorder},
+};
+
+const HOUR: Duration = Duration::from_hours(1);
+const BY: By<'static> = By { who: "ada", why: "it brings bad luck" };
+
+/// Looks, and repairs what the broker refuses.
+async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
+    let owner = &stage.db;
+    orders(owner, 5, 15).await;
+    let publisher = Failing {
+        recorder: Recorder::new(),
+        judge: |event: &Envelope| match event.payload["by_cents"].as_i64() {
+            Some(13) => Err(PublishError::rejected("unlucky")),
+            _ => Ok(()),
+        },
+    };
+    let relay = quick(&owner.conn, publisher).start().await.unwrap();
+    let mut status = relay.status();
+    within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
+    assert_eq!(admin::backlog(db).await.unwrap().quarantined, 5);
+    let held = quarantine::list(db, None, 10).await.unwrap();
+    quarantine::retry(db, held[0].event_id).await.unwrap();
+    within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
+    quarantine::replace(db, held[1].event_id, &OrderRaised { by_cents: 12 }, BY).await.unwrap();
+    quarantine::replace_json(db, held[2].event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+    quarantine::skip(db, held[3].event_id, BY).await.unwrap();
+    within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
+    assert_eq!(quarantine::retry_all(db, &Which::default()).await.unwrap(), 2);
+    within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
+    quarantine::skip(db, held[0].event_id, BY).await.unwrap();
+    quarantine::skip(db, held[4].event_id, BY).await.unwrap();
+    let published = admin::published(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
+    assert_eq!(published, Publication::Published);
+    within(status.wait_for(|status| status.published == 75)).await.unwrap();
+    relay.stop().await.unwrap();
+    looks(db).await;
+}
+
+async fn looks(db: &DatabaseConnection) {
+    Sampler::new(db.clone()).sample().await.unwrap();
+    assert_eq!(admin::status(db).await.unwrap().lanes.len(), 64);
+    let listed = events::list(db, &events::Find::default(), 1).await.unwrap();
+    assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
+    let findings = admin::examine(db).await.unwrap();
+    let unreadable =
+        findings.iter().find(|finding| finding.severity == Severity::Problem && finding.subject == "relays");
+    assert!(unreadable.is_none_or(|finding| !finding.found.contains("cannot be read")), "{findings:?}");
+}
+
+/// Refuses 13 cents.
+async fn book(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    if matches!(event, OrderEvent::OrderRaised(OrderRaised { by_cents: 13 })) {
+        return Err("unlucky".into());
+    }
+    let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
+    let sql =
+        format!("INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('x', '{aggregate}', {sequence}, 0)");
+    tx.execute_unprepared(&sql).await?;
+    Ok(())
+}
+
+fn raised(aggregate: &str, sequence: i64, by_cents: i64) -> Envelope {
+    let mut event = event_of("order.raised", 1, aggregate, sequence);
+    event.payload = json!({ "by_cents": by_cents });
+    event
+}
+
+/// Repairs what a consumer has parked.
+async fn repairs_parked_events(stage: &Stage, db: &DatabaseConnection) {
+    let once = RetryPolicy::default().max_attempts(1);
+    let consumer = Consumer::builder(stage.db.conn.clone(), "billing").retries(once).on(book);
+    let mut status = consumer.status();
+    let (mut broker, source) = Broker::new();
+    let running = tokio::spawn(consumer.run(source));
+    for aggregate in ["a", "b", "c", "d"] {
+        broker.settle(&raised(aggregate, 1, 13)).await;
+    }
+    until(&mut status, |status| status.quarantined == 4).await;
+    let listed = parked::list(db, "billing", None, 10).await.unwrap();
+    let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
+    parked::retry(db, "billing", a).await.unwrap();
+    parked::replace(db, "billing", b, &OrderRaised { by_cents: 12 }, BY).await.unwrap();
+    parked::replace_json(db, "billing", c, json!({ "by_cents": 14 }), BY).await.unwrap();
+    parked::skip(db, "billing", d, BY).await.unwrap();
+    until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
+    assert_eq!(parked::retry_all(db, "billing", None).await.unwrap(), 1);
+    until(&mut status, |status| status.quarantined == 6).await;
+
+    // The second never came; and then it does.
+    broker.settle(&raised("e", 1, 1)).await;
+    let third = raised("e", 3, 1);
+    broker.settle(&third).await;
+    parked::accept_gap(db, "billing", third.context.event_id, BY).await.unwrap();
+    until(&mut status, |status| status.applied == 4).await;
+    let second = raised("e", 2, 1);
+    broker.settle(&second).await;
+    parked::skip(db, "billing", second.context.event_id, BY).await.unwrap();
+    drop(broker);
+    within(running).await.unwrap().unwrap();
+}
+
+/// To a publisher, while an event is pending; and into a consumer's tables, for which it needs the consumer's rights too.
+async fn replays(stage: &Stage, operator: &Login) {
+    let (owner, db) = (&stage.db, &operator.db);
+    orders(owner, 1, 3).await;
+    let replay = tokio::spawn(Replay::to_publisher(db.clone(), Selection::of("order"), Recorder::new()).run());
+    owner.until("SELECT count(*) FROM outbox_replay_stops", 1).await;
+    let relay = quick(&owner.conn, Recorder::new()).start().await.unwrap();
+    assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);
+    relay.stop().await.unwrap();
+
+    let both = stage.login(&["outbox_operator", "outbox_consumer"]).await;
+    let books = || Consumer::builder(both.db.clone(), "books").on(book);
+    let outcome = within(Replay::redeliver(db.clone(), Selection::all(), books()).run()).await.unwrap();
+    assert_eq!(outcome.sent, 78);
+    let reset = async |tx: &Tx| {
+        tx.execute_unprepared("DELETE FROM ledger").await?;
+        Ok(())
+    };
+    let broken = Consumer::builder(both.db.clone(), "books")
+        .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::from("not today")));
+    let former = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
+    let former_id = former.id();
+    assert!(matches!(within(former.run()).await, Err(ReplayError::Failed { .. })));
+    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).instead_of(former_id);
+    assert_eq!(within(rebuild.run()).await.unwrap().sent, 78);
+    operator.hear(&both);
+}
+
+async fn cleans(stage: &Stage, db: &DatabaseConnection) {
+    let owner = &stage.db;
+    age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
+    assert_eq!(Cleanup::older_than(HOUR).run(db).await.unwrap().deleted, 78);
+    owner.run("INSERT INTO outbox_requests (request_key, fingerprint, answer) VALUES ('old', '', 'null')").await;
+    age(owner, "outbox_requests", "recorded_at", 25, "1 = 1").await;
+    assert_eq!(forget_requests(db, REQUEST_HORIZON).await.unwrap(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn an_operator_has_the_rights_that_it_needs() {
+    let repairs = async |stage: &Stage, operator: &Login| {
+        repairs_events(stage, &operator.db).await;
+        repairs_parked_events(stage, &operator.db).await;
+    };
+    let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM processed_events"];
+    assert_enough("outbox_operator", repairs, &denied).await;
+    let all = async |stage: &Stage, operator: &Login| {
+        repairs(stage, operator).await;
+        replays(stage, operator).await;
+        cleans(stage, &operator.db).await;
+    };
+    let denied = [
+        "UPDATE outbox_events SET payload = NULL",
+        "INSERT INTO outbox_events (event_id) SELECT event_id FROM outbox_events",
+        "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
+        "DELETE FROM outbox_pending",
+        "UPDATE outbox_sequences SET last_sequence = 0",
+        "UPDATE outbox_lanes SET claimed_by = 'x'",
+        "DELETE FROM consumer_repairs",
+        "UPDATE consumer_repairs SET who = 'x'",
+        "DROP TABLE outbox_events",
+    ];
+    assert_exact("outbox_operator", all, &denied).await;
+}

@@ -1,0 +1,250 @@
+//! What a consumer does with events out of order, by its policy.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use outbox_runtime::{
+    Consumer, Delivery, Handlers, Missing, OrderPolicy, Tx,
+    admin::{
+        parked as repairs,
+        quarantine::{By, RepairError},
+    },
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+
+use super::fixture::*;
+use crate::support::{TestDb, each_database};
+
+fn ledger(db: DatabaseConnection, order: OrderPolicy) -> Consumer<impl Handlers> {
+    Consumer::builder(db, "billing").retries(soon()).order(order).on(add::<1>)
+}
+
+each_database! {
+    async fn a_rejected_gap_is_quarantined_at_once_and_repaired_by_hand(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").order(OrderPolicy::Reject).on(add::<1>);
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        let run = tokio::spawn(consumer.run(source));
+        let (three, six) = (event("a", 3), event("a", 6));
+        for event in [&event("a", 1), &three, &three, &event("a", 4), &six] {
+            broker.settle(event).await;
+        }
+        let counted = until(&mut status, |status| status.duplicates == 1).await;
+        assert_eq!((counted.quarantined, counted.overdue_gaps, counted.applied), (1, 1, 1));
+        assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
+        assert_eq!(last_errors(&db.conn, "a").await[0], "number 3 has come, and number 2 is missing");
+        let by = By { who: "ada", why: "lost" };
+        let refused = repairs::skip(&db.conn, "billing", three.context.event_id, by).await;
+        assert!(matches!(refused, Err(RepairError::BehindGap { missing: 2, .. })), "{refused:?}");
+        // Asked for again while the gap is there, it is rejected again.
+        repairs::retry(&db.conn, "billing", three.context.event_id).await.unwrap();
+        until(&mut status, |status| status.overdue_gaps == 2).await;
+        drop(broker);
+        within(run).await.unwrap().unwrap();
+
+        // The missing one is late. A restart changes nothing.
+        let consumer = Consumer::builder(db.connect().await, "billing").order(OrderPolicy::Reject).on(add::<1>);
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker.settle(&event("a", 2)).await;
+        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+        repairs::retry(&db.conn, "billing", three.context.event_id).await.unwrap();
+        // What waited behind it has a gap of its own.
+        until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
+        assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
+        repairs::accept_gap(&db.conn, "billing", six.context.event_id, by).await.unwrap();
+        until(&mut status, |status| status.applied == 4).await;
+        assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4, 6]);
+    }
+}
+
+each_database! {
+    async fn a_gap_is_made_up_for_in_the_transaction_of_the_event_behind_it(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let gaps = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&gaps);
+        let order = OrderPolicy::reconcile(move |gap, tx| {
+            seen.lock().unwrap().push((gap.last_applied, gap.found));
+            Box::pin(async move {
+                let (id, missing) = (gap.aggregate_id, gap.found - gap.last_applied - 1);
+                tx.execute_unprepared(&format!(
+                    "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('state', '{id}', -{missing}, 0)"
+                ))
+                .await?;
+                Ok(Missing::MadeUpFor)
+            })
+        });
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).order(order).on(
+            async |event: Added, delivery: Delivery, tx: &Tx| {
+                add(event, delivery.clone(), tx).await?;
+                if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 { Err("not yet")? }
+                Ok(())
+            },
+        );
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        let five = event("a", 5);
+        for event in [&event("a", 1), &five, &five] {
+            broker.settle(event).await;
+        }
+        let counted = until(&mut status, |status| status.applied == 2 && status.duplicates == 1).await;
+        assert_eq!((counted.out_of_turn, counted.failures), (1, 2));
+        assert_eq!(effects(&db.conn, "a").await, [1, -3, 5], "what was written went with the attempts that failed");
+        assert_eq!(*gaps.lock().unwrap(), [(1, 5); 3]);
+        // A late one is not applied on top of the state that has its effect.
+        broker.settle(&event("a", 3)).await;
+        assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
+    }
+}
+
+each_database! {
+    async fn code_that_waits_is_asked_again_at_the_alarm_and_may_give_up(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let answers = Arc::new(Mutex::new(vec![Missing::Lost, Missing::Awaited]));
+        let order = || {
+            let answers = Arc::clone(&answers);
+            OrderPolicy::reconcile(move |gap, _| {
+                let answer = if gap.aggregate_id == "a" { answers.lock().unwrap().pop() } else { None };
+                Box::pin(async move { answer.ok_or_else(|| "the producer is away".into()) })
+            })
+        };
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .retries(soon())
+            .gap_alarm(Duration::from_millis(20))
+            .order(order())
+            .on(add::<1>);
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        for event in [event("a", 1), event("a", 3), event("b", 1), event("b", 3)] {
+            broker.settle(&event).await;
+        }
+        let counted = until(&mut status, |status| status.quarantined == 2).await;
+        assert_eq!((counted.overdue_gaps, counted.failures), (1, 3));
+        assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0"]);
+        assert_eq!(parked(&db.conn, "b").await, ["3 quarantined 3"]);
+        assert_eq!(last_errors(&db.conn, "b").await, ["the producer is away"]);
+    }
+}
+
+each_database! {
+    async fn a_statement_that_fails_in_silence_makes_up_for_nothing(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let order = OrderPolicy::reconcile(|_, tx| {
+            Box::pin(async move {
+                drop(tx.execute_unprepared("INSERT INTO no_such_table VALUES (1)").await);
+                Ok(Missing::MadeUpFor)
+            })
+        });
+        let consumer = ledger(db.conn.clone(), order);
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        let run = consumer.run(source);
+        let told = async {
+            broker.settle(&event("a", 1)).await;
+            broker.settle(&event("a", 3)).await;
+            until(&mut status, |status| status.quarantined == 1).await
+        };
+        let counted = tokio::select! {
+            ended = run => panic!("{ended:?}"),
+            counted = told => counted,
+        };
+        assert_eq!((counted.applied, counted.refused), (1, 0));
+        assert!(last_errors(&db.conn, "a").await[0].contains("a statement failed inside the transaction"));
+    }
+}
+
+each_database! {
+    async fn without_order_each_event_is_applied_once_when_it_comes(db: TestDb) {
+        make_ledger(&db.conn).await;
+        // Left over from a time with order.
+        let (mut broker, source) = Broker::new();
+        let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+        let first = [event("a", 1), event("a", 4), event("a", 5)];
+        for event in &first {
+            broker.settle(event).await;
+        }
+        drop(broker);
+        within(run).await.unwrap().unwrap();
+
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).order(OrderPolicy::Ignore).on(
+            async |event: Added, delivery: Delivery, tx: &Tx| {
+                let stumbles = delivery.aggregate_sequence() == 7 && delivery.attempt() < 3;
+                if stumbles || delivery.aggregate_sequence() == 8 { Err("no")? }
+                add(event, delivery, tx).await
+            },
+        );
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        let run = tokio::spawn(consumer.run(source));
+        until(&mut status, |status| status.applied == 2).await;
+        let late = event("a", 2);
+        for event in [&event("a", 7), &event("a", 8), &event("a", 9), &late, &late, &first[1], &event("a", 2)] {
+            broker.settle(event).await;
+        }
+        let counted = until(&mut status, |status| status.applied == 6 && status.quarantined == 1).await;
+        assert_eq!((counted.duplicates, counted.conflicts, counted.failures), (2, 0, 5));
+        assert!((5..=6).contains(&counted.out_of_turn), "{counted:?}");
+        assert_eq!(parked(&db.conn, "a").await, ["8 quarantined 3"]);
+        assert_eq!(mark(&db.conn, "a").await, Some(9));
+        drop(broker);
+        within(run).await.unwrap().unwrap();
+        let mut applied = effects(&db.conn, "a").await;
+        applied.sort_unstable();
+        // Two events bear the number 2.
+        assert_eq!(applied, [1, 2, 2, 4, 5, 7, 9]);
+
+        // After a restart the inbox still knows them.
+        let (mut broker, source) = Broker::new();
+        let order = OrderPolicy::Ignore;
+        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>).run(source));
+        broker.settle(&late).await;
+        assert_eq!(effects(&db.conn, "a").await.len(), 7);
+    }
+}
+
+each_database! {
+    async fn two_runs_with_the_same_events_in_any_order_apply_each_once(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
+        for (name, order) in [
+            ("ignoring", OrderPolicy::Ignore),
+            ("reconciling", OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(Missing::Awaited) }))),
+        ] {
+            let mut brokers = Vec::new();
+            for turn in 0..2 {
+                let (broker, source) = Broker::new();
+                let consumer = Consumer::builder(db.connect().await, name).order(order.clone()).on(add::<1>);
+                tokio::spawn(consumer.run(source));
+                brokers.push((turn, broker));
+            }
+            // The first sets the mark.
+            brokers[0].1.settle(&events[0]).await;
+            for nth in 1..events.len() {
+                for (turn, broker) in &brokers {
+                    // One of them gets each pair the other way round.
+                    let swapped = if nth % 2 == 1 { nth + 1 } else { nth - 1 };
+                    let nth = if *turn == 1 { swapped.min(events.len() - 1) } else { nth };
+                    broker.deliver(&events[nth]).await;
+                }
+            }
+            for (_, broker) in &mut brokers {
+                for _ in 1..events.len() {
+                    broker.acknowledged().await;
+                }
+            }
+            let all = format!("SELECT count(*) FROM ledger WHERE consumer = '{name}'");
+            db.until(&all, 12).await;
+            let distinct = format!("SELECT count(DISTINCT seq) FROM ledger WHERE consumer = '{name}'");
+            assert_eq!(db.count(&distinct).await, 12);
+            assert!(parked(&db.conn, "a").await.is_empty());
+        }
+        let sql = "SELECT CAST(seq AS text) FROM ledger WHERE consumer = 'reconciling' ORDER BY id";
+        assert_eq!(db.texts(sql).await, (1..=12).map(|nth| nth.to_string()).collect::<Vec<_>>());
+    }
+}

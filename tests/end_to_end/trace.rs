@@ -1,0 +1,110 @@
+//! One trace from a request to the consumer's handler, through a retry, and what has caused an event.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use opentelemetry::trace::{SpanKind, TraceContextExt as _, TracerProvider as _};
+use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
+use outbox_runtime::{
+    CAUSATION_HEADER, CORRELATION_HEADER, Consumer, Delivery, Envelope, LocalBus, PublishError, Publisher, Relay,
+    RetryPolicy, Tx, correlated,
+};
+use tracing::{Instrument as _, info_span};
+use tracing_opentelemetry::OpenTelemetrySpanExt as _;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+use crate::{
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+    support::{Kind, TestDb},
+};
+
+/// Refuses the first attempt.
+struct Stubborn(LocalBus, AtomicBool);
+
+impl Publisher for Stubborn {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        if self.1.swap(false, Ordering::SeqCst) {
+            return Err(PublishError::rejected_for_now("once more, please"));
+        }
+        self.0.publish(event).await
+    }
+}
+
+fn spans<'s>(all: &'s [SpanData], name: &str) -> Vec<&'s SpanData> {
+    all.iter().filter(|span| span.name == name).collect()
+}
+
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn a_request_and_what_follows_from_it_are_one_trace() {
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    // For all threads: a span that ends on the driver's own ends those around it by the subscriber of that thread.
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer)).unwrap();
+
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let conn = db.conn.clone();
+    let billing =
+        Consumer::builder(db.conn.clone(), "billing").on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
+            // What a handler emits has a cause.
+            if delivery.headers().get(CAUSATION_HEADER).is_none() {
+                Order::place(1).save(tx).await?;
+            }
+            Ok(())
+        });
+    let mut status = billing.status();
+    tokio::spawn(billing.run(bus.source("billing").unwrap()));
+    let relay = Relay::builder(conn, Stubborn(bus, AtomicBool::new(true)));
+    let quickly = RetryPolicy::default().delays(Duration::from_millis(10), Duration::from_millis(10));
+    let relay = relay.retries(quickly).start().await.unwrap();
+
+    let request = async { Order::place(4_200).save(&db.conn).await.unwrap() };
+    let span = info_span!("POST /orders");
+    // The driver's thread for SQLite may keep it open, and with it the span of the save.
+    let context = span.context().span().span_context().clone();
+    let saved = correlated("request-17", request).instrument(span).await;
+    status.wait_for(|status| status.applied == 2).await.unwrap();
+    relay.stop().await.unwrap();
+
+    // The second event says what it has come from.
+    let causes = "SELECT count(*) FROM outbox_events";
+    assert_eq!(db.count(causes).await, 2);
+    let headers = format!(
+        "SELECT count(*) FROM outbox_events WHERE json_extract(headers, '$.{CORRELATION_HEADER}') = 'request-17' \
+         AND (json_extract(headers, '$.{CAUSATION_HEADER}') IS NULL \
+           OR json_extract(headers, '$.{CAUSATION_HEADER}') = '{}')",
+        saved.events[0].event_id
+    );
+    assert_eq!(db.count(&headers).await, 2);
+
+    // The threads of the driver end, and with them the last spans that they keep open.
+    db.conn.clone().close().await.unwrap();
+    let all = exporter.get_finished_spans().unwrap();
+    let trace = context.trace_id();
+    assert!(spans(&all, "outbox.save").iter().all(|span| span.span_context.trace_id() == trace));
+    // The event, its second attempt, and the event that the handler has emitted.
+    let published = spans(&all, "outbox.publish");
+    assert_eq!(published.len(), 3, "{published:?}");
+    assert!(published.iter().all(|span| span.span_context.trace_id() == trace && span.span_kind == SpanKind::Producer));
+    let attempts: Vec<String> = published.iter().map(|span| attribute(span, "attempt")).collect();
+    assert_eq!(attempts, ["1", "2", "1"]);
+    assert_eq!(published[0].parent_span_id, context.span_id());
+    let (delivered, handled) = (spans(&all, "outbox.deliver"), spans(&all, "outbox.handle"));
+    assert_eq!((delivered.len(), handled.len()), (2, 2));
+    assert!(delivered.iter().chain(&handled).all(|span| span.span_context.trace_id() == trace));
+    assert_eq!(handled[0].parent_span_id, delivered[0].span_context.span_id());
+    assert_eq!(attribute(handled[0], "event_id"), saved.events[0].event_id.to_string());
+}
+
+fn attribute(span: &SpanData, name: &str) -> String {
+    let found = span.attributes.iter().find(|attribute| attribute.key.as_str() == name);
+    found.unwrap_or_else(|| panic!("{} has no {name}", span.name)).value.to_string()
+}
