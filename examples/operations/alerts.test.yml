@@ -36,9 +36,9 @@ tests:
     interval: 1m
     input_series:
       - *well
-      - { series: 'outbox_unavailable_answers_total{job="restarts"}', values: 0+0x5 250+0x60 }
-      - { series: 'outbox_unavailable_answers_total{job="busy"}', values: 0 0 1 1 2 2 3 3 4 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 13 14 14 }
-      - { series: 'outbox_unavailable_answers_total{job="away"}', values: 0+0x9 0+2x60 }
+      - { series: 'outbox_publish_unavailable_total{job="restarts"}', values: 0+0x5 250+0x60 }
+      - { series: 'outbox_publish_unavailable_total{job="busy"}', values: 0 0 1 1 2 2 3 3 4 4 5 5 6 6 7 7 8 8 9 9 10 10 11 11 12 12 13 13 14 14 }
+      - { series: 'outbox_publish_unavailable_total{job="away"}', values: 0+0x9 0+2x60 }
     promql_expr_test:
       - { expr: *firing, eval_time: 20m, exp_samples: [] }
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 28m,
@@ -48,7 +48,7 @@ tests:
     interval: 1m
     input_series:
       - *well
-      - { series: 'outbox_oldest_free_seconds{job="depot"}', values: 0+60x60 }
+      - { series: 'outbox_oldest_ready_age_seconds{job="depot"}', values: 0+60x60 }
       - { series: 'outbox_held_aggregates{job="depot",state="quarantined"}', values: 0+0x20 1+0x20 }
       - { series: 'outbox_held_aggregates{job="depot",state="scheduled"}', values: 9+0x60 }
     promql_expr_test:
@@ -70,9 +70,9 @@ tests:
     interval: 1m
     input_series:
       - { series: 'outbox_pending_events{job="import"}', values: 0+0x9 1000000-50000x20 0+0x30 }
-      - { series: 'outbox_oldest_free_seconds{job="import"}', values: 0+0x9 0+12x20 0+0x30 }
+      - { series: 'outbox_oldest_ready_age_seconds{job="import"}', values: 0+0x9 0+12x20 0+0x30 }
       - { series: 'outbox_pending_events{job="depot"}', values: 0+100x60 }
-      - { series: 'outbox_oldest_free_seconds{job="depot"}', values: 0+4x60 }
+      - { series: 'outbox_oldest_ready_age_seconds{job="depot"}', values: 0+4x60 }
     promql_expr_test:
       - { expr: *firing, eval_time: 30m, exp_samples: [] }
       - { expr: 'ALERTS{alertstate="firing"}', eval_time: 32m,
@@ -134,7 +134,7 @@ tests:
     interval: 1m
     input_series:
       - *well
-      - { series: 'outbox_consumer_refused_writes_total{job="depot",consumer="billing"}', values: 0 9 11+0x60 11+2x40 }
+      - { series: 'outbox_consumer_write_errors_total{job="depot",consumer="billing"}', values: 0 9 11+0x60 11+2x40 }
     promql_expr_test:
       - { expr: *consumers, eval_time: 60m, exp_samples: [] }
       - { expr: *consumers, eval_time: 100m, exp_samples: [{ labels: '{alertname="OutboxConsumerRefused",consumer="billing"}', value: 1 }] }

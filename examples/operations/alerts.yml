@@ -52,7 +52,7 @@ groups:
       # A broker that restarts is away for a minute or two. While it is, a relay asks it at least every 30 s, which makes ten answers in
       # five minutes; a busy one has a time-out now and then.
       - alert: OutboxBrokerUnavailable
-        expr: sum without (instance, pod) (increase(outbox_unavailable_answers_total[5m])) > 5
+        expr: sum without (instance, pod) (increase(outbox_publish_unavailable_total[5m])) > 5
         for: 10m
         labels: { severity: critical }
         annotations:
@@ -61,7 +61,7 @@ groups:
 
       # Published within a second as a rule. What the broker rejects, and what waits behind that, has alerts of its own and does not count.
       - alert: OutboxEventsNotPublished
-        expr: max without (instance, pod) (outbox_oldest_free_seconds) > 300
+        expr: max without (instance, pod) (outbox_oldest_ready_age_seconds) > 300
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -93,7 +93,7 @@ groups:
         expr: |
           max without (instance, pod) (outbox_pending_events) > 1000
           and max without (instance, pod) (deriv(outbox_pending_events[15m])) > 0
-          and max without (instance, pod) (outbox_oldest_free_seconds) > 60
+          and max without (instance, pod) (outbox_oldest_ready_age_seconds) > 60
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -139,7 +139,7 @@ groups:
 
       # It is tried twice a minute. What a migration puts right within ten minutes is not told.
       - alert: OutboxConsumerRefused
-        expr: sum without (instance, pod) (increase(outbox_consumer_refused_writes_total[10m])) > 10
+        expr: sum without (instance, pod) (increase(outbox_consumer_write_errors_total[10m])) > 10
         for: 15m
         labels: { severity: warning }
         annotations:

@@ -6,12 +6,12 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 
 /// Waits that grow from `first` to `longest` and go on for ever.
 #[derive(Debug)]
-pub(crate) struct Waits {
+pub(crate) struct Backoff {
     growing: ExponentialBackoff,
     longest: Duration,
 }
 
-impl Waits {
+impl Backoff {
     /// Neither is taken to be longer than ten years.
     pub(crate) fn new(first: Duration, longest: Duration) -> Self {
         const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
@@ -78,7 +78,7 @@ impl RetryPolicy {
 
     /// The same without a last attempt.
     pub(crate) fn delay_forever(&self, attempt: u32) -> Duration {
-        let mut waits = Waits::new(self.first_delay, self.max_delay);
+        let mut waits = Backoff::new(self.first_delay, self.max_delay);
         // They have long stopped growing by then.
         for _ in 1..attempt.min(64) {
             waits.next();
@@ -93,14 +93,14 @@ mod tests {
 
     #[test]
     fn the_longest_durations_do_no_harm() {
-        let mut waits = Waits::new(Duration::MAX, Duration::MAX);
+        let mut waits = Backoff::new(Duration::MAX, Duration::MAX);
         assert!((0..5).all(|_| waits.next() > Duration::from_hours(1)));
     }
 
     #[test]
     fn waits_grow_and_never_exceed_the_longest() {
         let (first, longest) = (Duration::from_millis(10), Duration::from_secs(1));
-        let mut waits = Waits::new(first, longest);
+        let mut waits = Backoff::new(first, longest);
         let all: Vec<Duration> = (0..20).map(|_| waits.next()).collect();
         assert!(all.iter().all(|wait| (first..=longest).contains(wait)), "{all:?}");
         assert!(all.iter().skip(8).all(|wait| *wait >= longest / 2), "{all:?}");

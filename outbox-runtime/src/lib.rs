@@ -133,9 +133,9 @@ pub use rdkafka;
 pub use redis;
 
 pub use aggregate::{
-    Aggregate, AggregateDescriptor, Deleted, LoadError, MAX_REQUEST_ANSWER, MAX_REQUEST_KEY, OutboxConnection,
-    OutboxTransaction, PendingEvent, RequestError, RequestKey, RootState, SaveError, Saved, StoredEvent, TxPolicy,
-    save_all, transact, transact_once,
+    Aggregate, AggregateDescriptor, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
+    MAX_STORED_RESPONSE, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent,
+    TxPolicy, save_all, transact, transact_once,
 };
 pub use backoff::RetryPolicy;
 #[cfg(feature = "http")]
@@ -243,7 +243,7 @@ pub use outbox_macros::aggregate;
 pub use relay::{
     CleanupStatus, Notifications, PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus,
 };
-pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupPace, Retention};
+pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, Retention};
 pub use store::{DEFAULT_LANES, MAX_LANES, inbox_migrations, lane_of, migrations, outbox_migrations};
 pub use telemetry::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
 pub use transport::{

@@ -22,29 +22,29 @@ use crate::{
 
 /// What a command said, and how it ended.
 #[derive(Debug)]
-pub struct Said {
+pub struct SignalCounters {
     pub code: ExitCode,
     pub text: String,
     pub complaint: String,
 }
 
-impl Said {
+impl SignalCounters {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 /// Runs `outbox …` on this database.
-pub async fn outbox(db: &TestDb, args: &[&str]) -> Said {
+pub async fn outbox(db: &TestDb, args: &[&str]) -> SignalCounters {
     let all = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
     let cli = cli::Cli::try_parse_from(all).unwrap_or_else(|error| panic!("{error}"));
     let (mut text, mut complaint) = (Vec::new(), Vec::new());
     let code = cli::run_to(cli, &mut text, &mut complaint).await;
-    Said { code, text: String::from_utf8(text).unwrap(), complaint: String::from_utf8(complaint).unwrap() }
+    SignalCounters { code, text: String::from_utf8(text).unwrap(), complaint: String::from_utf8(complaint).unwrap() }
 }
 
 /// It must succeed.
-pub async fn done(db: &TestDb, args: &[&str]) -> Said {
+pub async fn done(db: &TestDb, args: &[&str]) -> SignalCounters {
     let said = outbox(db, args).await;
     assert_eq!(said.code, ExitCode::SUCCESS, "{args:?}: {said:?}");
     said
@@ -328,7 +328,7 @@ each_database! {
         assert!(status.text.contains("the oldest waits for 2h"), "{status:?}");
         assert!(status.text.contains("the oldest that nothing holds for "), "{status:?}");
         let json = done(&db, &["status", "--json"]).await.json();
-        assert!(json["oldest_free_seconds"].as_f64().unwrap() < 3_600.0, "{json}");
+        assert!(json["oldest_ready_age_seconds"].as_f64().unwrap() < 3_600.0, "{json}");
     }
 }
 

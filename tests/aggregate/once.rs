@@ -10,8 +10,8 @@ use std::{
 
 use futures_util::future::join_all;
 use outbox_runtime::{
-    MAX_REQUEST_ANSWER, RequestError, RequestKey, Tx, TxError,
-    admin::{REQUEST_HORIZON, forget_requests},
+    IdempotencyError, IdempotencyKey, MAX_STORED_RESPONSE, Tx, TxError,
+    admin::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys},
     prelude::*,
     transact_once,
 };
@@ -30,7 +30,7 @@ fn patient() -> TxPolicy {
 
 /// Each time another id, so that an answer tells which work it is of.
 async fn place(db: &DatabaseConnection, key: &str, cents: i64) -> Result<Uuid, Failed> {
-    let request = RequestKey::new(key, cents.to_string());
+    let request = IdempotencyKey::new(key, cents.to_string());
     transact_once(db, request, patient(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
 }
 
@@ -40,7 +40,7 @@ each_database! {
         let first = place(&db.conn, "a", 5).await.unwrap();
         assert_eq!(place(&db.conn, "a", 5).await.unwrap(), first);
         let refused = place(&db.conn, "a", 6).await;
-        assert!(matches!(&refused, Err(Failed::Request(RequestError::Reused { key })) if key == "a"), "{refused:?}");
+        assert!(matches!(&refused, Err(Failed::Request(IdempotencyError::Reused { key })) if key == "a"), "{refused:?}");
         assert_eq!(db.stored("orders").await, [1; 4]);
         // Keys are compared byte by byte on every database.
         for key in ["A", "a ", "ä"] {
@@ -48,8 +48,8 @@ each_database! {
         }
         assert_eq!(db.stored("orders").await, [4; 4]);
         // What was stored is not of the type that is asked for today.
-        let changed = transact_once(&db.conn, RequestKey::new("a", "5"), patient(), async |_: &Tx| Ok::<i32, Failed>(1)).await;
-        assert!(matches!(changed, Err(Failed::Request(RequestError::Changed { .. }))), "{changed:?}");
+        let changed = transact_once(&db.conn, IdempotencyKey::new("a", "5"), patient(), async |_: &Tx| Ok::<i32, Failed>(1)).await;
+        assert!(matches!(changed, Err(Failed::Request(IdempotencyError::Changed { .. }))), "{changed:?}");
     }
 }
 
@@ -64,7 +64,7 @@ each_database! {
                 let (pool, start) = (pool.clone(), Arc::clone(&start));
                 tokio::spawn(async move {
                     let policy = level.map_or(patient(), |level| patient().isolation(level));
-                    let request = RequestKey::new(format!("at once {nth}"), "5");
+                    let request = IdempotencyKey::new(format!("at once {nth}"), "5");
                     start.wait().await;
                     let place = async |tx: &Tx| Ok::<_, Failed>(Order::place(5).save(tx).await?.id);
                     transact_once(&pool, request, policy, place).await.unwrap()
@@ -91,7 +91,7 @@ each_database! {
         let requests = (0..4).map(|_| {
             let (pool, runs, db) = (pool.clone(), Arc::clone(&runs), Arc::clone(&db));
             tokio::spawn(async move {
-                transact_once(&pool, RequestKey::new("key", "5"), patient(), async move |tx: &Tx| {
+                transact_once(&pool, IdempotencyKey::new("key", "5"), patient(), async move |tx: &Tx| {
                     let id = Order::place(5).save(tx).await?.id;
                     if runs.fetch_add(1, Ordering::SeqCst) == 0 {
                         db.until(waiting, 3).await;
@@ -158,45 +158,45 @@ each_database! {
         for (key, fits) in [("🫖".repeat(255), true), ("k".repeat(256), false), (String::new(), false), ("a\0".into(), false)] {
             let outcome = place(&db.conn, &key, 5).await;
             assert_eq!(outcome.is_ok(), fits, "{outcome:?}");
-            assert!(fits || matches!(outcome, Err(Failed::Request(RequestError::Key { .. }))));
+            assert!(fits || matches!(outcome, Err(Failed::Request(IdempotencyError::Key { .. }))));
         }
         // A text has quotation marks around it.
         let answer = async |text: String| {
-            let request = RequestKey::new(format!("{} bytes", text.len()), "");
+            let request = IdempotencyKey::new(format!("{} bytes", text.len()), "");
             transact_once(&db.conn, request, patient(), async |tx: &Tx| {
                 Order::place(5).save(tx).await?;
                 Ok::<_, Failed>(text.clone())
             })
             .await
         };
-        let largest = "x".repeat(MAX_REQUEST_ANSWER - 2);
+        let largest = "x".repeat(MAX_STORED_RESPONSE - 2);
         for _ in 0..2 {
             assert!(answer(largest.clone()).await.unwrap() == largest);
         }
         let refused = answer(largest + "x").await;
-        let bytes = MAX_REQUEST_ANSWER + 1;
-        assert!(matches!(refused, Err(Failed::Request(RequestError::TooLarge { bytes: found })) if found == bytes));
+        let bytes = MAX_STORED_RESPONSE + 1;
+        assert!(matches!(refused, Err(Failed::Request(IdempotencyError::TooLarge { bytes: found })) if found == bytes));
         // NaN becomes null, which is no number: better now than at the repeat.
-        let lost = transact_once(&db.conn, RequestKey::new("NaN", ""), patient(), async |tx: &Tx| {
+        let lost = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), patient(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             Ok::<_, Failed>(f64::NAN)
         });
-        assert!(matches!(lost.await, Err(Failed::Request(RequestError::Answer(_)))));
-        assert_eq!((db.stored("orders").await, db.rows("outbox_requests").await), ([2; 4], 2));
+        assert!(matches!(lost.await, Err(Failed::Request(IdempotencyError::Answer(_)))));
+        assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([2; 4], 2));
     }
 }
 
 each_database! {
     async fn a_swallowed_failure_is_told_as_by_transact(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let outcome = transact_once(&db.conn, RequestKey::new("key", ""), patient(), async |tx: &Tx| {
+        let outcome = transact_once(&db.conn, IdempotencyKey::new("key", ""), patient(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             let _ = tx.execute_unprepared("SELECT nothing FROM nowhere").await;
             Ok::<_, Failed>(())
         });
         let outcome = outcome.await;
-        assert!(matches!(outcome, Err(Failed::Request(RequestError::Tx(TxError::Aborted)))), "{outcome:?}");
-        assert_eq!((db.stored("orders").await, db.rows("outbox_requests").await), ([0; 4], 0));
+        assert!(matches!(outcome, Err(Failed::Request(IdempotencyError::Tx(TxError::Aborted)))), "{outcome:?}");
+        assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([0; 4], 0));
     }
 }
 
@@ -210,14 +210,14 @@ each_database! {
             "recorded_at - INTERVAL 1441 MINUTE",
         );
         let rows: Vec<String> = (0..1_000).map(|nth| format!("('{nth}', '', 'null')")).collect();
-        db.run(&format!("INSERT INTO outbox_requests (request_key, fingerprint, answer) VALUES {}", rows.join(", "))).await;
-        db.run(&format!("UPDATE outbox_requests SET recorded_at = {yesterday}")).await;
+        db.run(&format!("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, answer) VALUES {}", rows.join(", "))).await;
+        db.run(&format!("UPDATE outbox_idempotency_keys SET recorded_at = {yesterday}")).await;
         let young = place(&db.conn, "young", 5).await.unwrap();
         let mut gone = Vec::new();
         for _ in 0..3 {
-            gone.push(forget_requests(&db.conn, REQUEST_HORIZON).await.unwrap());
+            gone.push(delete_expired_idempotency_keys(&db.conn, IDEMPOTENCY_KEY_RETENTION).await.unwrap());
         }
-        assert_eq!((gone, db.rows("outbox_requests").await), (vec![1_000, 1, 0], 1));
+        assert_eq!((gone, db.rows("outbox_idempotency_keys").await), (vec![1_000, 1, 0], 1));
         assert_eq!(place(&db.conn, "young", 5).await.unwrap(), young);
         assert_ne!(place(&db.conn, "old", 5).await.unwrap(), old, "it is a new request again");
     }
@@ -230,7 +230,7 @@ each_database! {
         let task = tokio::spawn(async move {
             let (prices, name) = (vec![1, 2, 3], String::from("place"));
             let (borrowed, word) = (&prices, name.as_str());
-            transact_once(&conn, RequestKey::new("key", word), TxPolicy::default(), async |tx: &Tx| {
+            transact_once(&conn, IdempotencyKey::new("key", word), TxPolicy::default(), async |tx: &Tx| {
                 for cents in borrowed {
                     Order::place(*cents).save(tx).await?;
                 }

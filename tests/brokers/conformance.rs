@@ -92,7 +92,7 @@ impl Publisher for InRuns {
         self.bus.publish(event).await
     }
 
-    async fn publish_run(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         let (mut acknowledged, mut failed) = (0, None);
         for event in events {
             match self.publish(event).await {
@@ -106,7 +106,7 @@ impl Publisher for InRuns {
         (acknowledged, failed.map_or(Ok(()), Err))
     }
 
-    fn longest_run(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         10
     }
 }

@@ -85,18 +85,18 @@ each_database! {
         let dead = Uuid::now_v7();
         want(&db, dead).await;
         broker.settle(&event("a", 1)).await;
-        until(&mut status, |status| status.kept_out_by == Some(dead)).await;
+        until(&mut status, |status| status.blocked_by_rebuild == Some(dead)).await;
         db.run("DELETE FROM consumer_rebuilds").await;
         let seen = until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(seen.kept_out_by, None);
+        assert_eq!(seen.blocked_by_rebuild, None);
 
         // A rebuild that has applied what was parked leaves nothing that would tell.
         want(&db, dead).await;
         broker.settle(&event("a", 2)).await;
-        until(&mut status, |status| status.kept_out_by == Some(dead)).await;
+        until(&mut status, |status| status.blocked_by_rebuild == Some(dead)).await;
         db.run("DELETE FROM consumer_parked").await;
         db.run("DELETE FROM consumer_rebuilds").await;
-        until(&mut status, |status| status.kept_out_by.is_none()).await;
+        until(&mut status, |status| status.blocked_by_rebuild.is_none()).await;
     }
 }
 

@@ -261,7 +261,7 @@ each_database! {
                 let is_first = outcomes.lock().unwrap().is_empty();
                 let effects = if is_first { effects.timeout(std::time::Duration::from_secs(2)) } else { effects };
                 let key = effects.key("mail");
-                let outcome = effects.may_happen_twice("mail", async || client.charge_anew(key, event.amount).await).await;
+                let outcome = effects.at_least_once("mail", async || client.charge_anew(key, event.amount).await).await;
                 outcomes.lock().unwrap().push(match &outcome {
                     Ok(receipt) => format!("{}", receipt.cents),
                     Err(EffectError::Unknown { source, .. }) => source.to_string(),

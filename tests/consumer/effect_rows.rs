@@ -76,7 +76,7 @@ each_database! {
                     *count.lock().unwrap() += 1;
                     Ok("out of ink".to_owned())
                 };
-                match effects.may_happen_twice("print", print).await {
+                match effects.at_least_once("print", print).await {
                     Err(EffectError::NotKept { why, .. }) if why.contains("refused") => Ok(()),
                     other => Err(format!("{other:?}").into()),
                 }
@@ -111,7 +111,7 @@ async fn a_success_that_is_not_noted_at_once_is_noted_later_and_repeats_nothing(
                 *count.lock().unwrap() += 1;
                 Ok("sent".to_owned())
             };
-            assert_eq!(effects.may_happen_twice("mail", send).await?, "sent");
+            assert_eq!(effects.at_least_once("mail", send).await?, "sent");
             Ok(())
         })
         .on(async |_: Added, delivery: Delivery, _: &Tx| {

@@ -151,7 +151,7 @@ each_database! {
         broker.settle(&event("a", 2)).await;
         drop(broker);
         within(run).await.expect("no panic").expect("closed");
-        outbox_runtime::testing::let_time_pass(&db.conn, hour).await.expect("it passes");
+        outbox_runtime::testing::advance_clock(&db.conn, hour).await.expect("it passes");
         db.until("SELECT count(*) FROM ledger", 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
         assert_eq!((old_status.borrow().newer, old_status.borrow().failures), (1, 0));
@@ -161,7 +161,7 @@ each_database! {
 each_database! {
     async fn an_unknown_type_can_be_held_until_a_program_knows_it(db: TestDb) {
         make_ledger(&db.conn).await;
-        let strict = || Consumer::builder(db.conn.clone(), "billing").unknown_types(UnknownTypes::Hold);
+        let strict = || Consumer::builder(db.conn.clone(), "billing").unknown_types(UnknownTypes::Park);
         let old = strict().on(add::<1>);
         let (status, (mut broker, source)) = (old.status(), Broker::new());
         let run = tokio::spawn(old.run(source));

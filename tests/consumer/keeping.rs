@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{CleanupPace, ConsumeError, Consumer, ConsumerStatus};
+use outbox_runtime::{CleanupConfig, ConsumeError, Consumer, ConsumerStatus};
 
 use super::fixture::*;
 use crate::{
@@ -12,8 +12,8 @@ use crate::{
 
 const HOUR: Duration = Duration::from_hours(1);
 
-fn soon() -> CleanupPace {
-    CleanupPace::default().every(Duration::from_millis(20)).batch(3).rest(0)
+fn soon() -> CleanupConfig {
+    CleanupConfig::default().every(Duration::from_millis(20)).batch(3).rest(0)
 }
 
 each_database! {
@@ -65,7 +65,7 @@ each_database! {
             Consumer::builder(db.conn.clone(), "billing")
                 .redelivery_window(HOUR)
                 .inbox_retention(2 * HOUR)
-                .cleanup_pace(soon())
+                .cleanup_config(soon())
                 .on(add::<1>)
         };
         // Two runs of one name share the work.
@@ -96,7 +96,7 @@ each_database! {
         stays.sort_unstable();
         assert_eq!(left, stays);
         assert_eq!(mark(&db.conn, "a").await, Some(8));
-        assert_eq!(db.count("SELECT count(*) FROM consumer_duties WHERE owner IS NOT NULL").await, 0);
+        assert_eq!(db.count("SELECT count(*) FROM consumer_cleanup_leases WHERE owner IS NOT NULL").await, 0);
     }
 }
 
@@ -107,7 +107,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .redelivery_window(HOUR)
             .inbox_retention(HOUR)
-            .cleanup_pace(soon())
+            .cleanup_config(soon())
             .on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();

@@ -172,7 +172,7 @@ async fn a_call_after_a_long_outage_has_its_whole_time() {
                 tokio::task::spawn(async {}).await?;
                 Ok(())
             };
-            Ok(effects.timeout(Duration::from_secs(5)).may_happen_twice("mail", call).await?)
+            Ok(effects.timeout(Duration::from_secs(5)).at_least_once("mail", call).await?)
         })
         .on(add::<1>);
     let mut status = consumer.status();

@@ -150,7 +150,7 @@ each_database! {
             let other = live.iter().find(|event| event.context.aggregate_id != live[0].context.aggregate_id).unwrap();
             broker.settle(other).await;
             assert_eq!(parked(&db.conn, &other.context.aggregate_id).await, ["1 behind_parked 0"]);
-            assert_eq!(db.count("SELECT count(*) FROM consumer_gates WHERE closed_by IS NOT NULL").await, 0);
+            assert_eq!(db.count("SELECT count(*) FROM consumer_rebuild_locks WHERE closed_by IS NOT NULL").await, 0);
         }
         gate.open();
         assert_eq!(within(running).await.unwrap().unwrap().sent, 6);
@@ -228,7 +228,7 @@ each_database! {
             Change::Raised(raised) if raised.by_cents == 1 => Err(HandlerError::from("no good")),
             change => book(change, delivery, tx).await,
         };
-        let outcome = within(rebuild!(db.conn, refuse).on_rejected(OnBadEvent::GoOn).run()).await.unwrap();
+        let outcome = within(rebuild!(db.conn, refuse).on_rejected(OnBadEvent::Continue).run()).await.unwrap();
         assert_eq!((outcome.sent, outcome.rejected), (6, 2));
         let waiting = parked(&db.conn, &ids[0].to_string()).await;
         assert_eq!(waiting, ["2 failing 1", "3 behind_parked 0"]);

@@ -38,7 +38,7 @@ macro_rules! refusing {
 }
 
 async fn closed_by(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT closed_by FROM consumer_gates WHERE closed_by IS NOT NULL").await
+    db.texts("SELECT closed_by FROM consumer_rebuild_locks WHERE closed_by IS NOT NULL").await
 }
 
 each_database! {

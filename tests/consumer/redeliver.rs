@@ -86,7 +86,7 @@ each_database! {
         };
         let other = resume(2, "shipping").run().await.unwrap_err();
         assert!(matches!(&other, ReplayError::OtherTarget { .. }), "{other:?}");
-        let outcome = within(resume(2, "billing").on_rejected(OnBadEvent::GoOn).run()).await.unwrap();
+        let outcome = within(resume(2, "billing").on_rejected(OnBadEvent::Continue).run()).await.unwrap();
         assert_eq!((outcome.rejected, outcome.named.len()), (2, 2));
         for id in &ids {
             assert_eq!(booked(&db, *id).await, all("live", 1..=1));

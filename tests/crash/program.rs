@@ -3,7 +3,7 @@
 use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time::Duration};
 
 use outbox_runtime::{
-    BoxPublisher, CleanupPace, Consumer, DEFAULT_LANES, Delivery, Envelope, HandlerError, LocalBus, OrderPolicy,
+    BoxPublisher, CleanupConfig, Consumer, DEFAULT_LANES, Delivery, Envelope, HandlerError, LocalBus, OrderPolicy,
     PublishError, Publisher, Relay, Retention, RetryPolicy, Source, Tx, TxPolicy,
     replay::{Replay, Selection},
     testing::{
@@ -207,7 +207,7 @@ impl Publisher for Moody {
             && event.context.aggregate_sequence % 7 == 3
             && self.seen.lock().unwrap().insert(event.context.event_id)
         {
-            return Err(PublishError::rejected_for_now("not in the mood"));
+            return Err(PublishError::rejected_retryable("not in the mood"));
         }
         self.publisher.publish(event).await
     }
@@ -235,7 +235,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
         if let Some(millis) = number("RETENTION") {
             relay = relay
                 .retention(Retention::For(Duration::from_millis(millis)))
-                .cleanup_pace(CleanupPace::default().every(Duration::from_millis(100)));
+                .cleanup_config(CleanupConfig::default().every(Duration::from_millis(100)));
         }
         // The server may be away.
         if let Ok(relay) = relay.start().await {

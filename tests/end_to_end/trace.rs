@@ -29,7 +29,7 @@ struct Stubborn(LocalBus, AtomicBool);
 impl Publisher for Stubborn {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         if self.1.swap(false, Ordering::SeqCst) {
-            return Err(PublishError::rejected_for_now("once more, please"));
+            return Err(PublishError::rejected_retryable("once more, please"));
         }
         self.0.publish(event).await
     }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupPace, Retention,
+    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Retention,
     admin::{Cleanup, CleanupError},
 };
 use tokio::sync::{Semaphore, watch};
@@ -124,7 +124,7 @@ each_database! {
         published_long_ago(&db).await;
         let shelf = Shelf::new(Mood::Waits);
         let first = keeping(&db, Recorder::new(), Retention::For(HOUR))
-            .cleanup_pace(soon().batch(5))
+            .cleanup_config(soon().batch(5))
             .archive(shelf.clone())
             .start()
             .await
@@ -138,7 +138,7 @@ each_database! {
         shelf.be(Mood::Good);
         shelf.gate.add_permits(1);
         let second = keeping(&db, Recorder::new(), Retention::For(HOUR))
-            .cleanup_pace(soon().batch(5))
+            .cleanup_config(soon().batch(5))
             .archive(shelf.clone())
             .start()
             .await
@@ -166,7 +166,7 @@ each_database! {
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id <> '{young}'")).await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
         let shelf = Shelf::new(Mood::Good);
-        let cleanup = Cleanup::older_than(HOUR).pace(CleanupPace::default().batch(3).rest(0)).archive(shelf.clone());
+        let cleanup = Cleanup::older_than(HOUR).pace(CleanupConfig::default().batch(3).rest(0)).archive(shelf.clone());
         for polls in 1..40 {
             drop_after(polls, false, cleanup.run(&db.conn)).await;
             let kept: HashSet<String> =
@@ -174,9 +174,9 @@ each_database! {
             let left = db.log().await;
             assert!(left.iter().any(|event| event.event_id == young));
             assert!(30 - left.len() <= kept.len(), "nothing is gone that was not archived");
-            let in_use = db.count("SELECT count(*) FROM outbox_duties WHERE owner IS NOT NULL").await;
+            let in_use = db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NOT NULL").await;
             if in_use > 0 {
-                age(&db, "outbox_duties", "until", 1, "1 = 1").await;
+                age(&db, "outbox_cleanup_leases", "until", 1, "1 = 1").await;
             }
         }
         let done = cleanup.run(&db.conn).await.unwrap();

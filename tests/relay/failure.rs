@@ -39,7 +39,7 @@ each_database! {
                 *nth += 1;
                 match (of.1 % 2, *nth) {
                     (0, 1) => Err(PublishError::unavailable("down")),
-                    (0, 2) => Err(PublishError::rejected_for_now("not now")),
+                    (0, 2) => Err(PublishError::rejected_retryable("not now")),
                     _ => Ok(()),
                 }
             },
@@ -69,7 +69,7 @@ each_database! {
             recorder: Recorder::new(),
             judge: move |event: &Envelope| {
                 if event.context.aggregate_id == of && !is_mended.load(Ordering::SeqCst) {
-                    Err(PublishError::rejected_for_now("poison"))
+                    Err(PublishError::rejected_retryable("poison"))
                 } else {
                     Ok(())
                 }

@@ -103,7 +103,7 @@ async fn a_repair_frozen_half_way_does_not_silence_the_relay(kind: Kind) {
     fixtures::create_tables(&db).await;
     let bad = orders(&db, 1, 1).await[0].to_string();
     let judge = move |event: &outbox_runtime::Envelope| {
-        if event.context.aggregate_id == bad { Err(PublishError::rejected_for_now("later")) } else { Ok(()) }
+        if event.context.aggregate_id == bad { Err(PublishError::rejected_retryable("later")) } else { Ok(()) }
     };
     let publisher = Failing { recorder: Recorder::new(), judge };
     let relay = quick(&db.conn, publisher.clone())

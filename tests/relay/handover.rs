@@ -55,7 +55,7 @@ each_database! {
         let judge = move |event: &Envelope| {
             let (id, sequence) = (event.context.event_id, event.context.aggregate_sequence);
             let is_bad = sequence == 1 && refused.lock().unwrap().insert(id);
-            if is_bad { Err(PublishError::rejected_for_now("not yet")) } else { Ok(()) }
+            if is_bad { Err(PublishError::rejected_retryable("not yet")) } else { Ok(()) }
         };
         let publisher = Failing { recorder: Recorder::new(), judge };
         let mut failed = arm(FaultPoint::DuringRelease, Fault::Error, 1);

@@ -36,7 +36,7 @@ fn refusing(
         ) {
             (false, _) => Ok(()),
             (true, true) => Err(PublishError::rejected("poison")),
-            (true, false) => Err(PublishError::rejected_for_now("poison")),
+            (true, false) => Err(PublishError::rejected_retryable("poison")),
         },
     }
 }
@@ -100,7 +100,7 @@ each_database! {
             recorder: Recorder::new(),
             judge: move |_: &Envelope| {
                 count.send_modify(|n| *n += 1);
-                Err(PublishError::rejected_for_now("poison"))
+                Err(PublishError::rejected_retryable("poison"))
             },
         };
         // Long enough to stop a relay between two of them.
@@ -259,7 +259,7 @@ each_database! {
                 let mut tries = tries.lock().unwrap();
                 let nth = tries.entry((event.context.aggregate_id.clone(), event.context.aggregate_sequence)).or_default();
                 *nth += 1;
-                if *nth <= 2 { Err(PublishError::rejected_for_now("not yet")) } else { Ok(()) }
+                if *nth <= 2 { Err(PublishError::rejected_retryable("not yet")) } else { Ok(()) }
             },
         };
         for target in [5, 30, 60, 100] {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, Publisher, Router, save_all, testing::let_time_pass};
+use outbox_runtime::{Envelope, PublishError, Publisher, Router, save_all, testing::advance_clock};
 
 use super::{orders, outage::Outage, patient, pending, quick};
 use crate::{
@@ -40,7 +40,7 @@ each_database! {
         let relay = patient(&db.conn, gated.clone()).batch(50).max_in_flight(10).start().await.unwrap();
         gated.recorder.wait_for(many).await;
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
-        let_time_pass(&db.conn, hour).await.unwrap();
+        advance_clock(&db.conn, hour).await.unwrap();
         gated.wait_for_arrivals(many + 10).await;
         let mut status = relay.status();
         let is_full = status.wait_for(|status| status.in_memory > 400);

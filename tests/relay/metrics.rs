@@ -1,7 +1,7 @@
 //! What is counted through the facade.
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use outbox_runtime::{CleanupPace, Consumer, Delivery, Envelope, LocalBus, PublishError, Retention, Tx, metrics};
+use outbox_runtime::{CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError, Retention, Tx, metrics};
 
 use super::{
     archive::{Mood, Shelf},
@@ -94,7 +94,7 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
-        .cleanup_pace(soon())
+        .cleanup_config(soon())
         .on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
@@ -107,15 +107,15 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
     published_long_ago(&db).await;
     let shelf = Shelf::new(Mood::Refuses);
     // One pass, which fails; the next is not due before the end.
-    let slowly = CleanupPace::default().every(HOUR);
-    let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_pace(slowly).archive(shelf);
+    let slowly = CleanupConfig::default().every(HOUR);
+    let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(slowly).archive(shelf);
     let relay = relay.start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap();
     relay.stop().await.unwrap();
     // Due at once.
-    age(&db, "outbox_duties", "next_due", 2, "1 = 1").await;
+    age(&db, "outbox_cleanup_leases", "next_due", 2, "1 = 1").await;
     let relay =
-        keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_pace(soon().batch(2)).start().await.unwrap();
+        keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(soon().batch(2)).start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
     relay.stop().await.unwrap();
 

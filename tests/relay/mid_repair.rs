@@ -118,7 +118,7 @@ each_database! {
         let (publisher, answer) = Asking::new();
         let retries = RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(5));
         let relay = patient(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).retries(retries).start().await.unwrap();
-        answer.send(Err(PublishError::rejected_for_now("later"))).unwrap();
+        answer.send(Err(PublishError::rejected_retryable("later"))).unwrap();
         publisher.is_asked(2).await;
         quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
         answer.send(rejected()).unwrap();

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{CleanupPace, Envelope, PublishError, Retention, RetryPolicy, admin::quarantine};
+use outbox_runtime::{CleanupConfig, Envelope, PublishError, Retention, RetryPolicy, admin::quarantine};
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -59,7 +59,7 @@ each_database! {
                 return Ok(());
             }
             match id {
-                id if *id == failing => Err(PublishError::rejected_for_now("later")),
+                id if *id == failing => Err(PublishError::rejected_retryable("later")),
                 id if *id == poison || *id == skipped => Err(PublishError::rejected("never")),
                 _ => Ok(()),
             }
@@ -68,7 +68,7 @@ each_database! {
         let first = left_open(&db, ids[1]).await;
         let (alarms, mut alarmed) = mpsc::unbounded_channel();
         let relay = quick(&db.conn, Failing { recorder: recorder.clone(), judge })
-            .suspect_after(1_000)
+            .rejection_threshold(1_000)
             .retries(RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(10), Duration::from_millis(50)))
             .on_quarantine(move |event| drop(alarms.send(event.clone())))
             .start();
@@ -120,7 +120,7 @@ each_database! {
         let open = left_open(&db, ids[7]).await;
         let relay = quick(&db.conn, Recorder::new())
             .retention(Retention::For(Duration::from_hours(1)))
-            .cleanup_pace(CleanupPace::default().batch(7).every(Duration::from_millis(50)))
+            .cleanup_config(CleanupConfig::default().batch(7).every(Duration::from_millis(50)))
             .start();
         let relay = soon("start", relay).await.unwrap();
         soon("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;

@@ -154,7 +154,7 @@ each_database! {
                 }
             },
         };
-        let relay = patient(&db.conn, publisher.clone()).suspect_after(5).max_in_flight(3).start().await.unwrap();
+        let relay = patient(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.paused_routes == 1).await.unwrap();
         assert!(status.borrow().last_error.as_deref().unwrap().contains("counts as an outage"));
@@ -207,20 +207,20 @@ struct Runs {
 
 impl Publisher for Runs {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.publish_run(std::slice::from_ref(event)).await.1
+        self.publish_batch(std::slice::from_ref(event)).await.1
     }
-    async fn publish_run(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         self.longest.fetch_max(events.len(), Ordering::SeqCst);
         for (nth, event) in events.iter().enumerate() {
             let context = &event.context;
             if context.aggregate_sequence == 5 && self.refused.lock().unwrap().insert(context.aggregate_id.clone()) {
-                return (nth, Err(PublishError::rejected_for_now("the fifth")));
+                return (nth, Err(PublishError::rejected_retryable("the fifth")));
             }
             self.recorder.record(event);
         }
         (events.len(), Ok(()))
     }
-    fn longest_run(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         8
     }
 }

@@ -193,7 +193,7 @@ each_database! {
         let outcome = tokio::time::timeout(LONG, running).await.unwrap().unwrap().unwrap();
         assert_eq!(outcome.sent, 20);
         assert_in_order(&again, &ids, 5);
-        assert_eq!(db.rows("outbox_replay_stops").await, 0);
+        assert_eq!(db.rows("outbox_replay_deferred").await, 0);
     }
 }
 
@@ -239,7 +239,7 @@ each_database! {
         let ids = orders(&db, 2, 2).await;
         let failing = ids[0].to_string();
         let judge = move |event: &Envelope| {
-            if event.context.aggregate_id == failing { Err(PublishError::rejected_for_now("no topic")) } else { Ok(()) }
+            if event.context.aggregate_id == failing { Err(PublishError::rejected_retryable("no topic")) } else { Ok(()) }
         };
         let relay = quick(&db.conn, Failing { recorder: Recorder::new(), judge })
             .retries(RetryPolicy::default().delays(LONG, LONG));
@@ -326,7 +326,7 @@ each_database! {
         let text = stopped.to_string();
         let named = event.event_id.to_string();
         assert!([&*named, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)), "{text}");
-        let replay = Replay::resume(db.conn.clone(), id, again.clone()).on_undecodable(OnBadEvent::GoOn);
+        let replay = Replay::resume(db.conn.clone(), id, again.clone()).on_undecodable(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.undecodable, outcome.named.len()), (10_000, 1, 1));
         assert_eq!(outcome.named[0].event_id, event.event_id);
@@ -352,7 +352,7 @@ each_database! {
         let rejected = replay.run().await.unwrap_err();
         assert!(matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3), "{rejected:?}");
         assert_eq!(publisher.recorder.log().len(), 2);
-        let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::GoOn);
+        let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.rejected, outcome.named.len()), (4, 2, 2));
     }

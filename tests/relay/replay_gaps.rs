@@ -123,7 +123,7 @@ each_database! {
         for (sequence, left) in [(1, 18), (4, 15), (6, 13)] {
             let (replay, before) = stopped_at(&db, ids[1], sequence).await;
             let rest = Recorder::new();
-            let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::GoOn).run();
+            let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::Continue).run();
             assert_eq!(resumed.await.unwrap().sent, 24);
             assert_eq!((before.log().len(), rest.log().len()), (24 - left, left));
         }
@@ -161,19 +161,19 @@ each_database! {
         let tries = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
         let counted = std::sync::Arc::clone(&tries);
         let judge = move |_: &Envelope| match counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
-            0..5 => Err(PublishError::rejected_for_now("quota")),
+            0..5 => Err(PublishError::rejected_retryable("quota")),
             _ => Ok(()),
         };
         let recorder = Recorder::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), Failing { recorder, judge })
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         assert_eq!(replay.run().await.unwrap().sent, 24);
-        let judge = |_: &Envelope| Err(PublishError::rejected_for_now("quota"));
+        let judge = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
         let never = Failing { recorder: Recorder::new(), judge };
         let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
         let replay = Replay::to_publisher(db.conn.clone(), one, never)
             .backoff(Duration::from_millis(1), Duration::from_millis(5))
-            .on_rejected(OnBadEvent::GoOn);
+            .on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.rejected), (0, 1));
     }

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupPace, Consumer, Delivery, Envelope, LocalBus, PublishError, Publisher,
-    Relay, RelayBuilder, RelayError, RelayStatus, Retention, Tx,
+    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError,
+    Publisher, Relay, RelayBuilder, RelayError, RelayStatus, Retention, Tx,
 };
 use tokio::sync::watch;
 
@@ -20,12 +20,12 @@ use crate::{
 pub const HOUR: Duration = Duration::from_hours(1);
 
 /// Passes follow each other without delay.
-pub fn soon() -> CleanupPace {
-    CleanupPace::default().every(Duration::from_millis(20)).rest(0)
+pub fn soon() -> CleanupConfig {
+    CleanupConfig::default().every(Duration::from_millis(20)).rest(0)
 }
 
 pub fn keeping<P: Publisher>(db: &TestDb, publisher: P, retention: Retention) -> RelayBuilder<P> {
-    quick(&db.conn, publisher).retention(retention).cleanup_pace(soon())
+    quick(&db.conn, publisher).retention(retention).cleanup_config(soon())
 }
 
 /// Makes rows older than they are.
@@ -64,7 +64,7 @@ each_database! {
                 }
             },
         };
-        let relay = keeping(&db, publisher, Retention::None).cleanup_pace(CleanupPace::default()).start().await.unwrap();
+        let relay = keeping(&db, publisher, Retention::None).cleanup_config(CleanupConfig::default()).start().await.unwrap();
         relay.status().wait_for(|status| status.published == 12 && status.quarantined == 1).await.unwrap();
         relay.stop().await.unwrap();
         // Its head is quarantined, two wait behind it.
@@ -120,13 +120,13 @@ each_database! {
     async fn unless_told_a_relay_deletes_nothing(db: TestDb) {
         fixtures::create_tables(&db).await;
         orders(&db, 3, 1).await;
-        let relay = quick(&db.conn, Recorder::new()).cleanup_pace(soon()).start().await.unwrap();
+        let relay = quick(&db.conn, Recorder::new()).cleanup_config(soon()).start().await.unwrap();
         relay.status().wait_for(|status| status.published == 3 && status.caught_up).await.unwrap();
         age(&db, "outbox_events", "recorded_at", 90_000, "1 = 1").await;
         orders(&db, 1, 1).await;
         relay.status().wait_for(|status| status.published == 4).await.unwrap();
         relay.stop().await.unwrap();
-        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_duties").await), (4, 0));
+        assert_eq!((db.rows("outbox_events").await, db.rows("outbox_cleanup_leases").await), (4, 0));
     }
 }
 
@@ -277,7 +277,7 @@ each_database! {
         relay.status().wait_for(|status| status.published == 10 && status.cleanup.running).await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!(db.rows("outbox_events").await, 12);
-        assert_eq!(db.count("SELECT count(*) FROM outbox_duties WHERE owner IS NULL").await, 1, "given back");
+        assert_eq!(db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NULL").await, 1, "given back");
     }
 }
 

@@ -46,7 +46,7 @@ each_database! {
         assert_eq!(seen["outbox_pending_events{}"], 6.0);
         assert_eq!(seen["outbox_pending_events_estimated{}"], 0.0);
         assert!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{seen:?}");
-        assert!(seen["outbox_oldest_free_seconds{}"] >= 7_200.0, "{seen:?}");
+        assert!(seen["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{seen:?}");
         assert_eq!(seen["outbox_live_relays{}"], 0.0);
         assert_eq!(seen["outbox_unclaimed_lanes{}"], 64.0);
         assert_eq!(seen["outbox_held_aggregates{state=quarantined}"], 0.0);
@@ -60,7 +60,7 @@ each_database! {
         db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
         sample(&sampler, &recorder).await;
         let seen = gauges(&snapshotter);
-        let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_free_seconds{}"];
+        let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
         assert!(unknown.iter().all(|name| seen[*name].is_nan()), "{seen:?}");
 
         // What is gone is zero, and not what it was.
@@ -69,7 +69,7 @@ each_database! {
         sample(&sampler, &recorder).await;
         let seen = gauges(&snapshotter);
         assert_eq!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
-        assert_eq!(seen["outbox_oldest_free_seconds{}"], 0.0);
+        assert_eq!(seen["outbox_oldest_ready_age_seconds{}"], 0.0);
         assert_eq!(seen["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, admin::quarantine, save_all, testing::let_time_pass};
+use outbox_runtime::{Envelope, PublishError, admin::quarantine, save_all, testing::advance_clock};
 
 use super::{orders, patient, pending};
 use crate::{
@@ -84,7 +84,7 @@ each_database! {
         };
         let relay = patient(&db.conn, Failing { recorder: Recorder::new(), judge }).start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
-        let_time_pass(&db.conn, hour).await.unwrap();
+        advance_clock(&db.conn, hour).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let held = quarantine::list(&db.conn, None, 1).await.unwrap();
         assert_eq!(held[0].since.timestamp_millis(), (at - hour).timestamp_millis());

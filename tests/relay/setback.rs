@@ -44,7 +44,7 @@ each_database! {
         soon("stop", relay.stop()).await.unwrap();
 
         let judge = move |event: &Envelope| {
-            if event.context.aggregate_id == bad { Err(PublishError::rejected_for_now("later")) } else { Ok(()) }
+            if event.context.aggregate_id == bad { Err(PublishError::rejected_retryable("later")) } else { Ok(()) }
         };
         let publisher = Failing { recorder: Recorder::new(), judge };
         db.run("ALTER TABLE outbox_holds RENAME TO hidden_holds").await;
@@ -77,7 +77,7 @@ each_database! {
         db.run(db.either(&trigger, &check, &check)).await;
         let judge = |_: &Envelope| Err(PublishError::rejected("poison"));
         let publisher = Failing { recorder: Recorder::new(), judge };
-        let relay = quick(&db.conn, publisher).suspect_after(1_000).start().await.unwrap();
+        let relay = quick(&db.conn, publisher).rejection_threshold(1_000).start().await.unwrap();
         let mut status = relay.status();
         let is_refused = |status: &outbox_runtime::RelayStatus| status.last_error.as_deref().is_some_and(|error| error.contains("refusal"));
         soon("a refused hold", status.wait_for(is_refused)).await.unwrap();

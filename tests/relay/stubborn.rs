@@ -107,7 +107,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let bad = Bad::new(&orders(&db, 30, 1).await);
         let publisher = bad.answering(|| PublishError::rejected("too large"));
-        let relay = patient(&db.conn, publisher.clone()).suspect_after(5).max_in_flight(3).start().await.unwrap();
+        let relay = patient(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.paused_routes == 1).await.unwrap();
         let mut good = 0;
@@ -197,7 +197,7 @@ each_database! {
         let bad = Bad::new(&orders(&db, 150, 1).await);
         let publisher = bad.answering(|| PublishError::rejected("too large"));
         let relay = quick(&db.conn, publisher.clone())
-            .suspect_after(1)
+            .rejection_threshold(1)
             .backoff(Duration::from_millis(1), Duration::from_millis(5))
             .start()
             .await

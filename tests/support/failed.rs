@@ -1,6 +1,6 @@
 //! The error of closures in tests.
 
-use outbox_runtime::{LoadError, RequestError, SaveError, TxError};
+use outbox_runtime::{IdempotencyError, LoadError, SaveError, TxError};
 use sea_orm::DbErr;
 
 #[derive(Debug, thiserror::Error)]
@@ -12,7 +12,7 @@ pub enum Failed {
     #[error(transparent)]
     Tx(#[from] TxError),
     #[error(transparent)]
-    Request(#[from] RequestError),
+    Request(#[from] IdempotencyError),
     #[error(transparent)]
     Db(#[from] DbErr),
     /// Nothing is wrong: the caller changed its mind.

@@ -18,7 +18,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use outbox_runtime::{RequestError, RequestKey, SaveError, prelude::*, transact_once};
+use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, prelude::*, transact_once};
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
 use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::net::TcpListener;
@@ -59,7 +59,7 @@ struct Wish {
 async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, Problem> {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
     let wish: Wish = serde_json::from_slice(&body).map_err(|error| Problem(StatusCode::BAD_REQUEST, error.into()))?;
-    let id = transact_once(&db, RequestKey::new(key, &body), TxPolicy::default(), async move |tx| {
+    let id = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
         Ok::<_, Problem>(Order::place(wish).save(tx).await?.id)
     })
     .await?;
@@ -69,13 +69,13 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: B
 /// An error in the words of HTTP.
 struct Problem(StatusCode, BoxError);
 
-impl From<RequestError> for Problem {
-    fn from(error: RequestError) -> Self {
+impl From<IdempotencyError> for Problem {
+    fn from(error: IdempotencyError) -> Self {
         let status = match error {
-            RequestError::Key { .. } => StatusCode::BAD_REQUEST,
-            RequestError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             // A repeat would fare the same.
-            RequestError::TooLarge { .. } | RequestError::Answer { .. } | RequestError::Changed { .. } => {
+            IdempotencyError::TooLarge { .. } | IdempotencyError::Answer { .. } | IdempotencyError::Changed { .. } => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
             _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key

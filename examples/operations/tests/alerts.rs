@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::testing::let_time_pass;
+use outbox_runtime::testing::advance_clock;
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 use serde_json::json;
 use tempfile::TempDir;
@@ -71,7 +71,7 @@ impl Program {
     }
 
     async fn minute(&self) {
-        let_time_pass(&self.db, Duration::from_mins(1)).await.unwrap();
+        advance_clock(&self.db, Duration::from_mins(1)).await.unwrap();
     }
 }
 

@@ -10,7 +10,9 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use outbox_runtime::{NatsPublisher, NatsSource, RequestError, RequestKey, SaveError, prelude::*, transact_once};
+use outbox_runtime::{
+    IdempotencyError, IdempotencyKey, NatsPublisher, NatsSource, SaveError, prelude::*, transact_once,
+};
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::{
@@ -67,7 +69,7 @@ async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: B
     let Some(price) = price.filter(|_| (1..=100).contains(&wish.pieces)) else {
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "1 to 100 pieces of coffee, sugar or tea"));
     };
-    let id = transact_once(&db, RequestKey::new(key, &body), TxPolicy::default(), async move |tx| {
+    let id = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
         Ok::<_, Problem>(Order::place(wish, price).save(tx).await?.id)
     })
     .await?;
@@ -90,13 +92,13 @@ impl Problem {
     }
 }
 
-impl From<RequestError> for Problem {
-    fn from(error: RequestError) -> Self {
+impl From<IdempotencyError> for Problem {
+    fn from(error: IdempotencyError) -> Self {
         let status = match error {
-            RequestError::Key { .. } => StatusCode::BAD_REQUEST,
-            RequestError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             // A repeat would fare the same.
-            RequestError::TooLarge { .. } | RequestError::Answer { .. } | RequestError::Changed { .. } => {
+            IdempotencyError::TooLarge { .. } | IdempotencyError::Answer { .. } | IdempotencyError::Changed { .. } => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
             _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key

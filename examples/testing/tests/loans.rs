@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, LocalBus, PublishError, assert_emitted,
-    testing::{RecordingPublisher, fault::FaultPoint, let_time_pass, survives},
+    testing::{RecordingPublisher, advance_clock, fault::FaultPoint, survives},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
@@ -46,10 +46,10 @@ async fn the_reminder_comes_when_it_is_time() {
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     publisher.wait_for(1).await;
     let almost = (REMINDER - TimeDelta::hours(1)).to_std().unwrap();
-    let_time_pass(&db, almost).await.unwrap();
+    advance_clock(&db, almost).await.unwrap();
     let early = tokio::time::timeout(Duration::from_secs(1), publisher.wait_for(2)).await;
     assert!(early.is_err(), "{:?}", publisher.log());
-    let_time_pass(&db, Duration::from_hours(1)).await.unwrap();
+    advance_clock(&db, Duration::from_hours(1)).await.unwrap();
     publisher.wait_for(2).await;
     assert_eq!(publisher.log()[1].event_type, "loan.ends_soon");
     relay.stop().await.unwrap();
@@ -59,12 +59,12 @@ async fn the_reminder_comes_when_it_is_time() {
 async fn what_the_broker_refuses_is_sent_again() {
     let (_dir, url) = file();
     let (db, publisher) = (open(&url).await, RecordingPublisher::new());
-    publisher.refuse_next(PublishError::rejected_for_now("not now"));
+    publisher.refuse_next(PublishError::rejected_retryable("not now"));
     let relay = relay(&db, publisher.clone()).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     relay.status().wait_for(|status| status.rejected == 1 && status.in_memory == 0).await.unwrap();
     // Ten minutes are the longest wait between two tries.
-    let_time_pass(&db, Duration::from_mins(10)).await.unwrap();
+    advance_clock(&db, Duration::from_mins(10)).await.unwrap();
     publisher.wait_for(1).await;
     relay.stop().await.unwrap();
 }

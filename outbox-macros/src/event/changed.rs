@@ -53,7 +53,7 @@ pub(super) struct Removed {
     pub(super) attributes: Vec<Attribute>,
     pub(super) field: Ident,
     pub(super) ty: Type,
-    /// Said by `redact`.
+    /// SignalCounters by `redact`.
     pub(super) is_redacted: bool,
 }
 

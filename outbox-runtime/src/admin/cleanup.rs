@@ -11,10 +11,10 @@ use crate::{
     event::BoxError,
     relay::Pauses,
     retention::{
-        ArchiveSink, CleanupPace,
+        ArchiveSink, CleanupConfig,
         archive::Sink,
         cleanup::{Ended, Failure, Progress, Work, pass},
-        policy::{is_forever, kept_ms},
+        policy::{is_forever, retention_millis},
     },
     store::{cleanup::lease::Duty, outbox::log, stats::doctor},
 };
@@ -82,7 +82,7 @@ pub struct Cleaned {
 pub struct Cleanup {
     keeps: Duration,
     sink: Option<Sink>,
-    pace: CleanupPace,
+    pace: CleanupConfig,
     listener: Option<Listener>,
 }
 
@@ -99,7 +99,7 @@ impl Cleanup {
     /// Deletes events that were recorded longer ago, by the database's clock, and are published. Where a relay that runs
     /// wants them kept longer, its time counts.
     pub fn older_than(age: Duration) -> Self {
-        Self { keeps: age, sink: None, pace: CleanupPace::default(), listener: None }
+        Self { keeps: age, sink: None, pace: CleanupConfig::default(), listener: None }
     }
 
     /// Where events go before they are deleted.
@@ -120,11 +120,11 @@ impl Cleanup {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use outbox_runtime::{CleanupPace, admin::Cleanup};
-    /// let in_a_hurry = Cleanup::older_than(Duration::from_secs(86_400)).pace(CleanupPace::default().rest(0));
+    /// # use outbox_runtime::{CleanupConfig, admin::Cleanup};
+    /// let in_a_hurry = Cleanup::older_than(Duration::from_secs(86_400)).pace(CleanupConfig::default().rest(0));
     /// # let _ = in_a_hurry;
     /// ```
-    pub fn pace(mut self, pace: CleanupPace) -> Self {
+    pub fn pace(mut self, pace: CleanupConfig) -> Self {
         self.pace = pace;
         self
     }
@@ -149,11 +149,11 @@ impl Cleanup {
     /// [`CleanupError::Kept`], [`CleanupError::Store`].
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, CleanupError> {
         let (ahead, _) = doctor::clock(db).await?;
-        let wanted = Duty::log(db, Uuid::now_v7().to_string(), LEASE)?.look().await?.keeps_ms;
+        let wanted = Duty::log(db, Uuid::now_v7().to_string(), LEASE)?.look().await?.retention_ms;
         if wanted.is_some_and(is_forever) {
             return Err(CleanupError::Kept);
         }
-        let keeps = TimeDelta::milliseconds(kept_ms(self.keeps).max(wanted.unwrap_or(0)));
+        let keeps = TimeDelta::milliseconds(retention_millis(self.keeps).max(wanted.unwrap_or(0)));
         Ok(log::published_before(db, Utc::now() + ahead - keeps).await?)
     }
 
@@ -165,14 +165,14 @@ impl Cleanup {
     pub async fn run(&self, db: &DatabaseConnection) -> Result<Cleaned, CleanupError> {
         let duty = Duty::log(db, Uuid::now_v7().to_string(), LEASE)?;
         let look = duty.look().await?;
-        if look.keeps_ms.is_some_and(is_forever) {
+        if look.retention_ms.is_some_and(is_forever) {
             return Err(CleanupError::Kept);
         }
         if !look.held_for.is_zero() {
             return Err(CleanupError::Busy);
         }
         let Some(term) = duty.claim(&look).await? else { return Err(CleanupError::Busy) };
-        let work = Work::Log { keeps_ms: kept_ms(self.keeps), sink: self.sink.clone() };
+        let work = Work::Log { retention_ms: retention_millis(self.keeps), sink: self.sink.clone() };
         let mut done = Progress::default();
         let tell = |progress: &Progress| {
             done.clone_from(progress);

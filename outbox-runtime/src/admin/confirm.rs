@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     db::StoreError,
     notify::signal::Awaited,
     relay::until_published,
@@ -64,7 +64,7 @@ pub async fn published(db: &DatabaseConnection, event_id: Uuid, timeout: Duratio
     let deadline = Instant::now().checked_add(timeout);
     // Before the first look, so that nothing falls between look and wait.
     let awaited = Awaited::new(event_id);
-    let mut waits = Waits::new(FIRST_LOOK, LAST_LOOK);
+    let mut waits = Backoff::new(FIRST_LOOK, LAST_LOOK);
     let mut was_pending = false;
     loop {
         match standing(db, event_id).await? {

@@ -8,9 +8,9 @@ use std::{
 use chrono::TimeDelta;
 use sea_orm::{DatabaseConnection, DbBackend};
 
-use super::{ParkedCount, RebuildLife, Status, parked::Reason, status};
+use super::{ParkedCount, RebuildInfo, Status, parked::Reason, status};
 use crate::{
-    db::{StoreError, autocommit::is_behind_a_pooler},
+    db::{StoreError, autocommit::is_behind_pooler},
     store::stats::{doctor, survey},
     telemetry,
 };
@@ -294,8 +294,8 @@ fn of_parked(parked: &ParkedCount) -> Option<Finding> {
 }
 
 /// It keeps the consumer still as long as it runs, and for ever if its program has ended.
-fn of_rebuild(rebuild: &RebuildLife) -> Finding {
-    let RebuildLife { consumer, replay_id, age, is_running } = rebuild;
+fn of_rebuild(rebuild: &RebuildInfo) -> Finding {
+    let RebuildInfo { consumer, replay_id, age, is_running } = rebuild;
     let found =
         format!("`{consumer}` has applied nothing for {} s: replay {replay_id} builds its state anew", age.as_secs());
     let again = "resume it with `Replay::resume_rebuild`, or begin another with `Replay::instead_of`";
@@ -316,7 +316,7 @@ async fn of_notifications(db: &DatabaseConnection) -> Result<Option<Finding>, St
         let found = format!("the server's queue of notifications is full to {:.0} %", usage * 100.0);
         let remedy = "end the session that listens inside an open transaction: when the queue is full, commits fail";
         bad("notifications", Severity::Problem, found, remedy)
-    } else if is_behind_a_pooler(db) {
+    } else if is_behind_pooler(db) {
         let found = "this connection is set up for a pooler, through which none arrive";
         bad("notifications", Severity::Note, found, "give relays a direct connection to listen on, or let them poll")
     } else {

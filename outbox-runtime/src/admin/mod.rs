@@ -17,7 +17,7 @@ pub use backlog::{Backlog, backlog};
 pub use cleanup::{Cleaned, Cleanup, CleanupError};
 pub use confirm::{Publication, published};
 pub use doctor::{Finding, Severity, examine};
-pub use requests::{REQUEST_HORIZON, forget_requests};
+pub use requests::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
-pub use status::{LaneOwner, ParkedCount, RebuildLife, RelayLife, Status, status};
+pub use status::{LaneOwner, ParkedCount, RebuildInfo, RelayInfo, Status, status};

@@ -32,7 +32,7 @@ use crate::{
             parked,
             parked::{NotOpened, ParkedRepair, ParkedRow},
         },
-        outbox::holds::SKIPPED_VERSION,
+        outbox::holds::SKIP_MARKER_VERSION,
     },
 };
 
@@ -375,7 +375,7 @@ fn marker(row: &ParkedRow, why: &str) -> Envelope {
         ),
     };
     let payload = json!({ "event_type": event_type, "schema_version": version, "reason": why });
-    Envelope { context, event_type: SKIPPED_EVENT.to_owned(), schema_version: SKIPPED_VERSION, payload }
+    Envelope { context, event_type: SKIPPED_EVENT.to_owned(), schema_version: SKIP_MARKER_VERSION, payload }
 }
 
 impl From<ParkedRow> for ParkedEvent {

@@ -33,7 +33,7 @@ use crate::{
     },
     notify::signal,
     store::outbox::{
-        holds::SKIPPED_VERSION,
+        holds::SKIP_MARKER_VERSION,
         repair,
         repair::{QuarantinedRow, Repair},
     },
@@ -304,7 +304,7 @@ pub async fn skip(db: &DatabaseConnection, event_id: Uuid, by: By<'_>) -> Result
     let Some(held) = Repair::open(db, event_id).await? else { return Err(RepairError::NotHeld(event_id)) };
     let (ty, version) = held.stored.clone().unwrap_or_default();
     let marker = json!({ "event_type": ty, "schema_version": version, "reason": by.why });
-    held.write("skip", &marker, SKIPPED_VERSION, by.who, by.why).await?;
+    held.write("skip", &marker, SKIP_MARKER_VERSION, by.who, by.why).await?;
     signal::repaired();
     Ok(())
 }

@@ -56,13 +56,13 @@ impl Sampler {
         let (mut seen, mut pending) = (Vec::new(), 0);
         // A writer may write the queue and read little of it.
         if has("outbox_pending")
-            && let Some((gauges, waiting)) = StoreError::unless_forbidden(self.outbox().await)?
+            && let Some((gauges, waiting)) = StoreError::unless_denied(self.outbox().await)?
         {
             seen.extend(gauges);
             pending = waiting;
         }
         if has("consumer_parked")
-            && let Some(parked) = StoreError::unless_forbidden(survey::parked(&self.db).await)?
+            && let Some(parked) = StoreError::unless_denied(survey::parked(&self.db).await)?
         {
             for parked in parked {
                 let labels = vec![("consumer", parked.consumer), ("reason", parked.reason)];

@@ -36,26 +36,26 @@ pub struct Status {
     /// Of these, how many wait.
     pub waiting: u64,
     /// Those that run, and those that ended without saying so. A relay that starts forgets who has been silent for an hour.
-    pub relays: Vec<RelayLife>,
+    pub relays: Vec<RelayInfo>,
     /// All lanes, by number. Empty where a database has a consumer's tables only.
     pub lanes: Vec<LaneOwner>,
     /// What consumers have parked, by consumer and reason. It ends at 20,000 events for all together, and at as many for those that
     /// only wait behind one of them.
     pub parked: Vec<ParkedCount>,
     /// Consumers whose state is being built anew, the oldest first.
-    pub rebuilds: Vec<RebuildLife>,
+    pub rebuilds: Vec<RebuildInfo>,
 }
 
 /// A relay, as the database knows it.
 ///
 /// ```
-/// fn is_dead(relay: &outbox_runtime::admin::RelayLife) -> bool {
+/// fn is_dead(relay: &outbox_runtime::admin::RelayInfo) -> bool {
 ///     !relay.is_live
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct RelayLife {
+pub struct RelayInfo {
     /// Unique for each start of a relay.
     pub relay: String,
     /// Its last heartbeat is still fresh.
@@ -108,13 +108,13 @@ pub struct ParkedCount {
 /// end of that.
 ///
 /// ```
-/// fn is_dead(rebuild: &outbox_runtime::admin::RebuildLife) -> bool {
+/// fn is_dead(rebuild: &outbox_runtime::admin::RebuildInfo) -> bool {
 ///     rebuild.is_running == Some(false)
 /// }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct RebuildLife {
+pub struct RebuildInfo {
     /// The consumer's name.
     pub consumer: String,
     /// The replay that does it, or did.
@@ -156,7 +156,7 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         };
         status.parked = survey::parked(db).await?.into_iter().map(parked).collect();
         status.parked.sort_by(|a, b| (&a.consumer, b.oldest).cmp(&(&b.consumer, a.oldest)));
-        let rebuild = |found: doctor::Rebuilding| RebuildLife {
+        let rebuild = |found: doctor::Rebuilding| RebuildInfo {
             consumer: found.consumer,
             replay_id: found.replay,
             age: found.age,
@@ -180,7 +180,7 @@ async fn of_outbox(db: &DatabaseConnection) -> Result<Status, StoreError> {
         let lanes = status.lanes.iter().filter(|lane| lane.relay.as_ref() == Some(&found.relay)).count();
         let silent_for = u64::try_from(found.fresh_ms.saturating_neg()).ok().map(Duration::from_millis);
         let is_live = silent_for.is_none();
-        status.relays.push(RelayLife { relay: found.relay, is_live, silent_for, age: found.age, lanes });
+        status.relays.push(RelayInfo { relay: found.relay, is_live, silent_for, age: found.age, lanes });
     }
     Ok(status)
 }

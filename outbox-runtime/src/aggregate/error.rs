@@ -4,7 +4,7 @@ use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
-    db::{RIGHTS, TxError, lacks_a_right, may_miss_tables},
+    db::{PERMISSION_HINT, TxError, is_permission_denied, may_be_missing_table},
     event::PayloadError,
 };
 
@@ -135,10 +135,10 @@ pub enum SaveError {
 fn hint(error: &DbErr) -> &'static str {
     if matches!(error, DbErr::ConnectionAcquire(_)) {
         ": no connection came free; a `save(&db)` inside an open transaction needs a second one, so pass the transaction instead"
-    } else if may_miss_tables(error) {
+    } else if may_be_missing_table(error) {
         "; if the outbox tables are missing: add `outbox_runtime::migrations()` to your `Migrator` and run it"
-    } else if lacks_a_right(error) {
-        RIGHTS
+    } else if is_permission_denied(error) {
+        PERMISSION_HINT
     } else {
         ""
     }

@@ -21,7 +21,7 @@ pub use descriptor::AggregateDescriptor;
 pub use error::{LoadError, SaveError};
 pub use once::transact_once;
 pub use pending::PendingEvent;
-pub use request::{MAX_REQUEST_ANSWER, MAX_REQUEST_KEY, RequestError, RequestKey};
+pub use request::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE};
 pub use root::{Aggregate, RootState};
 pub use save::{Deleted, Saved, StoredEvent, save_all};
 pub use transact::{TxPolicy, transact};

@@ -3,7 +3,7 @@
 use sea_orm::DatabaseConnection;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{MAX_REQUEST_ANSWER, RequestError, RequestKey, TxPolicy, transact};
+use super::{IdempotencyError, IdempotencyKey, MAX_STORED_RESPONSE, TxPolicy, transact};
 use crate::{
     db::{Tx, TxError},
     store::outbox::idempotency,
@@ -17,7 +17,7 @@ use crate::{
 ///
 /// - One that comes while another with its key is in work waits for that, with a connection of the pool, and gets its answer.
 ///   If that fails, this one does the work.
-/// - The same key with another fingerprint is [`RequestError::Reused`].
+/// - The same key with another fingerprint is [`IdempotencyError::Reused`].
 /// - After a crash or a COMMIT without an answer the repeat finds out what became of the first.
 /// - An `Err` of `work` rolls back and is not stored: a repeat tries again. A refusal that is to stand is an answer: return it
 ///   inside `Ok`, for example as `Ok(Err(refusal))`.
@@ -27,19 +27,19 @@ use crate::{
 /// a client that hangs up, and the driver does not stand that.
 ///
 /// The answer goes through JSON for the first as for all others, so that they get the same; it has at most
-/// [`MAX_REQUEST_ANSWER`] bytes. Keys stay until [`admin::forget_requests`](crate::admin::forget_requests) deletes them.
+/// [`MAX_STORED_RESPONSE`] bytes. Keys stay until [`admin::delete_expired_idempotency_keys`](crate::admin::delete_expired_idempotency_keys) deletes them.
 /// The table is part of [`outbox_migrations`](crate::outbox_migrations).
 ///
 /// # Errors
-/// What `work` returned, or a [`RequestError`].
+/// What `work` returned, or a [`IdempotencyError`].
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{BoxError, RequestKey, TxPolicy, transact_once};
+/// use outbox_runtime::{BoxError, IdempotencyKey, TxPolicy, transact_once};
 ///
 /// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> Result<i64, BoxError> {
 ///     let cents: i64 = body.parse()?;
-///     transact_once(db, RequestKey::new(key, body), TxPolicy::default(), async move |tx| {
+///     transact_once(db, IdempotencyKey::new(key, body), TxPolicy::default(), async move |tx| {
 ///         Ok(Order::place(cents).save(tx).await?.id)
 ///     })
 ///     .await
@@ -61,33 +61,33 @@ use crate::{
 /// ```
 pub async fn transact_once<T, E, F>(
     db: &DatabaseConnection,
-    request: RequestKey,
+    request: IdempotencyKey,
     policy: TxPolicy,
     work: F,
 ) -> Result<T, E>
 where
     T: Serialize + DeserializeOwned,
-    E: From<RequestError>,
+    E: From<IdempotencyError>,
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
 {
     request.check()?;
     let once = async move |tx: &Tx| -> Result<T, Failure<E>> {
-        let RequestKey { key, fingerprint } = request;
-        if let Some(answered) = idempotency::claim(tx, &key, &fingerprint).await.map_err(RequestError::Store)? {
+        let IdempotencyKey { key, fingerprint } = request;
+        if let Some(answered) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
             if answered.fingerprint != fingerprint {
-                return Err(RequestError::Reused { key }.into());
+                return Err(IdempotencyError::Reused { key }.into());
             }
             let answer = serde_json::from_str(&answered.answer);
-            return answer.map_err(|source| RequestError::Changed { key, source }.into());
+            return answer.map_err(|source| IdempotencyError::Changed { key, source }.into());
         }
-        let answer = serde_json::to_string(&work(tx).await.map_err(Failure)?).map_err(RequestError::Answer)?;
-        if answer.len() > MAX_REQUEST_ANSWER {
-            return Err(RequestError::TooLarge { bytes: answer.len() }.into());
+        let answer = serde_json::to_string(&work(tx).await.map_err(Failure)?).map_err(IdempotencyError::Answer)?;
+        if answer.len() > MAX_STORED_RESPONSE {
+            return Err(IdempotencyError::TooLarge { bytes: answer.len() }.into());
         }
         // Else the next statement would fail with less to say.
-        tx.verdict().await.map_err(RequestError::Tx)?;
-        idempotency::answer(tx, &key, &answer).await.map_err(RequestError::Store)?;
-        Ok(serde_json::from_str(&answer).map_err(RequestError::Answer)?)
+        tx.verdict().await.map_err(IdempotencyError::Tx)?;
+        idempotency::answer(tx, &key, &answer).await.map_err(IdempotencyError::Store)?;
+        Ok(serde_json::from_str(&answer).map_err(IdempotencyError::Answer)?)
     };
     transact(db, policy, once).await.map_err(|Failure(error)| error)
 }
@@ -95,14 +95,14 @@ where
 /// The closure's error, which knows ours: `transact` asks for one that knows [`TxError`].
 struct Failure<E>(E);
 
-impl<E: From<RequestError>> From<RequestError> for Failure<E> {
-    fn from(error: RequestError) -> Self {
+impl<E: From<IdempotencyError>> From<IdempotencyError> for Failure<E> {
+    fn from(error: IdempotencyError) -> Self {
         Self(error.into())
     }
 }
 
-impl<E: From<RequestError>> From<TxError> for Failure<E> {
+impl<E: From<IdempotencyError>> From<TxError> for Failure<E> {
     fn from(error: TxError) -> Self {
-        Self(RequestError::Tx(error).into())
+        Self(IdempotencyError::Tx(error).into())
     }
 }

@@ -2,12 +2,12 @@
 
 use sha2::{Digest as _, Sha256};
 
-use crate::db::{StoreError, TxError, may_miss_tables};
+use crate::db::{StoreError, TxError, may_be_missing_table};
 
 /// The longest idempotency key, in characters.
-pub const MAX_REQUEST_KEY: usize = 255;
+pub const MAX_IDEMPOTENCY_KEY: usize = 255;
 /// The largest answer to a request with a key, in bytes of JSON: 1 MiB.
-pub const MAX_REQUEST_ANSWER: usize = 1 << 20;
+pub const MAX_STORED_RESPONSE: usize = 1 << 20;
 
 /// Which request this is, for [`transact_once`](crate::transact_once): its idempotency key, and a fingerprint by which
 /// another request under the same key is found out.
@@ -16,20 +16,20 @@ pub const MAX_REQUEST_ANSWER: usize = 1 << 20;
 /// one may be given the answer to the other.
 ///
 /// ```
-/// use outbox_runtime::RequestKey;
+/// use outbox_runtime::IdempotencyKey;
 ///
 /// let (customer, header, body) = (17, "8e03978e-40d5-43e8-bc93-6894a57f9324", br#"{"item":"tea"}"#);
-/// let request = RequestKey::new(format!("{customer}/{header}"), body);
-/// assert_ne!(request, RequestKey::new(format!("{customer}/{header}"), "something else"));
+/// let request = IdempotencyKey::new(format!("{customer}/{header}"), body);
+/// assert_ne!(request, IdempotencyKey::new(format!("{customer}/{header}"), "something else"));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RequestKey {
+pub struct IdempotencyKey {
     pub(super) key: String,
     pub(super) fingerprint: String,
 }
 
-impl RequestKey {
-    /// `key` as the client sent it, with what tells clients apart: 1 to [`MAX_REQUEST_KEY`] characters, compared byte by
+impl IdempotencyKey {
+    /// `key` as the client sent it, with what tells clients apart: 1 to [`MAX_IDEMPOTENCY_KEY`] characters, compared byte by
     /// byte. `request` is what must be the same at a repeat, as text or bytes: the body, with method and path if keys are
     /// not made for each route. Of it the SHA-256 is kept, in hexadecimal digits, and nothing else.
     ///
@@ -39,12 +39,12 @@ impl RequestKey {
     }
 
     /// What one of the databases would not take.
-    pub(super) fn check(&self) -> Result<(), RequestError> {
+    pub(super) fn check(&self) -> Result<(), IdempotencyError> {
         let characters = self.key.chars().count();
-        if (1..=MAX_REQUEST_KEY).contains(&characters) && !self.key.contains('\0') {
+        if (1..=MAX_IDEMPOTENCY_KEY).contains(&characters) && !self.key.contains('\0') {
             Ok(())
         } else {
-            Err(RequestError::Key { characters })
+            Err(IdempotencyError::Key { characters })
         }
     }
 }
@@ -55,23 +55,23 @@ impl RequestKey {
 /// in either case.
 ///
 /// ```
-/// use outbox_runtime::RequestError;
+/// use outbox_runtime::IdempotencyError;
 ///
 /// /// For HTTP.
-/// fn status(error: &RequestError) -> u16 {
+/// fn status(error: &IdempotencyError) -> u16 {
 ///     match error {
-///         RequestError::Key { .. } => 400,
-///         RequestError::Reused { .. } => 422,
+///         IdempotencyError::Key { .. } => 400,
+///         IdempotencyError::Reused { .. } => 422,
 ///         // A repeat would fare the same; after `Changed` the work is done.
-///         RequestError::TooLarge { .. } | RequestError::Answer { .. } | RequestError::Changed { .. } => 500,
+///         IdempotencyError::TooLarge { .. } | IdempotencyError::Answer { .. } | IdempotencyError::Changed { .. } => 500,
 ///         _ => 503, // to be repeated
 ///     }
 /// }
-/// # assert_eq!(status(&RequestError::Key { characters: 0 }), 400);
+/// # assert_eq!(status(&IdempotencyError::Key { characters: 0 }), 400);
 /// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RequestError {
+pub enum IdempotencyError {
     /// The key was given to another request, which was answered.
     #[error("the idempotency key `{key}` belongs to another request: send this one with a key of its own")]
     Reused {
@@ -79,14 +79,16 @@ pub enum RequestError {
         key: String,
     },
     /// The key is empty, too long, or contains U+0000.
-    #[error("an idempotency key has 1 to {MAX_REQUEST_KEY} characters, none of them U+0000; this one has {characters}")]
+    #[error(
+        "an idempotency key has 1 to {MAX_IDEMPOTENCY_KEY} characters, none of them U+0000; this one has {characters}"
+    )]
     Key {
         /// How many it has.
         characters: usize,
     },
     /// The closure's answer is too large to be stored. Nothing was committed.
     #[error(
-        "the answer has {bytes} bytes as JSON, and {MAX_REQUEST_ANSWER} can be stored: answer with an id, and read the rest by it"
+        "the answer has {bytes} bytes as JSON, and {MAX_STORED_RESPONSE} can be stored: answer with an id, and read the rest by it"
     )]
     TooLarge {
         /// How many it has.
@@ -115,8 +117,8 @@ pub enum RequestError {
 }
 
 fn hint(error: &StoreError) -> &'static str {
-    if error.database_error().is_some_and(may_miss_tables) {
-        "; if the table `outbox_requests` is missing: run the migrations of this version"
+    if error.database_error().is_some_and(may_be_missing_table) {
+        "; if the table `outbox_idempotency_keys` is missing: run the migrations of this version"
     } else {
         ""
     }

@@ -14,7 +14,7 @@ use super::{
     within::{Appended, Failure, within},
 };
 use crate::{
-    db::is_event_stored_already,
+    db::is_duplicate_event,
     store::{
         lane_hash,
         outbox::append::{NewEvent, append},
@@ -271,7 +271,7 @@ fn stage<A: Aggregate>(
 
 async fn store<A: Aggregate>(tx: &DatabaseTransaction, staged: &[NewEvent]) -> Result<Vec<StoredEvent>, Failure> {
     let sequences = append(tx, staged).await.map_err(|source| {
-        let twice = is_event_stored_already(tx.get_database_backend(), &source);
+        let twice = is_duplicate_event(tx.get_database_backend(), &source);
         let stored_already = staged.first().filter(|_| twice).map(|event| event.event_id);
         Failure { stored_already, ..SaveError::Db { aggregate: A::NAME, source }.into() }
     })?;

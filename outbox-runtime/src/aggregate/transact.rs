@@ -5,7 +5,7 @@ use std::time::Duration;
 use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel, TransactionOptions};
 
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     db::{Tx, TxError},
     fault::{FaultPoint, reach},
 };
@@ -105,7 +105,7 @@ where
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
     E: From<TxError>,
 {
-    let mut waits = Waits::new(policy.first_delay, policy.max_delay);
+    let mut waits = Backoff::new(policy.first_delay, policy.max_delay);
     let mut attempt = 1;
     loop {
         let (error, rerun) = match Tx::open(db, policy.options).await {

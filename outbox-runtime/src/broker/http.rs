@@ -128,7 +128,7 @@ fn judge(answer: &Response) -> Result<(), PublishError> {
         | StatusCode::URI_TOO_LONG
         | StatusCode::UNPROCESSABLE_ENTITY
         | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => PublishError::rejected(text),
-        StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_for_now(text),
+        StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_retryable(text),
         _ => match asked(answer.headers()) {
             Some(wait) => PublishError::unavailable(text).after(wait),
             None => PublishError::unavailable(text),

@@ -5,15 +5,15 @@ use std::fmt;
 use futures_util::future::{BoxFuture, FutureExt as _};
 
 /// At most one piece of work.
-pub(super) struct Begun<T>(Option<BoxFuture<'static, T>>);
+pub(super) struct ResumableFuture<T>(Option<BoxFuture<'static, T>>);
 
-impl<T> Default for Begun<T> {
+impl<T> Default for ResumableFuture<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T> Begun<T> {
+impl<T> ResumableFuture<T> {
     /// Waits for the work that was begun, or begins it.
     pub(super) async fn end<W>(&mut self, begin: impl FnOnce() -> W) -> T
     where
@@ -25,8 +25,8 @@ impl<T> Begun<T> {
     }
 }
 
-impl<T> fmt::Debug for Begun<T> {
+impl<T> fmt::Debug for ResumableFuture<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Begun").field(&self.0.is_some()).finish()
+        f.debug_tuple("ResumableFuture").field(&self.0.is_some()).finish()
     }
 }

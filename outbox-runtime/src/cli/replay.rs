@@ -57,7 +57,7 @@ pub(super) async fn replay(
         replay = replay.gaps(Gaps::Accept);
     }
     if args.go_on {
-        replay = replay.on_undecodable(OnBadEvent::GoOn).on_rejected(OnBadEvent::GoOn);
+        replay = replay.on_undecodable(OnBadEvent::Continue).on_rejected(OnBadEvent::Continue);
     }
     if let Some(rate) = args.rate {
         replay = replay.rate(rate);

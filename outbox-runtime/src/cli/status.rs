@@ -113,7 +113,7 @@ pub(super) fn json(status: &Status) -> Value {
         "pending": backlog.pending,
         "pending_is_estimated": backlog.is_estimated,
         "oldest_seconds": backlog.oldest.map(seconds),
-        "oldest_free_seconds": backlog.oldest_free.map(seconds),
+        "oldest_ready_age_seconds": backlog.oldest_free.map(seconds),
         "oldest_seconds_by_aggregate_type":
             backlog.oldest_by_type.iter().map(|(ty, age)| (ty.clone(), seconds(*age).into())).collect::<serde_json::Map<_, _>>(),
         "held_aggregates": backlog.held,

@@ -10,7 +10,7 @@ use super::{
     UnknownTypes, deliver::Deliver, handlers::Dispatch, keeping::Keeping, run, run::Ending, status::Counter,
 };
 use crate::{
-    backoff::RetryPolicy, db::Tx, event::EventSet, retention::CleanupPace, store::inbox::Inbox, transport::Source,
+    backoff::RetryPolicy, db::Tx, event::EventSet, retention::CleanupConfig, store::inbox::Inbox, transport::Source,
 };
 
 /// Applies events to a database of its own: each exactly once in effect, and in order within an aggregate.
@@ -209,7 +209,7 @@ impl<H> Consumer<H> {
     }
 
     /// How fast old inbox rows are deleted.
-    pub fn cleanup_pace(mut self, pace: CleanupPace) -> Self {
+    pub fn cleanup_config(mut self, pace: CleanupConfig) -> Self {
         self.keeping.pace = pace;
         self
     }

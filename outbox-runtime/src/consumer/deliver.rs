@@ -120,7 +120,7 @@ impl<H: Dispatch> Deliver<H> {
             Verdict::Passed => ParkReason::SequenceConflict,
             Verdict::Park(ParkReason::Gap) => match self.missing(tx, &subject(event, 1), mark, known).await? {
                 Decision::Wait => ParkReason::Gap,
-                Decision::GoOn => return self.next(tx, event, known, waiting).await.map(Settled::out_of_turn),
+                Decision::Continue => return self.next(tx, event, known, waiting).await.map(Settled::out_of_turn),
                 Decision::Reject(parking) => return self.park(tx, event, parking, false).await.map(Settled::rejected),
             },
             Verdict::Park(reason) => reason,
@@ -294,7 +294,7 @@ impl<H: Dispatch> Deliver<H> {
         match self.hand_over(event, &delivery, tx).await {
             Ok(Ok(true)) => Ok(Settled::Applied { subject, more, in_turn: true }),
             // A marker stands for an event that was skipped: there is nothing to know.
-            Ok(Ok(false)) if self.unknown_types == UnknownTypes::Hold && event.ty != SKIPPED_EVENT => {
+            Ok(Ok(false)) if self.unknown_types == UnknownTypes::Park && event.ty != SKIPPED_EVENT => {
                 let failure = Failure::Decode(DecodeError::UnknownType { ty: event.ty.clone() });
                 Err(Cause::Event(Failed { subject, failure }))
             }

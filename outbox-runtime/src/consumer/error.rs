@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::{
-    db::{StoreError, lacks_a_right},
+    db::{StoreError, is_permission_denied},
     event::BoxError,
     transport::SourceError,
 };
@@ -35,7 +35,7 @@ pub enum ConsumeError {
 
 /// The cause says it of rights.
 fn remedy(error: &StoreError) -> &'static str {
-    if error.database_error().is_some_and(lacks_a_right) {
+    if error.database_error().is_some_and(is_permission_denied) {
         ""
     } else {
         ": add `outbox_runtime::inbox_migrations()` (or `migrations()`) to your `Migrator` and run it"

@@ -22,7 +22,7 @@ pub(super) enum Decision {
     /// It waits for the missing ones.
     Wait,
     /// It is treated as the next.
-    GoOn,
+    Continue,
     /// It waits for a repair.
     Reject(Parking),
 }
@@ -43,7 +43,7 @@ impl<H> Deliver<H> {
         };
         if known.failed().is_some_and(|failed| failed.subject.event_id == subject.event_id) {
             // It went on, and that is what failed, or the code itself: the attempt is counted.
-            return Ok(Decision::GoOn);
+            return Ok(Decision::Continue);
         }
         let gap = Gap {
             aggregate_type: subject.aggregate_type.clone(),
@@ -58,7 +58,7 @@ impl<H> Deliver<H> {
             Ok(Ok(decision)) => match attempt.verdict().await {
                 Ok(()) => {
                     let (decision, ended) = match decision {
-                        Missing::MadeUpFor => (Decision::GoOn, attempt.commit().await),
+                        Missing::MadeUpFor => (Decision::Continue, attempt.commit().await),
                         Missing::Awaited => (Decision::Wait, attempt.rollback().await),
                         Missing::Lost => (reject(subject, mark), attempt.rollback().await),
                     };

@@ -9,9 +9,9 @@ use super::{ConsumeError, retry::Pauses, status::Counter};
 use crate::{
     db::StoreError,
     retention::{
-        CleanupPace,
+        CleanupConfig,
         cleanup::{Ended, Failure, Rest as _, Work, next_look, pass},
-        policy::kept_ms,
+        policy::retention_millis,
     },
     store::cleanup::lease::Duty,
     telemetry,
@@ -25,7 +25,7 @@ pub(super) struct Keeping {
     pub(super) window: Option<Duration>,
     /// How long an inbox row stays.
     pub(super) horizon: Option<Duration>,
-    pub(super) pace: CleanupPace,
+    pub(super) pace: CleanupConfig,
 }
 
 impl Keeping {
@@ -48,7 +48,7 @@ pub(super) struct Cleaner {
     pub(super) db: DatabaseConnection,
     pub(super) consumer: Arc<str>,
     pub(super) horizon: Duration,
-    pub(super) pace: CleanupPace,
+    pub(super) pace: CleanupConfig,
     pub(super) counter: Counter,
     pub(super) pauses: Pauses,
 }
@@ -93,7 +93,7 @@ impl Cleaner {
         }
         let Some(term) = duty.claim(&look).await? else { return Ok(next_look(every, every, look.live, me, nth)) };
         *mine = Some(term.fence);
-        let work = Work::Inbox { consumer: self.consumer.to_string(), horizon_ms: kept_ms(self.horizon) };
+        let work = Work::Inbox { consumer: self.consumer.to_string(), horizon_ms: retention_millis(self.horizon) };
         let mut before = 0;
         let counter = &self.counter;
         let ended = pass(&term, &work, self.pace, &mut self.pauses, |progress| {

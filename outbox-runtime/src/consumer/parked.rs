@@ -62,7 +62,7 @@ impl<H: Dispatch> Deliver<H> {
             }
             match self.missing(tx, &subject_now, mark, known).await? {
                 Decision::Wait => {}
-                Decision::GoOn => {
+                Decision::Continue => {
                     // What has made up for the gap is undone with the event: the failure is written down by the next transaction.
                     let taken = self.take_up(tx, key, head, waiting, known, false).await;
                     return taken.map(Settled::out_of_turn);

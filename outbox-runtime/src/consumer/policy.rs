@@ -145,7 +145,7 @@ impl OrderPolicy {
 ///
 /// fn strict(db: sea_orm::DatabaseConnection) -> Consumer {
 ///     // All that this topic carries concerns us: an unknown type means that a producer was deployed before us.
-///     Consumer::builder(db, "billing").unknown_types(UnknownTypes::Hold)
+///     Consumer::builder(db, "billing").unknown_types(UnknownTypes::Park)
 /// }
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -157,5 +157,5 @@ pub enum UnknownTypes {
     Skip,
     /// It is parked like an event of a newer version, and later events of its aggregate wait behind it, until a program of
     /// this name knows the type. See [`Consumer::upgrade_wait`](crate::Consumer::upgrade_wait).
-    Hold,
+    Park,
 }

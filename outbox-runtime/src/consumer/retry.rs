@@ -25,8 +25,8 @@ use super::{
     slot::Slot,
 };
 use crate::{
-    backoff::Waits,
-    db::{StoreError, has_hung_up, is_outage, is_transient},
+    backoff::Backoff,
+    db::{StoreError, is_connection_lost, is_outage, is_transient},
     retention::cleanup::Rest,
     store::{dialect::PROBE, inbox::ParkReason},
     telemetry,
@@ -106,12 +106,12 @@ pub(super) fn reruns() -> ExponentialBackoff {
     ExponentialBuilder::new().with_min_delay(first).with_max_delay(longest).with_max_times(RERUNS).with_jitter().build()
 }
 
-fn outage() -> Waits {
-    Waits::new(Duration::from_millis(50), Duration::from_secs(5))
+fn outage() -> Backoff {
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(5))
 }
 
-pub(super) fn refusals() -> Waits {
-    Waits::new(Duration::from_millis(100), Duration::from_secs(30))
+pub(super) fn refusals() -> Backoff {
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
 }
 
 /// Asks until the database answers; an error that it gives while it takes other work is an answer.
@@ -247,8 +247,8 @@ impl<H: Dispatch> Deliver<H> {
                     known = Known::Nothing;
                     let is_away = error.database_error().is_some_and(is_outage);
                     // One that hangs up and answers others at once does so because of this one: it may be too large for it.
-                    let has_hung_up = error.database_error().is_some_and(has_hung_up);
-                    hung_up = if has_hung_up && self.answers().await { hung_up + 1 } else { 0 };
+                    let is_connection_lost = error.database_error().is_some_and(is_connection_lost);
+                    hung_up = if is_connection_lost && self.answers().await { hung_up + 1 } else { 0 };
                     if undone.is_transient || error.is_closed() || is_away && hung_up < LOSSES {
                         wait_out(bell, &mut outage_delays, error).await?;
                     } else {
@@ -349,7 +349,7 @@ enum Look {
     Wait(Duration),
 }
 
-async fn wait_out(bell: &Bell, delays: &mut Waits, error: StoreError) -> Result<(), Halt> {
+async fn wait_out(bell: &Bell, delays: &mut Backoff, error: StoreError) -> Result<(), Halt> {
     if error.is_closed() {
         return Err(Halt::Broken(ConsumeError::Closed(error)));
     }

@@ -35,10 +35,10 @@ pub struct ConsumerStatus {
     /// The database does not answer, or refuses to read the consumer's tables.
     pub cut_off: bool,
     /// The source is unavailable: the broker does not answer.
-    pub source_away: bool,
+    pub source_unavailable: bool,
     /// The rebuild for which events are parked instead of applied. If it does not run any more, nothing goes on until it is
     /// resumed or another takes its place: see [`Replay::rebuild`](crate::replay::Replay::rebuild).
-    pub kept_out_by: Option<Uuid>,
+    pub blocked_by_rebuild: Option<Uuid>,
     /// Events whose handlers ran and were committed.
     pub applied: u64,
     /// Of these, events that were applied although one before them was missing or one after them had been applied: by
@@ -90,9 +90,9 @@ impl ConsumerStatus {
             Health::waiting("the consumer has not found its tables yet", None)
         } else if self.cut_off {
             Health::waiting("the database does not answer", None)
-        } else if self.source_away {
+        } else if self.source_unavailable {
             Health::waiting("the source is unavailable", None)
-        } else if let Some(rebuild) = self.kept_out_by {
+        } else if let Some(rebuild) = self.blocked_by_rebuild {
             Health::waiting("events are parked until this rebuild is done", Some(&rebuild.to_string()))
         } else {
             Health::good()
@@ -129,22 +129,22 @@ impl Counter {
 
     /// A rebuild was seen to keep events out, and nobody has seen its end.
     pub(super) fn is_kept_out(&self) -> bool {
-        self.status.borrow().kept_out_by.is_some()
+        self.status.borrow().blocked_by_rebuild.is_some()
     }
 
     pub(super) fn cut_off(&self, cut_off: bool) {
         self.status.send_if_modified(|status| std::mem::replace(&mut status.cut_off, cut_off) != cut_off);
     }
 
-    pub(super) fn source_away(&self, away: bool) {
-        self.status.send_if_modified(|status| std::mem::replace(&mut status.source_away, away) != away);
+    pub(super) fn source_unavailable(&self, away: bool) {
+        self.status.send_if_modified(|status| std::mem::replace(&mut status.source_unavailable, away) != away);
     }
 
     /// Tells it once a minute: whoever looks after the consumer may have forgotten a rebuild that failed.
     pub(super) fn kept_out(&self, rebuild: Option<&str>) {
         let by = rebuild.and_then(|id| id.parse().ok());
-        if self.status.borrow().kept_out_by != by {
-            self.status.send_modify(|status| status.kept_out_by = by);
+        if self.status.borrow().blocked_by_rebuild != by {
+            self.status.send_modify(|status| status.blocked_by_rebuild = by);
         }
         let Some(rebuild) = rebuild else { return };
         let is_time = self.told.send_if_modified(|told| {

@@ -10,7 +10,7 @@ use sea_orm::{
 
 use super::{
     StoreError, TxError, begin,
-    classify::{has_hung_up, is_undone_at_once},
+    classify::{is_connection_lost, is_immediately_retryable},
     plans,
 };
 use crate::store::dialect::PATIENCE;
@@ -19,7 +19,7 @@ use crate::store::dialect::PATIENCE;
 const TRIES: usize = 5;
 
 /// The rows of what `statement` builds, which is built again for each try: a copy of a long list costs as much.
-pub(crate) async fn all(
+pub(crate) async fn query_all(
     db: &DatabaseConnection,
     statement: impl Fn() -> Statement + Send,
 ) -> Result<Vec<QueryResult>, StoreError> {
@@ -27,7 +27,7 @@ pub(crate) async fn all(
 }
 
 /// What `decode` makes of the rows, while the server still looks for the next ones.
-pub(crate) async fn each<T: Send>(
+pub(crate) async fn query_map<T: Send>(
     db: &DatabaseConnection,
     statement: impl Fn() -> Statement + Send,
     decode: impl Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync,
@@ -36,12 +36,15 @@ pub(crate) async fn each<T: Send>(
 }
 
 /// Its first row.
-pub(crate) async fn one(db: &DatabaseConnection, statement: &Statement) -> Result<Option<QueryResult>, StoreError> {
-    Ok(all(db, || statement.clone()).await?.into_iter().next())
+pub(crate) async fn query_one(
+    db: &DatabaseConnection,
+    statement: &Statement,
+) -> Result<Option<QueryResult>, StoreError> {
+    Ok(query_all(db, || statement.clone()).await?.into_iter().next())
 }
 
 /// How many rows it changed.
-pub(crate) async fn run(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
+pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
     surely(db, || statement.clone(), &Changed).await
 }
 
@@ -101,12 +104,14 @@ async fn surely<W: Wanted>(
     wanted: &W,
 ) -> Result<W::Answer, StoreError> {
     let mut tries = 1;
-    while !is_behind_a_pooler(db) {
+    while !is_behind_pooler(db) {
         let mut statement = statement();
         let _running = plans::run(&mut statement);
         match wanted.ask(db, statement).await {
             // A relay's connections are not asked whether they live before each use.
-            Err(error) if W::IS_FOUND_AGAIN && tries < TRIES && error.database_error().is_some_and(has_hung_up) => {
+            Err(error)
+                if W::IS_FOUND_AGAIN && tries < TRIES && error.database_error().is_some_and(is_connection_lost) =>
+            {
                 tries += 1;
             }
             // A database whose default isolation is serializable refuses what met something else; READ COMMITTED waits.
@@ -151,7 +156,7 @@ async fn inside_a_transaction<W: Wanted>(
 
 /// After a failed COMMIT too: these statements may be run twice.
 fn may_be_run_again(db: &DatabaseConnection, error: &StoreError) -> bool {
-    error.database_error().is_some_and(|error: &DbErr| is_undone_at_once(db.get_database_backend(), error))
+    error.database_error().is_some_and(|error: &DbErr| is_immediately_retryable(db.get_database_backend(), error))
 }
 
 /// Without a statement cache, which is what a pooler in transaction mode needs, the driver prepares each statement in
@@ -159,7 +164,7 @@ fn may_be_run_again(db: &DatabaseConnection, error: &StoreError) -> bool {
 /// statement, or somebody else's; inside a transaction both go to one. The names of statements begin anew in each program,
 /// so those that others left on a server are removed first.
 #[cfg(feature = "postgres")]
-pub(crate) fn is_behind_a_pooler(db: &DatabaseConnection) -> bool {
+pub(crate) fn is_behind_pooler(db: &DatabaseConnection) -> bool {
     use std::sync::{PoisonError, RwLock, Weak};
 
     use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
@@ -182,7 +187,7 @@ pub(crate) fn is_behind_a_pooler(db: &DatabaseConnection) -> bool {
 }
 
 #[cfg(not(feature = "postgres"))]
-pub(crate) fn is_behind_a_pooler(_: &DatabaseConnection) -> bool {
+pub(crate) fn is_behind_pooler(_: &DatabaseConnection) -> bool {
     false
 }
 

@@ -33,7 +33,7 @@ pub(crate) fn is_transient(backend: DbBackend, error: &DbErr) -> bool {
 
 /// The same without those for which the database has waited long enough by itself: a busy `SQLite`, `MariaDB`'s lock wait
 /// time-out.
-pub(crate) fn is_undone_at_once(backend: DbBackend, error: &DbErr) -> bool {
+pub(crate) fn is_immediately_retryable(backend: DbBackend, error: &DbErr) -> bool {
     match backend {
         #[cfg(feature = "mysql")]
         DbBackend::MySql => mysql_number(error).is_some_and(|number| [1213, 1020].contains(&number)),
@@ -47,7 +47,7 @@ pub(crate) fn is_undone_at_once(backend: DbBackend, error: &DbErr) -> bool {
 }
 
 /// The append was refused because an event with this id is stored. Not so if its sequence number is taken.
-pub(crate) fn is_event_stored_already(backend: DbBackend, error: &DbErr) -> bool {
+pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
     let Some(error) = database_error(error) else { return false };
     match backend {
         // There is a number for all unique keys; the message ends with the key's name, in every language.
@@ -117,7 +117,7 @@ pub(crate) fn mysql_outage(error: &dyn DatabaseError) -> Option<bool> {
 }
 
 /// The connection has ended, or was ended by the server.
-pub(crate) fn has_hung_up(error: &DbErr) -> bool {
+pub(crate) fn is_connection_lost(error: &DbErr) -> bool {
     #[cfg(feature = "mysql")]
     if mysql_number(error) == Some(MYSQL_IDLE_DISCONNECT) {
         return true;
@@ -129,7 +129,7 @@ pub(crate) fn has_hung_up(error: &DbErr) -> bool {
 }
 
 /// The database will never take these values: they are too long, are no text to it, or break a rule of the table.
-pub(crate) fn refuses_the_values(error: &DbErr) -> bool {
+pub(crate) fn is_invalid_data(error: &DbErr) -> bool {
     // MySQL uses the generic SQLSTATE `HY000` for an invalid string (1366) and a violated CHECK constraint (3819).
     #[cfg(feature = "mysql")]
     if matches!(mysql_number(error), Some(1366 | 3819)) {
@@ -143,7 +143,7 @@ pub(crate) fn refuses_the_values(error: &DbErr) -> bool {
 }
 
 /// The login may not do what was asked.
-pub(crate) fn lacks_a_right(error: &DbErr) -> bool {
+pub(crate) fn is_permission_denied(error: &DbErr) -> bool {
     // MariaDB's SQLSTATE for it stands for faults of syntax as well.
     #[cfg(feature = "mysql")]
     if let Some(number) = mysql_number(error) {
@@ -153,11 +153,11 @@ pub(crate) fn lacks_a_right(error: &DbErr) -> bool {
 }
 
 /// What to do then, behind another sentence.
-pub(crate) const RIGHTS: &str =
+pub(crate) const PERMISSION_HINT: &str =
     ": its login lacks a right, and the book's page \"Who may do what in the database\" has those of each role";
 
 /// A table may be missing. SQLite has no code of its own for it: good enough for a hint, and for nothing else.
-pub(crate) fn may_miss_tables(error: &DbErr) -> bool {
+pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     code(error).is_some_and(|code| matches!(&*code, "42P01" | "42S02" | "1"))
 }
 

@@ -2,7 +2,7 @@
 
 use sea_orm::{ConnAcquireErr, DbBackend, DbErr};
 
-use super::{RIGHTS, TxError, lacks_a_right};
+use super::{PERMISSION_HINT, TxError, is_permission_denied};
 
 /// Why the outbox or inbox tables could not be read or written.
 ///
@@ -15,7 +15,7 @@ use super::{RIGHTS, TxError, lacks_a_right};
 #[non_exhaustive]
 pub enum StoreError {
     /// The database refused a statement, or could not be reached.
-    #[error("the database refused a statement on the outbox tables{}", if lacks_a_right(.0) { RIGHTS } else { "" })]
+    #[error("the database refused a statement on the outbox tables{}", if is_permission_denied(.0) { PERMISSION_HINT } else { "" })]
     Db(#[from] DbErr),
     /// A transaction could not be opened or committed.
     #[error(transparent)]
@@ -51,10 +51,10 @@ impl StoreError {
     }
 
     /// `None` where the login may not look.
-    pub(crate) fn unless_forbidden<T>(looked: Result<T, Self>) -> Result<Option<T>, Self> {
+    pub(crate) fn unless_denied<T>(looked: Result<T, Self>) -> Result<Option<T>, Self> {
         match looked {
             Ok(seen) => Ok(Some(seen)),
-            Err(error) if error.database_error().is_some_and(lacks_a_right) => Ok(None),
+            Err(error) if error.database_error().is_some_and(is_permission_denied) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -9,12 +9,12 @@ pub(crate) mod pool;
 pub(crate) mod transaction;
 
 pub(crate) use classify::{
-    RIGHTS, has_hung_up, is_event_stored_already, is_outage, is_transient, lacks_a_right, may_miss_tables,
-    refuses_the_values,
+    PERMISSION_HINT, is_connection_lost, is_duplicate_event, is_invalid_data, is_outage, is_permission_denied,
+    is_transient, may_be_missing_table,
 };
 pub use error::StoreError;
 pub use transaction::tx::{Tx, TxError};
 pub(crate) use transaction::{
-    guard::{Begun, begin, is_gone},
+    guard::{TransactionGuard, begin, is_gone},
     tx::{Open, Scope, latest},
 };

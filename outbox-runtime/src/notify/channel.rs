@@ -25,7 +25,7 @@ pub(crate) struct Channel(String);
 impl Channel {
     /// Asks an ordinary connection of the program: a connection made by hand may lack the pool's `search_path`.
     pub(crate) async fn of(db: &DatabaseConnection) -> Result<Self, StoreError> {
-        let row = autocommit::one(db, &Dialect::of(db)?.statement(NAMESPACE, [])).await?;
+        let row = autocommit::query_one(db, &Dialect::of(db)?.statement(NAMESPACE, [])).await?;
         let namespace: i64 = row.ok_or(StoreError::NotMigrated)?.try_get("", "namespace")?;
         Ok(Self(format!("outbox_{namespace}")))
     }

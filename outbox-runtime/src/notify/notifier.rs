@@ -13,9 +13,9 @@ use tokio::{
 use super::{
     channel::{Channel, Word, connection_of_its_own},
     signal,
-    signal::Said,
+    signal::SignalCounters,
 };
-use crate::{backoff::Waits, db::StoreError, telemetry};
+use crate::{backoff::Backoff, db::StoreError, telemetry};
 
 /// Commits that follow each other within this time share one notification.
 const DEBOUNCE: Duration = Duration::from_millis(10);
@@ -180,7 +180,7 @@ impl Teller {
 }
 
 /// What to say of it. A commit is said first and makes a hint of the same time needless.
-fn news(told: Said, said: Said) -> Vec<Word> {
+fn news(told: SignalCounters, said: SignalCounters) -> Vec<Word> {
     let mut words = Vec::new();
     if said.commits != told.commits {
         words.push(Word::Committed);
@@ -196,12 +196,12 @@ fn news(told: Said, said: Said) -> Vec<Word> {
 /// Runs until it is stopped or nobody holds the handle.
 async fn run(
     mut teller: Teller,
-    mut signals: watch::Receiver<Said>,
+    mut signals: watch::Receiver<SignalCounters>,
     mut stopped: watch::Receiver<bool>,
     status: watch::Sender<NotifierStatus>,
 ) {
     let mut told = *signals.borrow_and_update();
-    let mut waits = Waits::new(Duration::from_millis(100), Duration::from_secs(10));
+    let mut waits = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
     loop {
         let stopping = tokio::select! {
             _ = stopped.wait_for(|stop| *stop) => true,
@@ -212,7 +212,7 @@ async fn run(
             match teller.tell(&news(told, said)).await {
                 Ok(sent) => {
                     told = said;
-                    waits = Waits::new(Duration::from_millis(100), Duration::from_secs(10));
+                    waits = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
                     status.send_modify(|status| (status.sent, status.failures) = (status.sent + sent, 0));
                 }
                 Err(error) => {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 /// How often each was said since the program started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Said {
+pub(crate) struct SignalCounters {
     /// A transaction of ours with events in it has committed.
     pub(crate) commits: u64,
     /// Events were appended in somebody else's transaction, which may commit soon.
@@ -21,7 +21,7 @@ pub(crate) struct Said {
     pub(crate) repairs: u64,
 }
 
-static SAID: LazyLock<watch::Sender<Said>> = LazyLock::new(|| watch::Sender::new(Said::default()));
+static SAID: LazyLock<watch::Sender<SignalCounters>> = LazyLock::new(|| watch::Sender::new(SignalCounters::default()));
 
 pub(crate) fn committed() {
     SAID.send_modify(|said| said.commits = said.commits.wrapping_add(1));
@@ -35,7 +35,7 @@ pub(crate) fn repaired() {
     SAID.send_modify(|said| said.repairs = said.repairs.wrapping_add(1));
 }
 
-pub(crate) fn listen() -> watch::Receiver<Said> {
+pub(crate) fn listen() -> watch::Receiver<SignalCounters> {
     SAID.subscribe()
 }
 

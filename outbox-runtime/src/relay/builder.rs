@@ -22,7 +22,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::{StoreError, pool::Connections},
-    retention::{CleanupPace, Retention, archive::Sink},
+    retention::{CleanupConfig, Retention, archive::Sink},
     store::outbox::lanes::Lanes,
     transport::Publisher,
 };
@@ -95,7 +95,7 @@ pub(super) struct Settings {
     pub(super) retention: Option<Retention>,
     pub(super) audits: bool,
     pub(super) archive: Option<Sink>,
-    pub(super) pace: CleanupPace,
+    pub(super) pace: CleanupConfig,
 }
 
 impl Default for Settings {
@@ -118,7 +118,7 @@ impl Default for Settings {
             retention: None,
             audits: false,
             archive: None,
-            pace: CleanupPace::default(),
+            pace: CleanupConfig::default(),
         }
     }
 }
@@ -211,7 +211,7 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// After rejections of so many different aggregates in a row, without one success, the broker is taken to be at
     /// fault: it counts as unavailable until it takes an event (default 50, at least 2).
-    pub fn suspect_after(mut self, aggregates: usize) -> Self {
+    pub fn rejection_threshold(mut self, aggregates: usize) -> Self {
         self.settings.suspicious = aggregates.max(2);
         self
     }
@@ -310,8 +310,8 @@ impl<P: Publisher> RelayBuilder<P> {
         retention::check(&settings)?;
         let relay_id = settings.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
         let Connections { db, in_use, closing } = Connections::beside(&self.db);
-        let keeps_ms = settings.retention.map(Retention::keeps_ms);
-        let table = Lanes::new(db.clone(), relay_id.clone(), settings.lease, keeps_ms)?;
+        let retention_ms = settings.retention.map(Retention::retention_ms);
+        let table = Lanes::new(db.clone(), relay_id.clone(), settings.lease, retention_ms)?;
         let lanes = table.count().await?;
         if let Some(expected) = settings.lanes
             && expected != lanes

@@ -56,11 +56,11 @@ pub(super) fn start(
     status: watch::Sender<RelayStatus>,
 ) -> Result<Option<Cleaning>, StoreError> {
     let Some(retention @ (Retention::None | Retention::For(_))) = settings.retention else { return Ok(None) };
-    if is_forever(retention.keeps_ms()) {
+    if is_forever(retention.retention_ms()) {
         return Ok(None);
     }
     let duty = Duty::log(db, relay_id.to_owned(), settings.lease)?;
-    let work = Work::Log { keeps_ms: retention.keeps_ms(), sink: settings.archive.clone() };
+    let work = Work::Log { retention_ms: retention.retention_ms(), sink: settings.archive.clone() };
     let cleaner =
         Cleaner { duty, work, settings: settings.clone(), pauses: Pauses::until(stop), status, mine: None, looks: 0 };
     let task = tokio::spawn(async move {
@@ -112,7 +112,7 @@ impl Cleaner {
     async fn turn(&mut self) -> Result<Option<Duration>, StoreError> {
         let every = self.settings.pace.every;
         let look = self.duty.look().await?;
-        let is_kept = look.keeps_ms.is_some_and(is_forever);
+        let is_kept = look.retention_ms.is_some_and(is_forever);
         self.tell(|status| status.is_kept_by_another = is_kept);
         let wait = look.due_in.max(look.held_for);
         if is_kept || !wait.is_zero() {

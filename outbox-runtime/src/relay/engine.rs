@@ -109,7 +109,7 @@ impl<P: Publisher> Engine<P> {
         first: Round,
     ) -> Self {
         let routes = publisher.routes();
-        let queue = Queue::new((settings.batch / 4).max(1), routes, publisher.longest_run());
+        let queue = Queue::new((settings.batch / 4).max(1), routes, publisher.max_batch_size());
         let mut engine = Self {
             db,
             publisher: Arc::new(publisher),

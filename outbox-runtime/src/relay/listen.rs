@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::{handle::Notifications, wake, wake::Heard};
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     db::StoreError,
     notify::channel::{Channel, Word, connection_of_its_own},
     store::dialect::notify,
@@ -213,6 +213,6 @@ fn hear(word: Option<Word>, heard: &watch::Sender<Heard>) {
     }
 }
 
-fn outage() -> Waits {
-    Waits::new(Duration::from_millis(100), Duration::from_secs(30))
+fn outage() -> Backoff {
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
 }

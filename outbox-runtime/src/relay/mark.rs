@@ -9,7 +9,7 @@ use super::{operation::in_time, setback::Setbacks};
 use crate::{
     db::StoreError,
     fault::{FaultPoint, reach},
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::outbox::{lanes::Lease, pending, pending::Published},
 };
 
@@ -110,7 +110,7 @@ pub(super) async fn flush(
     db: DatabaseConnection,
     relay_id: String,
     batch: Vec<Acknowledged>,
-    marking: Option<Marking>,
+    marking: Option<CompletionOptions>,
     limit: Duration,
 ) -> (Vec<Acknowledged>, Result<Vec<i16>, StoreError>) {
     let leases: Vec<Lease> = batch.iter().map(|a| a.lease).collect::<BTreeSet<_>>().into_iter().collect();

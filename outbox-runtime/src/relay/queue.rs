@@ -72,7 +72,7 @@ pub(super) struct Queue {
     /// Whose turn it is.
     turn: usize,
     /// Events in one line's run.
-    longest_run: usize,
+    max_batch_size: usize,
     known: HashMap<Uuid, i16>,
     /// Since the last read began, which may bring them again.
     forgotten: HashSet<Uuid>,
@@ -95,12 +95,12 @@ pub(super) struct Admission {
 }
 
 impl Queue {
-    pub(super) fn new(longest_line: usize, routes: usize, longest_run: usize) -> Self {
+    pub(super) fn new(longest_line: usize, routes: usize, max_batch_size: usize) -> Self {
         Self {
             lines: HashMap::new(),
             ready: (0..routes.max(1)).map(|_| Ready::default()).collect(),
             turn: 0,
-            longest_run: longest_run.max(1),
+            max_batch_size: max_batch_size.max(1),
             known: HashMap::new(),
             forgotten: HashSet::new(),
             lanes: HashMap::new(),
@@ -242,7 +242,7 @@ impl Queue {
                 let in_one_run = |item: &Item| item.route == route && item.not_before.is_none() && !item.goes_alone();
                 let more = line.waiting.iter().skip(1).take_while(|item| in_one_run(item)).count();
                 let is_alone = line.waiting.front().is_some_and(Item::goes_alone);
-                let run = if is_alone { 1 } else { (more + 1).min(self.longest_run) };
+                let run = if is_alone { 1 } else { (more + 1).min(self.max_batch_size) };
                 let items: Vec<Item> = line.waiting.drain(..run).collect();
                 line.in_flight = true;
                 self.lanes.entry(key.lane).or_default().in_flight += 1;

@@ -15,7 +15,7 @@ use super::{
     setback::Setbacks,
 };
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     db::StoreError,
     fault::{Breakage, is_broken},
     store::outbox::{
@@ -62,7 +62,7 @@ pub(super) enum Findings {
 pub(super) struct Pace {
     min: Duration,
     max: Duration,
-    idle: Waits,
+    idle: Backoff,
     /// When to read next.
     pub(super) due: Instant,
     /// When the last read began.
@@ -94,7 +94,7 @@ impl Pace {
         Self {
             min,
             max,
-            idle: Waits::new(min, max),
+            idle: Backoff::new(min, max),
             due: Instant::now(),
             began: None,
             woken: false,
@@ -126,7 +126,7 @@ impl Pace {
 
     /// Something may be committed soon: start again with short waits.
     pub(super) fn soon(&mut self) {
-        self.idle = Waits::new(self.min, self.max);
+        self.idle = Backoff::new(self.min, self.max);
         self.due = self.due.min(Instant::now() + self.min);
     }
 
@@ -147,7 +147,7 @@ impl Pace {
         }
         let took_something = std::mem::take(&mut self.taken) > 0;
         if took_something {
-            self.idle = Waits::new(self.min, self.max);
+            self.idle = Backoff::new(self.min, self.max);
         }
         self.due = if self.woken {
             self.earliest()

@@ -32,7 +32,7 @@ pub(super) enum Behind {
 }
 
 impl Queue {
-    /// The line was cut and is short again. Said once.
+    /// The line was cut and is short again. SignalCounters once.
     pub(super) fn asks_for_more(&mut self, key: &Key) -> bool {
         let half = self.longest_line / 2;
         let Some(line) = self.lines.get_mut(key) else { return false };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{RelayBuilder, RelayError, builder::Settings};
 use crate::{
-    retention::{ArchiveSink, CleanupPace, Retention, archive::Sink},
+    retention::{ArchiveSink, CleanupConfig, Retention, archive::Sink},
     transport::Publisher,
 };
 
@@ -13,7 +13,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// delete.
     ///
     /// Only published events ever go: what is pending, held, quarantined or scheduled stays, however old. One relay at a
-    /// time cleans, beside publishing, in batches with pauses ([`cleanup_pace`](Self::cleanup_pace));
+    /// time cleans, beside publishing, in batches with pauses ([`cleanup_config`](Self::cleanup_config));
     /// [`RelayStatus::cleanup`](crate::RelayStatus) shows how far it is.
     ///
     /// Where live relays on the same tables are told different times, the longest counts for all of them, and
@@ -65,13 +65,13 @@ impl<P: Publisher> RelayBuilder<P> {
     /// How fast cleanup goes.
     ///
     /// ```
-    /// # use outbox_runtime::{CleanupPace, LocalBus, Relay};
+    /// # use outbox_runtime::{CleanupConfig, LocalBus, Relay};
     /// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), outbox_runtime::RelayError> {
-    /// let relay = Relay::builder(db, bus).cleanup_pace(CleanupPace::default().batch(500)).start().await?;
+    /// let relay = Relay::builder(db, bus).cleanup_config(CleanupConfig::default().batch(500)).start().await?;
     /// # drop(relay);
     /// # Ok(()) }
     /// ```
-    pub fn cleanup_pace(mut self, pace: CleanupPace) -> Self {
+    pub fn cleanup_config(mut self, pace: CleanupConfig) -> Self {
         self.settings.pace = pace;
         self
     }

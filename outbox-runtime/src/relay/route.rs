@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::queue::Key;
-use crate::backoff::{RetryPolicy, Waits};
+use crate::backoff::{Backoff, RetryPolicy};
 
 /// The routes of a publisher, by their numbers.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ const LONGEST_ASKED: Duration = Duration::from_hours(1);
 #[derive(Debug)]
 struct Pause {
     until: Instant,
-    waits: Waits,
+    waits: Backoff,
     /// The one event that is on its way.
     probe: Option<Uuid>,
 }
@@ -205,7 +205,7 @@ impl Routes {
         let Some(route) = self.all.get_mut(route) else { return false };
         let is_news = route.pause.as_ref().is_none_or(|pause| pause.probe == Some(event_id));
         let pause =
-            route.pause.get_or_insert_with(|| Pause { until: now, waits: Waits::new(first, longest), probe: None });
+            route.pause.get_or_insert_with(|| Pause { until: now, waits: Backoff::new(first, longest), probe: None });
         if is_news {
             pause.probe = None;
             pause.until = now + pause.waits.next().max(asked.unwrap_or_default().min(LONGEST_ASKED));

@@ -64,7 +64,7 @@ pub(super) async fn send<P: Publisher>(
         in_time(limit, publishing).instrument(span).await
     } else {
         let run: Vec<Envelope> = items.iter().map(|item| item.envelope.clone()).collect();
-        in_time(limit, async { publisher.publish_run(&run).await }).instrument(span).await
+        in_time(limit, async { publisher.publish_batch(&run).await }).instrument(span).await
     };
     drop(others);
     metrics::took(metrics::PUBLISH_SECONDS, began.elapsed());
@@ -102,5 +102,5 @@ pub(crate) async fn in_time(limit: Duration, publishing: impl Future<Output = An
 /// What a publisher said when it panicked.
 fn panicked(payload: &(dyn Any + Send)) -> PublishError {
     let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-    PublishError::rejected_for_now(format!("the publisher panicked: {}", text.unwrap_or("no message")))
+    PublishError::rejected_retryable(format!("the publisher panicked: {}", text.unwrap_or("no message")))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::backoff::Waits;
+use crate::backoff::Backoff;
 
 const FIRST: Duration = Duration::from_millis(100);
 const LONGEST: Duration = Duration::from_secs(5);
@@ -12,7 +12,7 @@ const LONGEST: Duration = Duration::from_secs(5);
 /// Failures in a row of one kind of statement.
 #[derive(Debug, Default)]
 pub(super) struct Setbacks {
-    waits: Option<Waits>,
+    waits: Option<Backoff>,
     last: Option<Instant>,
 }
 
@@ -21,7 +21,7 @@ impl Setbacks {
     pub(super) fn again_at(&mut self) -> Instant {
         let now = Instant::now();
         self.last = Some(now);
-        now + self.waits.get_or_insert_with(|| Waits::new(FIRST, LONGEST)).next()
+        now + self.waits.get_or_insert_with(|| Backoff::new(FIRST, LONGEST)).next()
     }
 
     /// None has succeeded since the last failure.

@@ -11,7 +11,7 @@ use super::Notifications;
 use crate::{
     notify::{
         signal,
-        signal::{Awaited, Said},
+        signal::{Awaited, SignalCounters},
     },
     retention::cleanup::Rest,
 };
@@ -34,14 +34,14 @@ pub(super) enum Woken {
 /// What the listener heard from other processes, and whether it hears anything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heard {
-    pub(super) said: Said,
+    pub(super) said: SignalCounters,
     pub(super) state: Notifications,
 }
 
 #[derive(Debug)]
 pub(super) struct Wake {
-    signals: watch::Receiver<Said>,
-    seen: Said,
+    signals: watch::Receiver<SignalCounters>,
+    seen: SignalCounters,
     hearing: watch::Receiver<Heard>,
     heard: Heard,
     stop: watch::Receiver<bool>,
@@ -86,7 +86,7 @@ impl Wake {
 
 /// What is new in `said`, which is known from then on. A repair is news of its own: what else was said is found by the next
 /// call.
-fn news(known: &mut Said, said: Said) -> Woken {
+fn news(known: &mut SignalCounters, said: SignalCounters) -> Woken {
     if said.repairs != known.repairs {
         known.repairs = said.repairs;
         return Woken::Repaired;

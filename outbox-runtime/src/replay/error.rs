@@ -85,13 +85,13 @@ pub enum ReplayError {
         found: Option<i64>,
     },
     /// An event does not parse as its type.
-    #[error("{event} cannot be decoded: {}; repair the event's type, or choose `OnBadEvent::GoOn`", event.problem)]
+    #[error("{event} cannot be decoded: {}; repair the event's type, or choose `OnBadEvent::Continue`", event.problem)]
     Undecodable {
         /// Which.
         event: Box<NamedEvent>,
     },
     /// The publisher rejects an event.
-    #[error("{event} was rejected: mend the cause and resume, or choose `OnBadEvent::GoOn`")]
+    #[error("{event} was rejected: mend the cause and resume, or choose `OnBadEvent::Continue`")]
     Rejected {
         /// Which.
         event: Box<NamedEvent>,
@@ -100,7 +100,7 @@ pub enum ReplayError {
         source: PublishError,
     },
     /// The consumer's handler fails on an event, or the consumer's database refuses it. Nothing of it was committed.
-    #[error("{event} could not be applied: mend the cause and resume, or choose `OnBadEvent::GoOn`")]
+    #[error("{event} could not be applied: mend the cause and resume, or choose `OnBadEvent::Continue`")]
     Failed {
         /// Which.
         event: Box<NamedEvent>,

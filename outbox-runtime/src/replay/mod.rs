@@ -76,7 +76,7 @@ pub enum OnBadEvent {
     Stop,
     /// It is named in [`Outcome::named`], and the replay goes on. An undecodable event is sent as it stands, since its
     /// aggregate's sequence must have no hole; a rejected one is left out.
-    GoOn,
+    Continue,
 }
 
 /// How far a replay is, over all its runs.
@@ -248,7 +248,7 @@ impl<T: Target> Replay<T> {
     }
 
     /// What if the publisher rejects an event for good, or a consumer's handler fails on it. Stops by default. With
-    /// [`OnBadEvent::GoOn`] a consumer parks the event, as it would if it had been delivered: it is tried again later
+    /// [`OnBadEvent::Continue`] a consumer parks the event, as it would if it had been delivered: it is tried again later
     /// (after a rebuild), and later events of its aggregate wait behind it.
     pub fn on_rejected(mut self, policy: OnBadEvent) -> Self {
         self.on_rejected = policy;

@@ -11,7 +11,7 @@ use super::{
     target::{Beginning, Broken, Target},
 };
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     db::StoreError,
     fault::{FaultPoint, reach},
     relay::{pause_unless_stopped, unless_done},
@@ -111,7 +111,7 @@ impl<T: Target> Run<T> {
             self.taken.pass = 1;
             self.keep("running").await?;
         }
-        let mut waits = Waits::new(Duration::from_millis(20), Duration::from_secs(2));
+        let mut waits = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         loop {
             self.held.clear();
             let (mut is_waiting, mut after) = (false, Place::default());

@@ -10,7 +10,7 @@ use super::{
     target::{Broken, Manner, Receipt, Target},
 };
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     consumer::Strictness,
     event,
     event::{DecodeError, Envelope, REPLAY_HEADER, SKIPPED_EVENT},
@@ -54,7 +54,7 @@ impl<T: Target> Run<T> {
         if self.replay.target.marks() {
             event.context.headers.insert(REPLAY_HEADER.to_owned(), self.taken.id.to_string());
         }
-        let mut waits = Waits::new(self.replay.backoff.0, self.replay.backoff.1);
+        let mut waits = Backoff::new(self.replay.backoff.0, self.replay.backoff.1);
         let mut until = self.pace.next().unwrap_or_else(Instant::now);
         let (target, mut tries) = (Arc::clone(&self.replay.target), 0);
         let manner = Manner {

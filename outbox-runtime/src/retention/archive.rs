@@ -148,7 +148,8 @@ pub(crate) async fn rows(
     dialect: Dialect,
     ids: &[Uuid],
 ) -> Result<(Vec<ArchivedEvent>, Option<String>), StoreError> {
-    let rows = autocommit::all(db, || dialect.statement(dialect.cleanup().log_rows, [dialect.uuids(ids)])).await?;
+    let rows =
+        autocommit::query_all(db, || dialect.statement(dialect.cleanup().log_rows, [dialect.uuids(ids)])).await?;
     let mut problem = None;
     let mut events = Vec::with_capacity(rows.len());
     for row in &rows {
@@ -164,7 +165,8 @@ pub(crate) async fn rows(
 }
 
 fn archived(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr> {
-    let instant = |column: &'static str, is_there: bool| is_there.then(|| dialect.get_instant(row, column)).transpose();
+    let instant =
+        |column: &'static str, is_there: bool| is_there.then(|| dialect.get_timestamp(row, column)).transpose();
     let kind: Option<String> = row.try_get("", "kind")?;
     let repair = match kind {
         Some(kind) => Some(ArchivedRepair {
@@ -173,7 +175,7 @@ fn archived(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr>
             schema_version: row.try_get("", "repair_version")?,
             who: row.try_get("", "who")?,
             why: row.try_get("", "why")?,
-            at: dialect.get_instant(row, "repaired_at")?,
+            at: dialect.get_timestamp(row, "repaired_at")?,
         }),
         None => None,
     };
@@ -186,8 +188,8 @@ fn archived(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr>
         schema_version: row.try_get("", "schema_version")?,
         payload: row.try_get("", "payload")?,
         headers: row.try_get("", "headers")?,
-        occurred_at: dialect.get_instant(row, "occurred_at")?,
-        recorded_at: dialect.get_instant(row, "recorded_at")?,
+        occurred_at: dialect.get_timestamp(row, "occurred_at")?,
+        recorded_at: dialect.get_timestamp(row, "recorded_at")?,
         published_at: instant("published_at", row.try_get("", "was_noted")?)?,
         repair,
     })

@@ -24,25 +24,25 @@ use crate::{
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::CleanupPace;
+/// use outbox_runtime::CleanupConfig;
 ///
-/// let by_night = CleanupPace::default().every(Duration::from_secs(3_600)).rest(0);
+/// let by_night = CleanupConfig::default().every(Duration::from_secs(3_600)).rest(0);
 /// # let _ = by_night;
 /// ```
 #[derive(Clone, Copy, Debug)]
-pub struct CleanupPace {
+pub struct CleanupConfig {
     pub(crate) every: Duration,
     pub(crate) batch: u32,
     pub(crate) rest: u32,
 }
 
-impl Default for CleanupPace {
+impl Default for CleanupConfig {
     fn default() -> Self {
         Self { every: Duration::from_mins(1), batch: 1_000, rest: 4 }
     }
 }
 
-impl CleanupPace {
+impl CleanupConfig {
     /// How long after the end of a pass the next one begins (default 1 min, at least 10 ms, at most a day), whoever
     /// made it.
     pub fn every(mut self, pause: Duration) -> Self {
@@ -72,7 +72,7 @@ impl CleanupPace {
 /// What old rows are.
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
-    Log { keeps_ms: i64, sink: Option<Sink> },
+    Log { retention_ms: i64, sink: Option<Sink> },
     Inbox { consumer: String, horizon_ms: i64 },
 }
 
@@ -119,7 +119,7 @@ pub(crate) trait Rest: Send {
 pub(crate) async fn pass(
     term: &Term,
     work: &Work,
-    pace: CleanupPace,
+    pace: CleanupConfig,
     rest: &mut impl Rest,
     mut tell: impl FnMut(&Progress) + Send,
 ) -> Result<Ended, Failure> {
@@ -202,8 +202,8 @@ async fn window(term: &Term, work: &Work, after: &Cursor, most: u32) -> Result<W
     let (db, dialect) = (term.db(), term.dialect());
     let (at, tie, most) = (after.at.clone(), after.tie.clone(), i64::from(most));
     let rows = match work {
-        Work::Log { keeps_ms, .. } => {
-            let values: [Value; 4] = [(*keeps_ms).into(), at, tie, most.into()];
+        Work::Log { retention_ms, .. } => {
+            let values: [Value; 4] = [(*retention_ms).into(), at, tie, most.into()];
             ask(db, dialect, dialect.cleanup().log_window, &values).await?
         }
         Work::Inbox { consumer, horizon_ms } => {
@@ -227,7 +227,7 @@ async fn ask(
     text: &str,
     values: &[Value],
 ) -> Result<Vec<QueryResult>, StoreError> {
-    autocommit::all(db, || dialect.statement(text, values.iter().cloned())).await
+    autocommit::query_all(db, || dialect.statement(text, values.iter().cloned())).await
 }
 
 /// What may still go of these, if the duty is still ours.
@@ -239,7 +239,7 @@ async fn delete(term: &Term, work: &Work, ids: &[Uuid]) -> Result<u64, StoreErro
         db.execute(Query::delete().from_table("outbox_pending").and_where(Expr::col("event_id").is_in(ids))).await?;
     }
     match work {
-        Work::Log { keeps_ms, .. } => dialect.delete_log(db, *keeps_ms, ids, term).await,
+        Work::Log { retention_ms, .. } => dialect.delete_log(db, *retention_ms, ids, term).await,
         Work::Inbox { consumer, horizon_ms } => dialect.delete_inbox(db, consumer, *horizon_ms, ids, term).await,
     }
 }

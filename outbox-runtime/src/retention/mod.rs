@@ -5,5 +5,5 @@ pub(crate) mod cleanup;
 pub(crate) mod policy;
 
 pub use archive::{ArchiveSink, ArchivedEvent, ArchivedRepair};
-pub use cleanup::CleanupPace;
+pub use cleanup::CleanupConfig;
 pub use policy::Retention;

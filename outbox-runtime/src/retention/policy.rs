@@ -34,37 +34,39 @@ pub enum Retention {
 const FOREVER: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 
 /// Whole milliseconds, none of them lost: what is longer than a thousand years is for ever.
-pub(crate) fn kept_ms(duration: Duration) -> i64 {
+pub(crate) fn retention_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(FOREVER).min(FOREVER)
 }
 
 /// As long as that is never over.
-pub(crate) fn is_forever(keeps_ms: i64) -> bool {
-    keeps_ms >= FOREVER
+pub(crate) fn is_forever(retention_ms: i64) -> bool {
+    retention_ms >= FOREVER
 }
 
 impl Retention {
-    pub(crate) fn keeps_ms(self) -> i64 {
+    pub(crate) fn retention_ms(self) -> i64 {
         match self {
             Self::None => 0,
-            Self::For(time) => kept_ms(time),
+            Self::For(time) => retention_millis(time),
             Self::Forever => FOREVER,
         }
     }
 
     /// What marking does beside deleting pending rows. `None`: nothing.
-    pub(crate) fn marking(retention: Option<Self>, audits: bool) -> Option<Marking> {
+    pub(crate) fn marking(retention: Option<Self>, audits: bool) -> Option<CompletionOptions> {
         match retention {
-            None | Some(Self::Forever) => audits.then_some(Marking { keeps_ms: 0, audits, drops: false }),
-            Some(kept) => Some(Marking { keeps_ms: kept.keeps_ms(), audits, drops: kept == Self::None }),
+            None | Some(Self::Forever) => audits.then_some(CompletionOptions { retention_ms: 0, audits, drops: false }),
+            Some(kept) => {
+                Some(CompletionOptions { retention_ms: kept.retention_ms(), audits, drops: kept == Self::None })
+            }
         }
     }
 }
 
 /// What is done with an event beside deleting its pending row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Marking {
-    pub(crate) keeps_ms: i64,
+pub(crate) struct CompletionOptions {
+    pub(crate) retention_ms: i64,
     /// Every publication is written down, not only late ones.
     pub(crate) audits: bool,
     /// The log row goes, unless another live relay wants it kept.
@@ -77,8 +79,8 @@ mod tests {
 
     #[test]
     fn no_time_is_cut_short() {
-        assert_eq!(kept_ms(Duration::from_nanos(1)), 1);
-        assert!(is_forever(kept_ms(Duration::MAX)));
-        assert!(!is_forever(kept_ms(Duration::from_hours(100 * 365 * 24))));
+        assert_eq!(retention_millis(Duration::from_nanos(1)), 1);
+        assert!(is_forever(retention_millis(Duration::MAX)));
+        assert!(!is_forever(retention_millis(Duration::from_hours(100 * 365 * 24))));
     }
 }

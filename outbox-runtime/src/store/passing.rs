@@ -14,8 +14,8 @@ use crate::{
 pub(crate) async fn pass(db: &DatabaseConnection, by: Duration) -> Result<(), StoreError> {
     let dialect = Dialect::of(db)?;
     for (table, columns) in INSTANTS {
-        if autocommit::one(db, &dialect.finds_table(table)).await?.is_some() {
-            autocommit::run(db, &dialect.moves_back(table, columns, by)).await?;
+        if autocommit::query_one(db, &dialect.finds_table(table)).await?.is_some() {
+            autocommit::execute(db, &dialect.moves_back(table, columns, by)).await?;
         }
     }
     signal::repaired();

@@ -23,7 +23,7 @@ pub const REJECTED: &str = "outbox_rejected_attempts_total";
 /// Events that went to quarantine. Label `event_type`.
 pub const QUARANTINED: &str = "outbox_quarantined_events_total";
 /// Answers of the publisher that the broker is unavailable, time-outs among them.
-pub const UNAVAILABLE: &str = "outbox_unavailable_answers_total";
+pub const UNAVAILABLE: &str = "outbox_publish_unavailable_total";
 /// Lanes that a relay has taken: at its start, and from relays that have ended.
 pub const CLAIMED_LANES: &str = "outbox_claimed_lanes_total";
 /// Lanes lost to another relay.
@@ -51,7 +51,7 @@ pub const CONSUMER_NEWER: &str = "outbox_consumer_newer_events_total";
 /// Events that a consumer has put into quarantine. Label `consumer`.
 pub const CONSUMER_QUARANTINED: &str = "outbox_consumer_quarantined_events_total";
 /// Tries to store an event, or what became of it, that the consumer's database refused although it takes others. Label `consumer`.
-pub const CONSUMER_REFUSED: &str = "outbox_consumer_refused_writes_total";
+pub const CONSUMER_REFUSED: &str = "outbox_consumer_write_errors_total";
 /// Calls of consumers to others that have ended ([`Effects`](crate::Effects)). Labels `consumer`, `state`: `succeeded`, `failed`, or
 /// `unknown` if no answer came.
 pub const CONSUMER_CALLS: &str = "outbox_consumer_calls_total";
@@ -75,7 +75,7 @@ pub const PENDING_IS_ESTIMATED: &str = "outbox_pending_events_estimated";
 pub const OLDEST_PENDING_SECONDS: &str = "outbox_oldest_pending_seconds";
 /// Gauge, seconds: how long the oldest event waits that nothing holds, neither a rejection nor an event before it. A relay that runs and a
 /// broker that answers leave milliseconds. NaN as above.
-pub const OLDEST_FREE_SECONDS: &str = "outbox_oldest_free_seconds";
+pub const OLDEST_FREE_SECONDS: &str = "outbox_oldest_ready_age_seconds";
 /// Gauge: aggregates whose head waits by itself. Label `state`: `retrying`, `scheduled`, `quarantined`.
 pub const HELD: &str = "outbox_held_aggregates";
 /// Gauge: relays whose heartbeat is fresh.

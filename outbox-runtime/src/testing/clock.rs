@@ -16,7 +16,7 @@ use crate::{db::StoreError, store::passing};
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use std::time::Duration;
 /// use order::OrderRaised;
-/// use outbox_runtime::testing::let_time_pass;
+/// use outbox_runtime::testing::advance_clock;
 ///
 /// /// `publisher` belongs to a relay that runs.
 /// async fn a_reminder_comes_after_a_week(
@@ -28,7 +28,7 @@ use crate::{db::StoreError, store::passing};
 ///     order.emit_at(chrono::Utc::now() + week, OrderRaised { by_cents: 0 });
 ///     order.save(db).await?;
 ///     publisher.wait_for(1).await;
-///     let_time_pass(db, week).await?;
+///     advance_clock(db, week).await?;
 ///     publisher.wait_for(2).await;
 ///     Ok(())
 /// }
@@ -37,6 +37,6 @@ use crate::{db::StoreError, store::passing};
 ///
 /// # Errors
 /// [`StoreError`] if the database refuses.
-pub async fn let_time_pass(db: &DatabaseConnection, by: Duration) -> Result<(), StoreError> {
+pub async fn advance_clock(db: &DatabaseConnection, by: Duration) -> Result<(), StoreError> {
     passing::pass(db, by).await
 }

@@ -81,8 +81,8 @@ pub enum Case {
     Outage,
     /// A consumer that takes its time gets everything in the end.
     SlowConsumer,
-    /// A run of events ([`Publisher::publish_run`]) ends at the first that fails, and says rightly how many were taken. Of a publisher that
-    /// takes [one at a time](Publisher::longest_run) there is nothing to try.
+    /// A run of events ([`Publisher::publish_batch`]) ends at the first that fails, and says rightly how many were taken. Of a publisher that
+    /// takes [one at a time](Publisher::max_batch_size) there is nothing to try.
     Run,
 }
 

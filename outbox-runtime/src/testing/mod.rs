@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | what an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
 //! | what reaches the broker | [`RecordingPublisher`] |
-//! | retries, reminders, horizons | [`let_time_pass`] |
+//! | retries, reminders, horizons | [`advance_clock`] |
 //! | a program that is ended at the worst moments | [`survives`], or [`fault`] by hand |
 //! | an adapter for a broker | [`conformance`] |
 
@@ -14,7 +14,7 @@ mod crash;
 mod emitted;
 mod recording;
 
-pub use clock::let_time_pass;
+pub use clock::advance_clock;
 pub use crash::{CrashError, survives};
 pub use emitted::Emitted;
 pub use recording::RecordingPublisher;

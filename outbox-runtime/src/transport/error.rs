@@ -49,7 +49,7 @@ impl PublishError {
     }
 
     /// The event's fault, but a later try may succeed.
-    pub fn rejected_for_now(source: impl Into<BoxError>) -> Self {
+    pub fn rejected_retryable(source: impl Into<BoxError>) -> Self {
         Self::Rejected { retryable: true, retry_after: None, source: source.into() }
     }
 
@@ -60,7 +60,7 @@ impl PublishError {
     /// use std::time::Duration;
     /// use outbox_runtime::PublishError;
     ///
-    /// let _error = PublishError::rejected_for_now("quota").after(Duration::from_secs(60));
+    /// let _error = PublishError::rejected_retryable("quota").after(Duration::from_secs(60));
     /// ```
     pub fn after(self, wait: Duration) -> Self {
         match self {

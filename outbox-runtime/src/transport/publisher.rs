@@ -45,11 +45,11 @@ pub trait Publisher: Send + Sync + 'static {
     fn publish(&self, event: &Envelope) -> impl Future<Output = Result<(), PublishError>> + Send;
 
     /// Sends events of one aggregate, in this order, and stops at the first that is not acknowledged: how many were,
-    /// and what was said to the next. The relay calls it with at most [`longest_run`](Self::longest_run) events.
+    /// and what was said to the next. The relay calls it with at most [`max_batch_size`](Self::max_batch_size) events.
     ///
     /// One by one by default. A client that keeps order while several are on their way can do better; it must not let
     /// a later event of the run through once an earlier one has failed.
-    fn publish_run(&self, events: &[Envelope]) -> impl Future<Output = (usize, Result<(), PublishError>)> + Send {
+    fn publish_batch(&self, events: &[Envelope]) -> impl Future<Output = (usize, Result<(), PublishError>)> + Send {
         async move {
             let mut acknowledged = 0;
             for event in events {
@@ -62,9 +62,9 @@ pub trait Publisher: Send + Sync + 'static {
         }
     }
 
-    /// How many events of one aggregate [`publish_run`](Self::publish_run) is given at most. All of them share one
+    /// How many events of one aggregate [`publish_batch`](Self::publish_batch) is given at most. All of them share one
     /// publish time-out.
-    fn longest_run(&self) -> usize {
+    fn max_batch_size(&self) -> usize {
         1
     }
 
@@ -119,8 +119,8 @@ pub struct BoxPublisher(Arc<dyn Hidden>);
 /// What [`Publisher`] is without its anonymous future.
 trait Hidden: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
-    fn publish_run<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
-    fn longest_run(&self) -> usize;
+    fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
+    fn max_batch_size(&self) -> usize;
     fn routes(&self) -> usize;
     fn route(&self, event: &Envelope) -> usize;
     fn client_timeout(&self) -> Option<Duration>;
@@ -131,11 +131,11 @@ impl<P: Publisher> Hidden for P {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>> {
         Publisher::publish(self, event).boxed()
     }
-    fn publish_run<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)> {
-        Publisher::publish_run(self, events).boxed()
+    fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)> {
+        Publisher::publish_batch(self, events).boxed()
     }
-    fn longest_run(&self) -> usize {
-        Publisher::longest_run(self)
+    fn max_batch_size(&self) -> usize {
+        Publisher::max_batch_size(self)
     }
     fn routes(&self) -> usize {
         Publisher::routes(self)
@@ -155,11 +155,11 @@ impl Publisher for BoxPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await
     }
-    async fn publish_run(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        self.0.publish_run(events).await
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+        self.0.publish_batch(events).await
     }
-    fn longest_run(&self) -> usize {
-        self.0.longest_run()
+    fn max_batch_size(&self) -> usize {
+        self.0.max_batch_size()
     }
     fn routes(&self) -> usize {
         self.0.routes()
@@ -188,11 +188,11 @@ impl<P: Publisher> Publisher for Arc<P> {
     fn publish(&self, event: &Envelope) -> impl Future<Output = Result<(), PublishError>> + Send {
         P::publish(self, event)
     }
-    fn publish_run(&self, events: &[Envelope]) -> impl Future<Output = (usize, Result<(), PublishError>)> + Send {
-        P::publish_run(self, events)
+    fn publish_batch(&self, events: &[Envelope]) -> impl Future<Output = (usize, Result<(), PublishError>)> + Send {
+        P::publish_batch(self, events)
     }
-    fn longest_run(&self) -> usize {
-        P::longest_run(self)
+    fn max_batch_size(&self) -> usize {
+        P::max_batch_size(self)
     }
     fn routes(&self) -> usize {
         P::routes(self)

@@ -78,15 +78,15 @@ impl Publisher for Router {
     }
 
     /// The relay puts no events of two ways into one run.
-    async fn publish_run(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         match events.first().and_then(|event| self.publisher(event)) {
-            Some(publisher) => publisher.publish_run(events).await,
+            Some(publisher) => publisher.publish_batch(events).await,
             None => (0, Ok(())),
         }
     }
 
-    fn longest_run(&self) -> usize {
-        self.all().map(Publisher::longest_run).min().unwrap_or(1)
+    fn max_batch_size(&self) -> usize {
+        self.all().map(Publisher::max_batch_size).min().unwrap_or(1)
     }
 
     fn routes(&self) -> usize {

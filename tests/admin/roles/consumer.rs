@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    CallError, CleanupPace, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
+    CallError, CleanupConfig, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
 };
 
 use super::{Login, Stage, assert_enough, assert_exact};
@@ -60,14 +60,14 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
     let consumer = Consumer::builder(db.clone(), "mail")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
-        .cleanup_pace(CleanupPace::default().every(Duration::from_millis(20)).rest(0))
+        .cleanup_config(CleanupConfig::default().every(Duration::from_millis(20)).rest(0))
         .retries(soon())
         .calls(async |event: Added, _: Delivery, effects: Effects| {
             let send = async || match event.amount {
                 2 => Err(CallError::refused("no such address")),
                 amount => Ok(amount),
             };
-            effects.may_happen_twice("mail", send).await?;
+            effects.at_least_once("mail", send).await?;
             Ok(())
         })
         .on(book);
@@ -98,8 +98,8 @@ async fn a_consumer_has_the_rights_that_it_needs() {
         "INSERT INTO outbox_pending (lane, event_id) VALUES (1, '00000000-0000-7000-8000-000000000000')",
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
-        "SELECT answer FROM outbox_requests",
-        "UPDATE consumer_gates SET closed_by = 'x'",
+        "SELECT answer FROM outbox_idempotency_keys",
+        "UPDATE consumer_rebuild_locks SET closed_by = 'x'",
         "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
         "DROP TABLE processed_events",

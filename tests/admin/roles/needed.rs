@@ -24,7 +24,7 @@ pub async fn unneeded(stage: &Stage, role: &str, program: &Login) -> BTreeSet<Ri
     }
     assert!(asked.len() > 5, "{role} was not heard");
     let mut unneeded = BTreeSet::new();
-    for right in page::statements(page::RIGHTS, true).iter().flat_map(|statement| page::rights(statement)) {
+    for right in page::statements(page::PERMISSION_HINT, true).iter().flat_map(|statement| page::rights(statement)) {
         if right.role != role {
             continue;
         }
@@ -59,7 +59,7 @@ async fn is_denied(program: &Login, statement: &Statement) -> bool {
     };
     match asked {
         Ok(()) => false,
-        Err(error) if lacks_a_right(&error) => true,
+        Err(error) if is_permission_denied(&error) => true,
         Err(error) => panic!("{}: {error}", statement.sql),
     }
 }
@@ -68,13 +68,13 @@ async fn is_denied(program: &Login, statement: &Statement) -> bool {
 pub async fn assert_denied(program: &Login, statements: &[&str]) {
     for sql in statements {
         match program.db.execute_unprepared(sql).await {
-            Err(error) if lacks_a_right(&error) => {}
+            Err(error) if is_permission_denied(&error) => {}
             other => panic!("{sql}: {other:?}"),
         }
     }
 }
 
-fn lacks_a_right(error: &DbErr) -> bool {
+fn is_permission_denied(error: &DbErr) -> bool {
     let (DbErr::Exec(RuntimeErr::SqlxError(error)) | DbErr::Query(RuntimeErr::SqlxError(error))) = error else {
         return false;
     };

@@ -5,7 +5,8 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, PublishError, RetryPolicy, Tx, admin,
     admin::{
-        Cleanup, Publication, REQUEST_HORIZON, Sampler, Severity, events, forget_requests, parked, quarantine,
+        Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, Severity, delete_expired_idempotency_keys, events,
+        parked, quarantine,
         quarantine::{By, Which},
     },
     replay::{Replay, ReplayError, Selection},
@@ -125,7 +126,7 @@ async fn replays(stage: &Stage, operator: &Login) {
     let (owner, db) = (&stage.db, &operator.db);
     orders(owner, 1, 3).await;
     let replay = tokio::spawn(Replay::to_publisher(db.clone(), Selection::of("order"), Recorder::new()).run());
-    owner.until("SELECT count(*) FROM outbox_replay_stops", 1).await;
+    owner.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
     let relay = quick(&owner.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);
     relay.stop().await.unwrap();
@@ -152,9 +153,11 @@ async fn cleans(stage: &Stage, db: &DatabaseConnection) {
     let owner = &stage.db;
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
     assert_eq!(Cleanup::older_than(HOUR).run(db).await.unwrap().deleted, 78);
-    owner.run("INSERT INTO outbox_requests (request_key, fingerprint, answer) VALUES ('old', '', 'null')").await;
-    age(owner, "outbox_requests", "recorded_at", 25, "1 = 1").await;
-    assert_eq!(forget_requests(db, REQUEST_HORIZON).await.unwrap(), 1);
+    owner
+        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, answer) VALUES ('old', '', 'null')")
+        .await;
+    age(owner, "outbox_idempotency_keys", "recorded_at", 25, "1 = 1").await;
+    assert_eq!(delete_expired_idempotency_keys(db, IDEMPOTENCY_KEY_RETENTION).await.unwrap(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

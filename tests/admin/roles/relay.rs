@@ -10,7 +10,7 @@ use std::{
 
 use chrono::Utc;
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupPace, Envelope, Notifications, PoisonPolicy, PublishError, Relay,
+    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Envelope, Notifications, PoisonPolicy, PublishError, Relay,
     RelayStatus, Retention,
     admin::{Sampler, quarantine},
     save_all,
@@ -92,8 +92,8 @@ impl ArchiveSink for Shredder {
 /// Deletes old events, and each with its acknowledgement.
 async fn cleans(stage: &Stage, Login { db, .. }: &Login) {
     let owner = &stage.db;
-    let pace = CleanupPace::default().every(Duration::from_millis(20)).rest(0);
-    let builder = || quick(db, Recorder::new()).cleanup_pace(pace);
+    let pace = CleanupConfig::default().every(Duration::from_millis(20)).rest(0);
+    let builder = || quick(db, Recorder::new()).cleanup_config(pace);
     orders(owner, 2, 2).await;
     let relay =
         builder().retention(Retention::For(HOUR)).audit_publications(true).archive(Shredder).start().await.unwrap();
@@ -140,7 +140,7 @@ async fn a_relay_has_the_rights_that_it_needs() {
         "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
         "UPDATE outbox_pending SET available_at = NULL",
         "UPDATE outbox_sequences SET last_sequence = 0",
-        "SELECT answer FROM outbox_requests",
+        "SELECT answer FROM outbox_idempotency_keys",
         "SELECT envelope FROM consumer_parked",
         "DELETE FROM processed_events",
         "SELECT last_sequence FROM consumer_positions",

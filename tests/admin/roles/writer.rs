@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Notifier, RequestKey, SaveError, Tx, TxPolicy,
+    IdempotencyKey, Notifier, SaveError, Tx, TxPolicy,
     admin::{self, Publication},
     save_all, transact, transact_once,
 };
@@ -46,7 +46,7 @@ async fn saves(stage: &Stage, Login { db, .. }: &Login) {
 
 async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
     let place = async || {
-        let request = RequestKey::new("key", "5");
+        let request = IdempotencyKey::new("key", "5");
         let placed = transact_once(db, request, TxPolicy::default(), async |tx: &Tx| {
             let saved = Order::place(5).save(tx).await?;
             Ok::<_, Failed>(saved.events[0].event_id)
@@ -61,7 +61,7 @@ async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn a_writer_has_the_rights_that_it_needs() {
-    assert_enough("outbox_writer", saves, &["SELECT answer FROM outbox_requests"]).await;
+    assert_enough("outbox_writer", saves, &["SELECT answer FROM outbox_idempotency_keys"]).await;
     let all = async |stage: &Stage, program: &Login| {
         saves(stage, program).await;
         answers_requests(stage, program).await;
@@ -81,7 +81,7 @@ async fn a_writer_has_the_rights_that_it_needs() {
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT envelope FROM consumer_parked",
         "DELETE FROM processed_events",
-        "DELETE FROM outbox_requests",
+        "DELETE FROM outbox_idempotency_keys",
         "DROP TABLE outbox_events",
     ];
     assert_exact("outbox_writer", all, &denied).await;

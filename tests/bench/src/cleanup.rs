@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use chrono::Utc;
-use outbox_runtime::{CleanupPace, Envelope, PublishError, Publisher, Relay, Retention};
+use outbox_runtime::{CleanupConfig, Envelope, PublishError, Publisher, Relay, Retention};
 use sea_orm::{ConnectionTrait, DatabaseConnection, Schema, Statement};
 use tokio::{task::JoinSet, time::MissedTickBehavior};
 
@@ -105,8 +105,8 @@ async fn slice(
 ) -> Result<(Vec<f64>, u64)> {
     let mut relay = Relay::builder(db.clone(), Instantly);
     if let Some(retention) = retention {
-        let pace = CleanupPace::default().every(Duration::from_millis(100)).rest(arguments.rest);
-        relay = relay.retention(retention).cleanup_pace(pace);
+        let pace = CleanupConfig::default().every(Duration::from_millis(100)).rest(arguments.rest);
+        relay = relay.retention(retention).cleanup_config(pace);
     }
     let relay = relay.start().await?;
     let until = Instant::now() + Duration::from_secs(u64::from(arguments.seconds));

@@ -184,7 +184,7 @@ fn refusal(error: KafkaError) -> PublishError {
             | RDKafkaErrorCode::InvalidMessageSize
             | RDKafkaErrorCode::MessageBatchTooLarge
             | RDKafkaErrorCode::InvalidRecord,
-        ) => PublishError::rejected_for_now(error),
+        ) => PublishError::rejected_retryable(error),
         _ => PublishError::unavailable(error),
     }
 }

@@ -22,7 +22,7 @@ use futures_util::{
 use tokio::{runtime::Handle, time::Instant};
 
 use crate::{
-    broker::{OUTBOX, PARTITIONS, decode, percent, resumable::Begun},
+    broker::{OUTBOX, PARTITIONS, decode, percent, resumable::ResumableFuture},
     event::{BoxError, Envelope},
     transport::{Acknowledge, Acknowledged, Incoming, Source, SourceError},
 };
@@ -47,7 +47,7 @@ use crate::{
 pub struct NatsSource {
     place: Place,
     messages: Option<Messages>,
-    subscribing: Begun<Result<Messages, BoxError>>,
+    subscribing: ResumableFuture<Result<Messages, BoxError>>,
     returned: Returned,
 }
 
@@ -73,7 +73,12 @@ impl NatsSource {
     pub fn new(client: Client, group: impl Into<String>) -> Self {
         let (stream, subject, redelivery) = (OUTBOX.into(), OUTBOX.into(), Duration::from_secs(10));
         let place = Place { client, group: group.into(), stream, subject, redelivery };
-        Self { place, messages: None, subscribing: Begun::default(), returned: Arc::new(Mutex::new(Some(Vec::new()))) }
+        Self {
+            place,
+            messages: None,
+            subscribing: ResumableFuture::default(),
+            returned: Arc::new(Mutex::new(Some(Vec::new()))),
+        }
     }
 
     /// Another stream, and what its publisher puts before the partition in subjects.

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::connection::{answered, is_precondition};
 use crate::{
-    broker::{OUTBOX, PARTITIONS, RabbitBroker, decode, resumable::Begun},
+    broker::{OUTBOX, PARTITIONS, RabbitBroker, decode, resumable::ResumableFuture},
     event::Envelope,
     telemetry,
     transport::{Incoming, Source, SourceError},
@@ -43,7 +43,7 @@ use crate::{
 pub struct RabbitSource {
     queues: Queues,
     link: Option<Link>,
-    connecting: Begun<lapin::Result<Link>>,
+    connecting: ResumableFuture<lapin::Result<Link>>,
 }
 
 #[derive(Clone, Debug)]
@@ -80,7 +80,7 @@ impl RabbitSource {
     pub fn new(broker: RabbitBroker, group: impl Into<String>) -> Self {
         let (group, exchange) = (group.into(), OUTBOX.into());
         let queues = Queues { broker, group, exchange, prefetch: 8, is_replicated: false };
-        Self { queues, link: None, connecting: Begun::default() }
+        Self { queues, link: None, connecting: ResumableFuture::default() }
     }
 
     /// Another exchange.

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::reader::{Entry, Keys, Reader};
 use crate::{
-    broker::{OUTBOX, decode, resumable::Begun},
+    broker::{OUTBOX, decode, resumable::ResumableFuture},
     event::Envelope,
     telemetry,
     transport::{Incoming, Source, SourceError},
@@ -43,7 +43,7 @@ pub struct RedisSource {
     /// Of the last reader.
     commands: Option<MultiplexedConnection>,
     /// A read that is dropped half-way would lose what it was given until the next takeover.
-    reading: Begun<redis::RedisResult<(Reader, Vec<Entry>)>>,
+    reading: ResumableFuture<redis::RedisResult<(Reader, Vec<Entry>)>>,
 }
 
 impl RedisSource {
@@ -57,7 +57,7 @@ impl RedisSource {
             ready: VecDeque::new(),
             reader: None,
             commands: None,
-            reading: Begun::default(),
+            reading: ResumableFuture::default(),
         }
     }
 

@@ -32,7 +32,7 @@ pub enum Needs {
 ///     source: LocalSource,
 /// ) -> impl Future<Output = Result<(), ConsumeError>> + Send + 'static {
 ///     let consumer = Consumer::builder(db, "mail").calls(async |_: E, _: Delivery, effects: Effects| {
-///         effects.may_happen_twice("mail", async || Ok(())).await?;
+///         effects.at_least_once("mail", async || Ok(())).await?;
 ///         Ok(())
 ///     });
 ///     consumer.run(source) // its type is `Consumer<Calls<E, _, NoHandlers>>`
@@ -118,7 +118,7 @@ impl<H: Dispatch> Consumer<H> {
     /// /// The mails of last week went nowhere: whoever got none gets one now.
     /// fn mail<E: EventSet>(db: sea_orm::DatabaseConnection) -> Consumer<impl Handlers> {
     ///     Consumer::builder(db, "mail").calls_in_replays_too(async |_: E, _: Delivery, effects: Effects| {
-    ///         effects.may_happen_twice("mail", async || Ok(())).await?;
+    ///         effects.at_least_once("mail", async || Ok(())).await?;
     ///         Ok(())
     ///     })
     /// }

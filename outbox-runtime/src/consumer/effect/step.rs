@@ -9,7 +9,7 @@ use uuid::{Builder, Uuid};
 use super::{CallError, EffectError, Pass};
 use crate::{
     consumer::retry::{in_time, refusals},
-    db::refuses_the_values,
+    db::is_invalid_data,
     event::BoxError,
     store::inbox::effects::{EffectState, Stored},
     telemetry::chain,
@@ -28,7 +28,7 @@ pub const MAX_RESPONSE: usize = 64 * 1024;
 /// | --- | --- |
 /// | knows idempotency keys | [`idempotent`](Self::idempotent): called again with the same key |
 /// | can be asked what became of a key | [`reconciled`](Self::reconciled): asked first, and called only if it has never heard of it |
-/// | neither | [`may_happen_twice`](Self::may_happen_twice): called again |
+/// | neither | [`at_least_once`](Self::at_least_once): called again |
 ///
 /// The response is whatever the call returns, as JSON of at most [`MAX_RESPONSE`] bytes. A `no` that you can live with (a
 /// declined card that makes the order a case for somebody) is a response too: return it as `Ok`, and it is kept and not asked
@@ -88,7 +88,7 @@ impl Effects {
     /// use std::time::Duration;
     ///
     /// async fn ping(effects: outbox_runtime::Effects) -> Result<(), outbox_runtime::EffectError> {
-    ///     effects.timeout(Duration::from_secs(5)).may_happen_twice("ping", async || Ok(())).await
+    ///     effects.timeout(Duration::from_secs(5)).at_least_once("ping", async || Ok(())).await
     /// }
     /// ```
     pub fn timeout(&self, longest: Duration) -> Self {
@@ -191,11 +191,11 @@ impl Effects {
     ///
     /// ```
     /// async fn mail(effects: &outbox_runtime::Effects) -> Result<(), outbox_runtime::EffectError> {
-    ///     effects.may_happen_twice("mail", async || Ok(send().await?)).await
+    ///     effects.at_least_once("mail", async || Ok(send().await?)).await
     /// }
     /// # async fn send() -> Result<(), std::io::Error> { Ok(()) }
     /// ```
-    pub async fn may_happen_twice<T, C>(&self, step: &str, call: C) -> Result<T, EffectError>
+    pub async fn at_least_once<T, C>(&self, step: &str, call: C) -> Result<T, EffectError>
     where
         T: Serialize + DeserializeOwned,
         C: AsyncFnOnce() -> Result<T, CallError>,
@@ -278,7 +278,7 @@ impl Effects {
             };
             refused += 1;
             // A time-out, say, is not about the response.
-            if response.is_ok() && (refused == PATIENCE || refusal.database_error().is_some_and(refuses_the_values)) {
+            if response.is_ok() && (refused == PATIENCE || refusal.database_error().is_some_and(is_invalid_data)) {
                 response = Err(format!("the database refused it: {}", chain(&refusal)));
                 continue;
             }

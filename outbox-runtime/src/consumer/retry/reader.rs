@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{in_time, outage};
 use crate::{
-    backoff::Waits,
+    backoff::Backoff,
     consumer::status::Counter,
     telemetry,
     telemetry::chain,
@@ -20,7 +20,7 @@ const SILENCE: Duration = Duration::from_secs(35);
 #[derive(Debug)]
 pub(in crate::consumer) struct Reader<S> {
     source: S,
-    delays: Waits,
+    delays: Backoff,
     again_at: Option<Instant>,
     /// Since when it is asked again after it was unavailable. One that waits for events does not say that it is back.
     asked_since: Option<Instant>,
@@ -48,7 +48,7 @@ impl<S: Source> Reader<S> {
                 answer
             } else {
                 if self.asked_since.take().is_some() {
-                    self.counter.source_away(false);
+                    self.counter.source_unavailable(false);
                 }
                 next.await
             };
@@ -58,11 +58,11 @@ impl<S: Source> Reader<S> {
                     telemetry::warning!(cause, "the source is unavailable, trying again");
                     drop(cause);
                     self.again_at = Some(Instant::now() + self.delays.next());
-                    self.counter.source_away(true);
+                    self.counter.source_unavailable(true);
                 }
                 answer => {
                     if self.asked_since.take().is_some() {
-                        self.counter.source_away(false);
+                        self.counter.source_unavailable(false);
                     }
                     self.delays = outage();
                     return answer;

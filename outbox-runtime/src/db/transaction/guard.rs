@@ -25,7 +25,7 @@ use crate::{
 
 /// Ends by [`commit`](Self::commit) or [`rollback`](Self::rollback); dropped, it is rolled back.
 #[derive(Debug)]
-pub(crate) struct Begun {
+pub(crate) struct TransactionGuard {
     /// The only one if this is a savepoint.
     tx: Arc<DatabaseTransaction>,
     // Behind the other, so that it is dropped after it.
@@ -68,7 +68,7 @@ impl Drop for Root {
 
 /// Opens a transaction. A `begin` that is dropped half-way can leave a pooled `PostgreSQL` connection inside a transaction that nobody
 /// ends (sqlx issue 4385), so this one comes to its end in any case.
-pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) -> Result<Begun, TxError> {
+pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) -> Result<TransactionGuard, TxError> {
     let mut options = options;
     if db.get_database_backend() == DbBackend::Sqlite && options.sqlite_transaction_mode.is_none() {
         // A deferred transaction that reads first cannot be upgraded once somebody else has written.
@@ -76,19 +76,19 @@ pub(crate) async fn begin(db: &DatabaseConnection, options: TransactionOptions) 
     }
     let db = db.clone();
     let open = async move {
-        if !autocommit::is_behind_a_pooler(&db) {
-            return db.begin_with_options(options).await.map(Begun::new);
+        if !autocommit::is_behind_pooler(&db) {
+            return db.begin_with_options(options).await.map(TransactionGuard::new);
         }
         // The driver would prepare the statement that sets them.
         let characteristics = dialect::characteristics(options.isolation_level.take(), options.access_mode.take());
         let tx = db.begin_with_options(options).await?;
         tx.execute_unprepared(&characteristics).await?;
-        Ok(Begun::new(tx))
+        Ok(TransactionGuard::new(tx))
     };
     to_its_end(open).await.map_err(TxError::Begin)
 }
 
-impl Begun {
+impl TransactionGuard {
     fn new(tx: DatabaseTransaction) -> Self {
         let (is_counted, tx) = (tx.get_database_backend() == DbBackend::Sqlite, Arc::new(tx));
         Self { root: Arc::new(Root { tx: Some(Arc::clone(&tx)), is_counted }), tx }
@@ -233,17 +233,17 @@ async fn aside(work: impl Future<Output = ()> + Send + 'static) {
 }
 
 /// Is not dropped half-way: then it goes on in a task of its own.
-fn to_its_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> ToItsEnd<T> {
-    ToItsEnd { work: Some(work.boxed()), runtime: Handle::try_current().ok() }
+fn to_its_end<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> SpawnOnDrop<T> {
+    SpawnOnDrop { work: Some(work.boxed()), runtime: Handle::try_current().ok() }
 }
 
 /// To run it in another task from the start would cost each transaction the change of tasks, there and back.
-struct ToItsEnd<T: Send + 'static> {
+struct SpawnOnDrop<T: Send + 'static> {
     work: Option<BoxFuture<'static, T>>,
     runtime: Option<Handle>,
 }
 
-impl<T: Send + 'static> Future for ToItsEnd<T> {
+impl<T: Send + 'static> Future for SpawnOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
@@ -257,7 +257,7 @@ impl<T: Send + 'static> Future for ToItsEnd<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for ToItsEnd<T> {
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
     fn drop(&mut self) {
         if let (Some(work), Some(runtime)) = (self.work.take(), &self.runtime) {
             runtime.spawn(work);
@@ -265,7 +265,7 @@ impl<T: Send + 'static> Drop for ToItsEnd<T> {
     }
 }
 
-impl Deref for Begun {
+impl Deref for TransactionGuard {
     type Target = DatabaseTransaction;
     fn deref(&self) -> &DatabaseTransaction {
         &self.tx
@@ -273,7 +273,7 @@ impl Deref for Begun {
 }
 
 #[async_trait]
-impl ConnectionTrait for Begun {
+impl ConnectionTrait for TransactionGuard {
     fn get_database_backend(&self) -> DbBackend {
         self.tx.get_database_backend()
     }

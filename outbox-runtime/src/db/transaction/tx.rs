@@ -18,7 +18,7 @@ use sea_orm::{
     TransactionTrait,
 };
 
-use super::guard::{Begun, begin};
+use super::guard::{TransactionGuard, begin};
 use crate::{db::classify::is_transient, notify::signal, store::dialect::PROBE};
 
 /// Why a transaction of ours was not committed.
@@ -136,7 +136,7 @@ struct Health {
 /// ```
 #[derive(Debug)]
 pub struct Tx {
-    inner: Begun,
+    inner: TransactionGuard,
     open: Arc<Open>,
     health: Arc<Health>,
     life: Life,

@@ -36,7 +36,7 @@ pub(crate) struct Look {
     /// About how many share it.
     pub(crate) live: u64,
     /// The longest time that one of those who live wants the log kept, in ms.
-    pub(crate) keeps_ms: Option<i64>,
+    pub(crate) retention_ms: Option<i64>,
 }
 
 /// The duty is ours until the lease ends.
@@ -74,23 +74,23 @@ impl Duty {
         if let Some(look) = self.seen().await? {
             return Ok(look);
         }
-        autocommit::run(&self.db, &self.dialect.statement(self.texts.ensure, [self.name.as_str().into()])).await?;
+        autocommit::execute(&self.db, &self.dialect.statement(self.texts.ensure, [self.name.as_str().into()])).await?;
         self.seen().await?.ok_or_else(|| StoreError::Corrupt {
-            table: "outbox_duties",
+            table: "outbox_cleanup_leases",
             found: format!("no row for `{}` after it was written", self.name),
         })
     }
 
     async fn seen(&self) -> Result<Option<Look>, StoreError> {
         let statement = self.dialect.statement(self.texts.look, [self.name.as_str().into()]);
-        autocommit::one(&self.db, &statement).await?.map(|row| look(&row)).transpose()
+        autocommit::query_one(&self.db, &statement).await?.map(|row| look(&row)).transpose()
     }
 
     /// Takes the duty as it was seen. `None`: somebody else has taken it since.
     pub(crate) async fn claim(&self, seen: &Look) -> Result<Option<Term>, StoreError> {
         let values: [Value; 4] =
             [self.name.as_str().into(), self.me.as_str().into(), millis(self.lease).into(), seen.fence.into()];
-        let claimed = autocommit::run(&self.db, &self.dialect.statement(self.texts.claim, values)).await? == 1;
+        let claimed = autocommit::execute(&self.db, &self.dialect.statement(self.texts.claim, values)).await? == 1;
         Ok(claimed.then(|| Term { duty: self.clone(), owner: self.me.clone(), fence: seen.fence + 1 }))
     }
 }
@@ -123,7 +123,7 @@ impl Term {
         let Duty { db, dialect, name, .. } = &self.duty;
         let values: [Value; 4] =
             [name.as_str().into(), self.owner.as_str().into(), self.fence.into(), millis(time).into()];
-        Ok(autocommit::run(db, &dialect.statement(text, values)).await? == 1)
+        Ok(autocommit::execute(db, &dialect.statement(text, values)).await? == 1)
     }
 }
 
@@ -138,6 +138,6 @@ fn look(row: &QueryResult) -> Result<Look, StoreError> {
         due_in: time("due_in")?,
         held_for: time("held_for")?,
         live: u64::try_from(live).unwrap_or(0),
-        keeps_ms: row.try_get("", "keeps_ms")?,
+        retention_ms: row.try_get("", "retention_ms")?,
     })
 }

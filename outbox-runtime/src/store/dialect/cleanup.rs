@@ -19,7 +19,7 @@ use crate::{db::StoreError, store::cleanup::lease::Term};
 pub(crate) struct DutyTexts {
     /// duty; makes its row if there is none
     pub(crate) ensure: &'static str,
-    /// duty → fence, `due_in` and `held_for` in ms, live, `keeps_ms`; not due, held or said: negative or null
+    /// duty → fence, `due_in` and `held_for` in ms, live, `retention_ms`; not due, held or said: negative or null
     pub(crate) look: &'static str,
     /// duty, owner, ttl in ms, fence that was seen
     pub(crate) claim: &'static str,
@@ -109,8 +109,8 @@ impl Dialect {
                 let values: [Value; 5] =
                     [consumer.into(), horizon_ms.into(), self.uuids(ids), owner.into(), term.fence.into()];
                 // First: without its inbox row nobody would find what belongs to an event.
-                autocommit::run(db, &self.statement(self.effects().forget, values.clone())).await?;
-                autocommit::run(db, &self.statement(self.cleanup().inbox_delete, values)).await
+                autocommit::execute(db, &self.statement(self.effects().forget, values.clone())).await?;
+                autocommit::execute(db, &self.statement(self.cleanup().inbox_delete, values)).await
             }
         }
     }
@@ -120,17 +120,17 @@ impl Dialect {
     pub(crate) async fn delete_log(
         self,
         db: &DatabaseConnection,
-        keeps_ms: i64,
+        retention_ms: i64,
         ids: &[Uuid],
         term: &Term,
     ) -> Result<u64, StoreError> {
         match self {
             #[cfg(feature = "mysql")]
-            Self::Mysql => mysql::cleanup::delete_log(db, keeps_ms, ids, term).await,
+            Self::Mysql => mysql::cleanup::delete_log(db, retention_ms, ids, term).await,
             #[cfg(feature = "postgres")]
-            Self::Postgres => postgres::cleanup::delete_log(db, keeps_ms, ids, term).await,
+            Self::Postgres => postgres::cleanup::delete_log(db, retention_ms, ids, term).await,
             #[cfg(feature = "sqlite")]
-            Self::Sqlite => sqlite::cleanup::delete_log(db, keeps_ms, ids, term).await,
+            Self::Sqlite => sqlite::cleanup::delete_log(db, retention_ms, ids, term).await,
         }
     }
 }

@@ -141,7 +141,7 @@ pub(crate) const PROBES: [(&str, &str, &[&str]); 4] = [
 pub(crate) const INDEXES: [(&str, &str); 7] = [
     ("outbox_pending", "outbox_pending_reading"),
     ("outbox_holds", "outbox_holds_due"),
-    ("outbox_requests", "outbox_requests_recorded"),
+    ("outbox_idempotency_keys", "outbox_idempotency_keys_recorded"),
     ("processed_events", "processed_events_age"),
     ("consumer_parked", "consumer_parked_order"),
     ("consumer_parked", "consumer_parked_due"),

@@ -138,7 +138,7 @@ const POSTGRES: EffectTexts = texts!(
        WHERE e.consumer_name = $1 AND e.event_id = ANY ($3) \
        AND e.processed_at < clock_timestamp() - $2 * interval '1 millisecond' \
        AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) \
-       AND EXISTS (SELECT 1 FROM consumer_duties d WHERE d.duty = $1 AND d.owner = $4 AND d.fence = $5))"
+       AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.duty = $1 AND d.owner = $4 AND d.fence = $5))"
 );
 #[cfg(feature = "sqlite")]
 const SQLITE: EffectTexts = texts!(
@@ -157,7 +157,7 @@ const SQLITE: EffectTexts = texts!(
        WHERE e.consumer_name = ?1 AND e.event_id IN (SELECT value FROM json_each(?3)) \
        AND e.processed_at < CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000 - ?2 * 1000 \
        AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = ?1 AND q.event_id = e.event_id) \
-       AND EXISTS (SELECT 1 FROM consumer_duties d WHERE d.duty = ?1 AND d.owner = ?4 AND d.fence = ?5))"
+       AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.duty = ?1 AND d.owner = ?4 AND d.fence = ?5))"
 );
 #[cfg(feature = "mysql")]
 const MYSQL: EffectTexts = EffectTexts {

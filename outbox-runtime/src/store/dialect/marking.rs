@@ -1,4 +1,4 @@
-//! Marking that leaves a trace of the publication, or takes the log row with it.
+//! CompletionOptions that leaves a trace of the publication, or takes the log row with it.
 
 use sea_orm::DatabaseConnection;
 
@@ -11,7 +11,7 @@ use super::postgres;
 use super::sqlite;
 use crate::{
     db::StoreError,
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::outbox::{lanes::Lease, pending::Published},
 };
 
@@ -23,7 +23,7 @@ impl Dialect {
         relay: &str,
         leases: &[Lease],
         published: &[Published],
-        marking: Marking,
+        marking: CompletionOptions,
     ) -> Result<Vec<i16>, StoreError> {
         match self {
             #[cfg(feature = "mysql")]

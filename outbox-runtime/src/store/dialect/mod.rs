@@ -355,7 +355,7 @@ impl Dialect {
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
             _ => {
                 let statement = self.statement(self.texts().claim, values);
-                crate::db::autocommit::all(db, || statement.clone()).await
+                crate::db::autocommit::query_all(db, || statement.clone()).await
             }
         }
     }
@@ -372,7 +372,7 @@ impl Dialect {
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
             _ => {
                 let statement = self.statement(self.texts().renew, values);
-                crate::db::autocommit::all(db, || statement.clone()).await
+                crate::db::autocommit::query_all(db, || statement.clone()).await
             }
         }
     }
@@ -411,8 +411,8 @@ impl Dialect {
     pub(crate) fn get_uuid(self, row: &QueryResult, column: impl ColIdx) -> Result<Uuid, DbErr> {
         per_dialect!(self, get_uuid(row, column))
     }
-    pub(crate) fn get_instant(self, row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
-        per_dialect!(self, get_instant(row, column))
+    pub(crate) fn get_timestamp(self, row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
+        per_dialect!(self, get_timestamp(row, column))
     }
 }
 

@@ -75,9 +75,9 @@ pub(super) const TEXTS: Texts = Texts {
     meta: "SELECT lanes, schema_version FROM outbox_meta",
     event_exists: "SELECT event_id FROM outbox_events WHERE event_id = ?1",
 
-    heartbeat: "INSERT INTO outbox_relays (relay_id, heartbeat_until, keeps_ms) \
+    heartbeat: "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms) \
         VALUES (?1, UTC_TIMESTAMP(6) + INTERVAL (?2 * 1000) MICROSECOND, ?3) \
-        ON DUPLICATE KEY UPDATE heartbeat_until = VALUES(heartbeat_until), keeps_ms = VALUES(keeps_ms)",
+        ON DUPLICATE KEY UPDATE heartbeat_until = VALUES(heartbeat_until), retention_ms = VALUES(retention_ms)",
     live_relays: "SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6) AND relay_id <> ?1",
     forget_relays: "DELETE FROM outbox_relays WHERE heartbeat_until < UTC_TIMESTAMP(6) - INTERVAL (?1 * 1000) MICROSECOND",
     deregister: "DELETE FROM outbox_relays WHERE relay_id = ?1",
@@ -384,6 +384,6 @@ pub(super) fn get_uuid(row: &QueryResult, column: impl ColIdx) -> Result<Uuid, D
     text.parse().map_err(|error| DbErr::Type(format!("column {column:?} holds no UUID: {error}")))
 }
 
-pub(super) fn get_instant(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
+pub(super) fn get_timestamp(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
     Ok(row.try_get_by::<NaiveDateTime, _>(column)?.and_utc())
 }

@@ -26,7 +26,7 @@ const POSTGRES: &str = concat!(
     patience!(),
     "\
 ), gate AS MATERIALIZED (
-  SELECT g.consumer_name FROM patience CROSS JOIN consumer_gates g
+  SELECT g.consumer_name FROM patience CROSS JOIN consumer_rebuild_locks g
   WHERE g.consumer_name = $1 AND g.closed_by IS NULL
     AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
   FOR SHARE OF g SKIP LOCKED

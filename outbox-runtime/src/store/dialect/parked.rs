@@ -205,7 +205,7 @@ impl Dialect {
             #[cfg(feature = "mysql")]
             Self::Mysql => mysql::make_due(db, text, values).await,
             #[cfg(any(feature = "postgres", feature = "sqlite"))]
-            _ => crate::db::autocommit::run(db, &self.statement(text, values)).await,
+            _ => crate::db::autocommit::execute(db, &self.statement(text, values)).await,
         }
     }
 

@@ -12,7 +12,7 @@ pub(crate) const INSTANTS: [(&str, &[&str]); 8] = [
     ("outbox_pending", &["available_at"]),
     ("outbox_holds", &["retry_at", "since"]),
     ("outbox_published", &["published_at"]),
-    ("outbox_requests", &["recorded_at"]),
+    ("outbox_idempotency_keys", &["recorded_at"]),
     ("processed_events", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
     ("consumer_effects", &["began_at", "ended_at"]),

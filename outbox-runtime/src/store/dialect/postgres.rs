@@ -35,9 +35,9 @@ pub(super) const TEXTS: Texts = Texts {
     event_exists: "SELECT event_id FROM outbox_events WHERE event_id = $1",
 
     heartbeat: "WITH beat AS (\
-          INSERT INTO outbox_relays (relay_id, heartbeat_until, keeps_ms) \
+          INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms) \
           VALUES ($1, clock_timestamp() + $2 * interval '1 millisecond', $3) ON CONFLICT (relay_id) \
-          DO UPDATE SET heartbeat_until = excluded.heartbeat_until, keeps_ms = excluded.keeps_ms) \
+          DO UPDATE SET heartbeat_until = excluded.heartbeat_until, retention_ms = excluded.retention_ms) \
         SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > clock_timestamp() AND relay_id <> $1",
     live_relays: "SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > clock_timestamp() AND relay_id <> $1",
     forget_relays: "DELETE FROM outbox_relays WHERE heartbeat_until < clock_timestamp() - $1 * interval '1 millisecond'",
@@ -234,7 +234,7 @@ pub(super) async fn mark(
         let values = [relay.into(), lanes, fences, Value::from(ids)];
         Statement::from_sql_and_values(DbBackend::Postgres, MARK, values)
     };
-    let rows = autocommit::all(db, statement).await?;
+    let rows = autocommit::query_all(db, statement).await?;
     Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
 }
 
@@ -259,6 +259,6 @@ pub(super) fn get_uuid(row: &QueryResult, column: impl ColIdx) -> Result<Uuid, D
     row.try_get_by(column)
 }
 
-pub(super) fn get_instant(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
+pub(super) fn get_timestamp(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
     row.try_get_by(column)
 }

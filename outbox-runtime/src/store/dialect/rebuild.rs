@@ -53,19 +53,19 @@ macro_rules! texts {
     ($dir:literal, $one:literal, $two:literal, $three:literal, $four:literal, $text:literal, $now:expr, $shared:literal, $alone:literal, $ignore:literal, $conflict:literal, $patience:expr) => {
         RebuildTexts {
             up: include_str!(concat!($dir, "/consumer_rebuilds_up.sql")),
-            down: "DROP TABLE IF EXISTS consumer_rebuilds; DROP TABLE IF EXISTS consumer_gates",
+            down: "DROP TABLE IF EXISTS consumer_rebuilds; DROP TABLE IF EXISTS consumer_rebuild_locks",
             history_up: include_str!(concat!($dir, "/consumer_history_up.sql")),
             history_down: "DROP TABLE IF EXISTS consumer_former_positions;
                 ALTER TABLE consumer_parked DROP COLUMN was_waiting;
-                ALTER TABLE consumer_gates DROP COLUMN first_event;
+                ALTER TABLE consumer_rebuild_locks DROP COLUMN first_event;
                 ALTER TABLE consumer_repairs DROP COLUMN replacement",
-            find_gate: concat!("SELECT consumer_name FROM consumer_gates WHERE consumer_name = ", $one),
-            make_gate: concat!("INSERT ", $ignore, "INTO consumer_gates (consumer_name) VALUES (", $one, ")", $conflict),
-            last: concat!("SELECT last_rebuild FROM consumer_gates WHERE consumer_name = ", $one),
+            find_gate: concat!("SELECT consumer_name FROM consumer_rebuild_locks WHERE consumer_name = ", $one),
+            make_gate: concat!("INSERT ", $ignore, "INTO consumer_rebuild_locks (consumer_name) VALUES (", $one, ")", $conflict),
+            last: concat!("SELECT last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = ", $one),
             pass_gate: concat!(
                 "SELECT closed_by",
                 $patience,
-                " FROM consumer_gates g WHERE consumer_name = ",
+                " FROM consumer_rebuild_locks g WHERE consumer_name = ",
                 $one,
                 " AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = ",
                 $one,
@@ -92,7 +92,7 @@ macro_rules! texts {
                 " AND p.event_id = ",
                 $four,
                 " AND p.was_waiting) AS was_waiting \
-                 FROM consumer_gates g WHERE consumer_name = ",
+                 FROM consumer_rebuild_locks g WHERE consumer_name = ",
                 $one,
                 $shared
             ),
@@ -100,7 +100,7 @@ macro_rules! texts {
                 concat!(
                     "DELETE FROM consumer_former_positions WHERE consumer_name = ",
                     $one,
-                    " AND EXISTS (SELECT 1 FROM consumer_gates g WHERE g.consumer_name = ",
+                    " AND EXISTS (SELECT 1 FROM consumer_rebuild_locks g WHERE g.consumer_name = ",
                     $one,
                     " AND g.closed_by IS NULL)"
                 ),
@@ -109,12 +109,12 @@ macro_rules! texts {
                      SELECT consumer_name, aggregate_type, aggregate_id, last_sequence FROM consumer_positions \
                      WHERE consumer_name = ",
                     $one,
-                    " AND EXISTS (SELECT 1 FROM consumer_gates g WHERE g.consumer_name = ",
+                    " AND EXISTS (SELECT 1 FROM consumer_rebuild_locks g WHERE g.consumer_name = ",
                     $one,
                     " AND g.closed_by IS NULL)"
                 ),
                 concat!(
-                    "UPDATE consumer_gates SET first_event = (SELECT CAST(e.event_id AS ",
+                    "UPDATE consumer_rebuild_locks SET first_event = (SELECT CAST(e.event_id AS ",
                     $text,
                     ") FROM processed_events e WHERE e.consumer_name = ",
                     $one,
@@ -126,7 +126,7 @@ macro_rules! texts {
                 concat!(
                     "UPDATE consumer_parked SET was_waiting = TRUE WHERE consumer_name = ",
                     $one,
-                    " AND EXISTS (SELECT 1 FROM consumer_gates g WHERE g.consumer_name = ",
+                    " AND EXISTS (SELECT 1 FROM consumer_rebuild_locks g WHERE g.consumer_name = ",
                     $one,
                     " AND g.closed_by IS NULL) AND NOT EXISTS (SELECT 1 FROM processed_events e WHERE e.consumer_name = ",
                     $one,
@@ -165,13 +165,13 @@ macro_rules! texts {
             ),
             forget: concat!("DELETE FROM consumer_former_positions WHERE consumer_name = ", $one),
             lock_gate: concat!(
-                "SELECT closed_by, last_rebuild FROM consumer_gates WHERE consumer_name = ",
+                "SELECT closed_by, last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = ",
                 $one,
                 $alone
             ),
-            close_gate: concat!("UPDATE consumer_gates SET closed_by = ", $two, " WHERE consumer_name = ", $one),
+            close_gate: concat!("UPDATE consumer_rebuild_locks SET closed_by = ", $two, " WHERE consumer_name = ", $one),
             open_gate: concat!(
-                "UPDATE consumer_gates SET closed_by = NULL, last_rebuild = ",
+                "UPDATE consumer_rebuild_locks SET closed_by = NULL, last_rebuild = ",
                 $two,
                 " WHERE consumer_name = ",
                 $one
@@ -201,7 +201,7 @@ macro_rules! texts {
                 $one,
                 " AND replay_id = ",
                 $two,
-                " AND EXISTS (SELECT 1 FROM consumer_gates g WHERE g.consumer_name = ",
+                " AND EXISTS (SELECT 1 FROM consumer_rebuild_locks g WHERE g.consumer_name = ",
                 $one,
                 " AND g.closed_by IS NULL)"
             ),

@@ -42,7 +42,7 @@ const MYSQL: ReplayTexts = ReplayTexts {
     later: "UTC_TIMESTAMP(6) + INTERVAL ({} * 1000) MICROSECOND",
 };
 
-const DOWN: &str = "DROP TABLE IF EXISTS outbox_replay_stops; DROP TABLE IF EXISTS outbox_replays";
+const DOWN: &str = "DROP TABLE IF EXISTS outbox_replay_deferred; DROP TABLE IF EXISTS outbox_replays";
 
 /// In ms. What the broker rejects is in quarantine after 254 s, unless told otherwise: a head that has failed for longer may be
 /// tried without end, and whoever waited for it would wait as long.
@@ -249,7 +249,7 @@ impl Dialect {
     pub(crate) fn add_stop(self, id: Uuid, at: &Place) -> Statement {
         Built::new(
             self,
-            "INSERT INTO outbox_replay_stops (replay_id, aggregate_type, aggregate_id, aggregate_sequence) VALUES (",
+            "INSERT INTO outbox_replay_deferred (replay_id, aggregate_type, aggregate_id, aggregate_sequence) VALUES (",
         )
         .value(self.uuid(id))
         .text(", ")
@@ -263,7 +263,7 @@ impl Dialect {
     }
 
     pub(crate) fn remove_stop(self, id: Uuid, aggregate_type: &str, aggregate_id: &str) -> Statement {
-        Built::new(self, "DELETE FROM outbox_replay_stops WHERE replay_id = ")
+        Built::new(self, "DELETE FROM outbox_replay_deferred WHERE replay_id = ")
             .value(self.uuid(id))
             .and("aggregate_type = ", Some(aggregate_type))
             .and("aggregate_id = ", Some(aggregate_id))
@@ -274,7 +274,7 @@ impl Dialect {
     pub(crate) fn stops(self, id: Uuid, after: &Place, most: i64) -> Statement {
         Built::new(
             self,
-            "SELECT aggregate_type, aggregate_id, aggregate_sequence FROM outbox_replay_stops WHERE replay_id = ",
+            "SELECT aggregate_type, aggregate_id, aggregate_sequence FROM outbox_replay_deferred WHERE replay_id = ",
         )
         .value(self.uuid(id))
         .text(" AND (aggregate_type, aggregate_id) > (")

@@ -20,50 +20,50 @@ pub(crate) struct RequestTexts {
     pub(crate) forget: &'static str,
 }
 
-const DOWN: &str = "DROP TABLE IF EXISTS outbox_requests";
+const DOWN: &str = "DROP TABLE IF EXISTS outbox_idempotency_keys";
 
 // `DO NOTHING` would not lock what it met, and it could be deleted before it is read.
 #[cfg(feature = "postgres")]
 const POSTGRES: RequestTexts = RequestTexts {
     up: include_str!("postgres/requests_up.sql"),
     down: DOWN,
-    claim: "INSERT INTO outbox_requests AS r (request_key, fingerprint) VALUES ($1, $2) \
-        ON CONFLICT (request_key) DO UPDATE SET fingerprint = r.fingerprint WHERE false",
-    find: "SELECT fingerprint, answer FROM outbox_requests WHERE request_key = $1",
-    answer: "UPDATE outbox_requests SET answer = $2 WHERE request_key = $1",
-    old: "SELECT request_key FROM outbox_requests \
+    claim: "INSERT INTO outbox_idempotency_keys AS r (idempotency_key, fingerprint) VALUES ($1, $2) \
+        ON CONFLICT (idempotency_key) DO UPDATE SET fingerprint = r.fingerprint WHERE false",
+    find: "SELECT fingerprint, answer FROM outbox_idempotency_keys WHERE idempotency_key = $1",
+    answer: "UPDATE outbox_idempotency_keys SET answer = $2 WHERE idempotency_key = $1",
+    old: "SELECT idempotency_key FROM outbox_idempotency_keys \
         WHERE recorded_at < (SELECT clock_timestamp() - $1 * interval '1 millisecond') ORDER BY recorded_at LIMIT 1000",
-    forget: "DELETE FROM outbox_requests WHERE recorded_at < clock_timestamp() - $1 * interval '1 millisecond' \
-        AND request_key = ANY (ARRAY(SELECT json_array_elements_text(CAST($2 AS json))))",
+    forget: "DELETE FROM outbox_idempotency_keys WHERE recorded_at < clock_timestamp() - $1 * interval '1 millisecond' \
+        AND idempotency_key = ANY (ARRAY(SELECT json_array_elements_text(CAST($2 AS json))))",
 };
 #[cfg(feature = "sqlite")]
 const SQLITE: RequestTexts = RequestTexts {
     up: include_str!("sqlite/requests_up.sql"),
     down: DOWN,
-    claim: "INSERT INTO outbox_requests (request_key, fingerprint) VALUES (?1, ?2) ON CONFLICT (request_key) DO NOTHING",
-    find: "SELECT fingerprint, answer FROM outbox_requests WHERE request_key = ?1",
-    answer: "UPDATE outbox_requests SET answer = ?2 WHERE request_key = ?1",
-    old: "SELECT request_key FROM outbox_requests \
+    claim: "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES (?1, ?2) ON CONFLICT (idempotency_key) DO NOTHING",
+    find: "SELECT fingerprint, answer FROM outbox_idempotency_keys WHERE idempotency_key = ?1",
+    answer: "UPDATE outbox_idempotency_keys SET answer = ?2 WHERE idempotency_key = ?1",
+    old: "SELECT idempotency_key FROM outbox_idempotency_keys \
         WHERE recorded_at < (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) - ?1) * 1000 \
         ORDER BY recorded_at LIMIT 1000",
-    forget: "DELETE FROM outbox_requests \
+    forget: "DELETE FROM outbox_idempotency_keys \
         WHERE recorded_at < (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) - ?1) * 1000 \
-        AND request_key IN (SELECT value FROM json_each(?2))",
+        AND idempotency_key IN (SELECT value FROM json_each(?2))",
 };
 #[cfg(feature = "mysql")]
 const MYSQL: RequestTexts = RequestTexts {
     up: include_str!("mysql/requests_up.sql"),
     down: DOWN,
-    claim: "INSERT INTO outbox_requests (request_key, fingerprint) VALUES (?1, ?2) \
-        ON DUPLICATE KEY UPDATE request_key = request_key",
+    claim: "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES (?1, ?2) \
+        ON DUPLICATE KEY UPDATE idempotency_key = idempotency_key",
     // A plain read would fix what the closure sees of other tables, before it has begun.
-    find: "SELECT fingerprint, answer FROM outbox_requests WHERE request_key = ?1 FOR UPDATE",
-    answer: "UPDATE outbox_requests SET answer = ?2 WHERE request_key = ?1",
-    old: "SELECT request_key FROM outbox_requests \
+    find: "SELECT fingerprint, answer FROM outbox_idempotency_keys WHERE idempotency_key = ?1 FOR UPDATE",
+    answer: "UPDATE outbox_idempotency_keys SET answer = ?2 WHERE idempotency_key = ?1",
+    old: "SELECT idempotency_key FROM outbox_idempotency_keys \
         WHERE recorded_at < UTC_TIMESTAMP(6) - INTERVAL (?1 * 1000) MICROSECOND ORDER BY recorded_at LIMIT 1000",
-    forget: "DELETE r FROM JSON_TABLE(?2, '$[*]' COLUMNS (request_key varchar(255) CHARACTER SET utf8mb4 \
+    forget: "DELETE r FROM JSON_TABLE(?2, '$[*]' COLUMNS (idempotency_key varchar(255) CHARACTER SET utf8mb4 \
           /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */ PATH '$')) j \
-        STRAIGHT_JOIN outbox_requests r FORCE INDEX (PRIMARY) ON r.request_key = j.request_key \
+        STRAIGHT_JOIN outbox_idempotency_keys r FORCE INDEX (PRIMARY) ON r.idempotency_key = j.idempotency_key \
         WHERE r.recorded_at < UTC_TIMESTAMP(6) - INTERVAL (?1 * 1000) MICROSECOND",
 };
 

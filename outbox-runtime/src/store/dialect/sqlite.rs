@@ -52,10 +52,10 @@ pub(super) const TEXTS: Texts = Texts {
     event_exists: "SELECT event_id FROM outbox_events WHERE event_id = ?1",
 
     heartbeat: concat!(
-        "INSERT INTO outbox_relays (relay_id, heartbeat_until, keeps_ms) VALUES (?1, ",
+        "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms) VALUES (?1, ",
         now!(),
         " + ?2 * 1000, ?3) ON CONFLICT (relay_id) \
-        DO UPDATE SET heartbeat_until = excluded.heartbeat_until, keeps_ms = excluded.keeps_ms"
+        DO UPDATE SET heartbeat_until = excluded.heartbeat_until, retention_ms = excluded.retention_ms"
     ),
     live_relays: concat!(
         "SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > ",
@@ -370,7 +370,7 @@ pub(super) fn get_uuid(row: &QueryResult, column: impl ColIdx) -> Result<Uuid, D
     text.parse().map_err(|error| DbErr::Type(format!("column {column:?} holds no UUID: {error}")))
 }
 
-pub(super) fn get_instant(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
+pub(super) fn get_timestamp(row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
     let micros: i64 = row.try_get_by(column)?;
     DateTime::from_timestamp_micros(micros)
         .ok_or_else(|| DbErr::Type(format!("column {column:?} holds no instant: {micros}")))

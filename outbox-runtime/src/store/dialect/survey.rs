@@ -26,7 +26,7 @@ pub(crate) struct SurveyTexts {
 macro_rules! names {
     () => {
         "('outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds', 'outbox_sequences', 'outbox_lanes', \
-         'outbox_requests', 'processed_events', 'consumer_parked', 'consumer_positions', 'consumer_effects')"
+         'outbox_idempotency_keys', 'processed_events', 'consumer_parked', 'consumer_positions', 'consumer_effects')"
     };
 }
 

@@ -86,7 +86,7 @@ impl Effects {
 
     pub(crate) async fn look(&self, db: &DatabaseConnection, place: Place<'_>) -> Result<Option<Effect>, StoreError> {
         let look = self.dialect.statement(self.dialect.effects().look, self.at(place, []));
-        let Some(row) = autocommit::one(db, &look).await? else { return Ok(None) };
+        let Some(row) = autocommit::query_one(db, &look).await? else { return Ok(None) };
         let state: String = row.try_get("", "state")?;
         let known = EffectState::ALL.into_iter().find(|known| known.as_str() == state);
         let busy_for: i64 = row.try_get("", "busy_for")?;
@@ -160,7 +160,7 @@ impl Effects {
         place: Place<'_>,
         more: [Value; N],
     ) -> Result<u64, StoreError> {
-        autocommit::run(db, &self.dialect.statement(text, self.at(place, more))).await
+        autocommit::execute(db, &self.dialect.statement(text, self.at(place, more))).await
     }
 }
 

@@ -257,7 +257,7 @@ impl Inbox {
         let values = [(&self.consumer).into(), i64::from(most).into()];
         let text = if self.keeps_order { self.dialect.texts().due } else { self.dialect.any_order().due };
         let statement = self.dialect.statement(text, values);
-        let rows = autocommit::all(db, || statement.clone()).await?;
+        let rows = autocommit::query_all(db, || statement.clone()).await?;
         let pair = |row: &QueryResult| Ok((row.try_get("", "aggregate_type")?, row.try_get("", "aggregate_id")?));
         rows.iter().map(pair).collect()
     }
@@ -266,7 +266,7 @@ impl Inbox {
     /// waits for time.
     pub(crate) async fn next_due(&self, db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
         let text = if self.keeps_order { self.dialect.texts().next_due } else { self.dialect.any_order().next_due };
-        let row = autocommit::one(db, &self.dialect.statement(text, [(&self.consumer).into()])).await?;
+        let row = autocommit::query_one(db, &self.dialect.statement(text, [(&self.consumer).into()])).await?;
         let wait: Option<i64> = row.map_or(Ok(None), |row| row.try_get("", "wait"))?;
         Ok(wait.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))))
     }

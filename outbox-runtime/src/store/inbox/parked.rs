@@ -38,7 +38,7 @@ pub(crate) async fn list(
     let dialect = Dialect::of(db)?;
     let values: [Value; 3] = [consumer.into(), dialect.uuid(after.unwrap_or_default()), i64::from(most).into()];
     let statement = dialect.statement(dialect.parked().list, values);
-    let rows = autocommit::all(db, || statement.clone()).await?;
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
     rows.iter().map(|row| parked_row(dialect, row)).collect()
 }
 
@@ -53,7 +53,7 @@ fn parked_row(dialect: Dialect, row: &QueryResult) -> Result<ParkedRow, StoreErr
         reason: row.try_get("", "reason")?,
         attempts: u32::try_from(attempts).unwrap_or(0),
         error: row.try_get("", "last_error")?,
-        since: dialect.get_instant(row, "since")?,
+        since: dialect.get_timestamp(row, "since")?,
         applied: row.try_get("", "applied")?,
     })
 }

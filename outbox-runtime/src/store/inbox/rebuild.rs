@@ -54,8 +54,8 @@ impl Gate {
     pub(crate) async fn ensure(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let texts = self.dialect.rebuild();
         let find = self.dialect.statement(texts.find_gate, [(&self.consumer).into()]);
-        if autocommit::one(db, &find).await?.is_none() {
-            autocommit::run(db, &self.dialect.statement(texts.make_gate, [(&self.consumer).into()])).await?;
+        if autocommit::query_one(db, &find).await?.is_none() {
+            autocommit::execute(db, &self.dialect.statement(texts.make_gate, [(&self.consumer).into()])).await?;
         }
         Ok(())
     }
@@ -129,7 +129,7 @@ impl Gate {
     /// The rebuild that wants it.
     pub(crate) async fn wanted_by(&self, db: &DatabaseConnection) -> Result<Option<Uuid>, StoreError> {
         let wanted = self.dialect.statement(self.dialect.rebuild().wanted, [(&self.consumer).into()]);
-        let Some(row) = autocommit::one(db, &wanted).await? else { return Ok(None) };
+        let Some(row) = autocommit::query_one(db, &wanted).await? else { return Ok(None) };
         let text: String = row.try_get("", "replay_id")?;
         let id = text.parse().map_err(|error| DbErr::Type(format!("consumer_rebuilds holds no UUID: {error}")))?;
         Ok(Some(id))
@@ -138,7 +138,7 @@ impl Gate {
     /// This rebuild was the last to come to its end.
     pub(crate) async fn was_last(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<bool, StoreError> {
         let last = self.dialect.statement(self.dialect.rebuild().last, [(&self.consumer).into()]);
-        let Some(row) = autocommit::one(db, &last).await? else { return Ok(false) };
+        let Some(row) = autocommit::query_one(db, &last).await? else { return Ok(false) };
         Ok(row.try_get::<Option<String>>("", "last_rebuild")? == Some(rebuild.to_string()))
     }
 
@@ -146,7 +146,7 @@ impl Gate {
     pub(crate) async fn want(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<Option<Uuid>, StoreError> {
         if self.wanted_by(db).await?.is_none() {
             let values = [(&self.consumer).into(), rebuild.to_string().into()];
-            autocommit::run(db, &self.dialect.statement(self.dialect.rebuild().want, values)).await?;
+            autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().want, values)).await?;
         }
         Ok(self.wanted_by(db).await?.filter(|other| *other != rebuild))
     }
@@ -159,13 +159,13 @@ impl Gate {
         former: Uuid,
     ) -> Result<(), StoreError> {
         let values = [(&self.consumer).into(), rebuild.to_string().into(), former.to_string().into()];
-        autocommit::run(db, &self.dialect.statement(self.dialect.rebuild().want_instead, values)).await.map(drop)
+        autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().want_instead, values)).await.map(drop)
     }
 
     /// Wants it no longer, unless something is cleared behind it.
     pub(crate) async fn give_back(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<(), StoreError> {
         let values = [(&self.consumer).into(), rebuild.to_string().into()];
-        autocommit::run(db, &self.dialect.statement(self.dialect.rebuild().give_back, values)).await.map(drop)
+        autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().give_back, values)).await.map(drop)
     }
 
     /// Waits until no delivery is in work, and keeps all away until the transaction ends.

@@ -90,5 +90,5 @@ pub(crate) fn dialect_of(db: &impl sea_orm::ConnectionTrait) -> Result<Dialect, 
 pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let statement = dialect.statement(dialect.texts().event_exists, [dialect.uuid(event_id)]);
-    Ok(autocommit::one(db, &statement).await?.is_some())
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
 }

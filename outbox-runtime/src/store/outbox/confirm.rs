@@ -21,8 +21,8 @@ pub(crate) async fn standing(db: &DatabaseConnection, event_id: Uuid) -> Result<
     let dialect = Dialect::of(db)?;
     let texts = dialect.confirm();
     let id = dialect.uuid(event_id);
-    let is_logged = autocommit::one(db, &dialect.statement(texts.is_logged, [id.clone()])).await?.is_some();
-    let is_pending = autocommit::one(db, &dialect.statement(texts.is_pending, [id])).await?.is_some();
+    let is_logged = autocommit::query_one(db, &dialect.statement(texts.is_logged, [id.clone()])).await?.is_some();
+    let is_pending = autocommit::query_one(db, &dialect.statement(texts.is_pending, [id])).await?.is_some();
     Ok(match (is_pending, is_logged) {
         (true, _) => Standing::Pending,
         (false, true) => Standing::Published,

@@ -156,7 +156,7 @@ pub(crate) async fn write(
                 hold.event_id,
                 "skip",
                 marker,
-                SKIPPED_VERSION,
+                SKIP_MARKER_VERSION,
                 relay,
                 hold.error.as_deref().unwrap_or(""),
             )
@@ -193,7 +193,7 @@ async fn standing(
 ) -> Result<Option<(DateTime<Utc>, String)>, DbErr> {
     let values = [(&hold.name).into(), (&hold.aggregate_id).into(), dialect.uuid(hold.event_id)];
     let row = tx.query_one_raw(dialect.statement(dialect.heads().standing, values)).await?;
-    row.map(|row| Ok((dialect.get_instant(&row, "retry_at")?, row.try_get("", "state")?))).transpose()
+    row.map(|row| Ok((dialect.get_timestamp(&row, "retry_at")?, row.try_get("", "state")?))).transpose()
 }
 
 /// Says of a hold that its head was published, so that it cannot be repaired any more. `false`: it was repaired before.
@@ -201,7 +201,7 @@ pub(crate) async fn settle(db: &DatabaseConnection, head: &TakenHead) -> Result<
     let dialect = Dialect::of(db)?;
     let values =
         [(&head.name).into(), (&head.aggregate_id).into(), dialect.uuid(head.event_id), dialect.instant(head.seen)];
-    Ok(autocommit::run(db, &dialect.statement(dialect.heads().settle, values)).await? > 0)
+    Ok(autocommit::execute(db, &dialect.statement(dialect.heads().settle, values)).await? > 0)
 }
 
 /// Holds of these lanes whose time has come, at most `most`, in the order of their times and heads, behind `after`.
@@ -216,7 +216,7 @@ pub(crate) async fn due(
     let most = i64::try_from(most).unwrap_or(i64::MAX);
     let values = [dialect.lanes(lanes), most.into(), dialect.instant(time), dialect.uuid(event_id)];
     let statement = dialect.statement(dialect.heads().due, values);
-    let rows = autocommit::all(db, || statement.clone()).await?;
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
     rows.iter().map(|row| due_hold(dialect, row)).collect()
 }
 
@@ -287,7 +287,7 @@ pub(crate) async fn repair(
 }
 
 /// The version of the marker that stands for a skipped event.
-pub(crate) const SKIPPED_VERSION: u16 = 1;
+pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
 
 /// Later statements of a transaction must see what was committed before the lane was locked.
 pub(crate) fn read_committed(dialect: Dialect) -> TransactionOptions {
@@ -320,7 +320,7 @@ fn due_hold(dialect: Dialect, row: &QueryResult) -> Result<DueHold, StoreError> 
         lane: row.try_get_by_index(0)?,
         attempts: u32::try_from(attempts).unwrap_or(0),
         event_id: dialect.get_uuid(row, 2)?,
-        retry_at: dialect.get_instant(row, "retry_at")?,
+        retry_at: dialect.get_timestamp(row, "retry_at")?,
         is_repairable: state != HoldState::Scheduled,
         head,
     })

@@ -41,11 +41,11 @@ pub(crate) async fn answer(tx: &impl ConnectionTrait, key: &str, answer: &str) -
 pub(crate) async fn forget(db: &DatabaseConnection, age: Duration) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let (texts, age) = (dialect.requests(), millis(age));
-    let old = autocommit::all(db, || dialect.statement(texts.old, [age.into()])).await?;
+    let old = autocommit::query_all(db, || dialect.statement(texts.old, [age.into()])).await?;
     if old.is_empty() {
         return Ok(0);
     }
-    let keys = old.iter().map(|row| row.try_get("", "request_key")).collect::<Result<Vec<String>, _>>()?;
+    let keys = old.iter().map(|row| row.try_get("", "idempotency_key")).collect::<Result<Vec<String>, _>>()?;
     let keys = serde_json::Value::from(keys).to_string();
-    autocommit::run(db, &dialect.statement(texts.forget, [age.into(), keys.into()])).await
+    autocommit::execute(db, &dialect.statement(texts.forget, [age.into(), keys.into()])).await
 }

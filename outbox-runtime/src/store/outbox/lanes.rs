@@ -25,7 +25,7 @@ pub(crate) struct Lanes {
     relay_id: String,
     ttl: Duration,
     /// How long this relay wants the log kept, in ms, if it has an opinion.
-    keeps_ms: Option<i64>,
+    retention_ms: Option<i64>,
 }
 
 impl Lanes {
@@ -33,20 +33,20 @@ impl Lanes {
         db: DatabaseConnection,
         relay_id: String,
         ttl: Duration,
-        keeps_ms: Option<i64>,
+        retention_ms: Option<i64>,
     ) -> Result<Self, StoreError> {
         let dialect = Dialect::of(&db)?;
-        Ok(Self { db, dialect, relay_id, ttl, keeps_ms })
+        Ok(Self { db, dialect, relay_id, ttl, retention_ms })
     }
 
     /// How many lanes there are.
     pub(crate) async fn count(&self) -> Result<u16, StoreError> {
         let texts = self.dialect.texts();
         // A missing table has no error code of its own on SQLite: ask.
-        if autocommit::one(&self.db, &self.dialect.statement(texts.find_meta, [])).await?.is_none() {
+        if autocommit::query_one(&self.db, &self.dialect.statement(texts.find_meta, [])).await?.is_none() {
             return Err(StoreError::NotMigrated);
         }
-        let row = autocommit::one(&self.db, &self.dialect.statement(texts.meta, [])).await?;
+        let row = autocommit::query_one(&self.db, &self.dialect.statement(texts.meta, [])).await?;
         let lanes: i32 = row.ok_or(StoreError::NotMigrated)?.try_get("", "lanes")?;
         u16::try_from(lanes)
             .map_err(|_| StoreError::Corrupt { table: "outbox_meta", found: format!("lanes = {lanes}") })
@@ -55,13 +55,13 @@ impl Lanes {
     /// Says that this relay lives and returns how many do, itself included.
     pub(crate) async fn heartbeat(&self) -> Result<u64, StoreError> {
         let (texts, me) = (self.dialect.texts(), &self.relay_id);
-        let values = [me.into(), millis(self.ttl).into(), self.keeps_ms.into()];
+        let values = [me.into(), millis(self.ttl).into(), self.retention_ms.into()];
         let beat = self.dialect.statement(texts.heartbeat, values);
         let row = if self.dialect.heartbeat_counts() {
-            autocommit::one(&self.db, &beat).await?
+            autocommit::query_one(&self.db, &beat).await?
         } else {
-            autocommit::run(&self.db, &beat).await?;
-            autocommit::one(&self.db, &self.dialect.statement(texts.live_relays, [me.into()])).await?
+            autocommit::execute(&self.db, &beat).await?;
+            autocommit::query_one(&self.db, &self.dialect.statement(texts.live_relays, [me.into()])).await?
         };
         let beside: i64 = row.map_or(Ok(0), |row| row.try_get("", "live"))?;
         Ok(u64::try_from(beside).unwrap_or(0) + 1)
@@ -70,7 +70,7 @@ impl Lanes {
     /// Removes relays that have been silent for `age`.
     pub(crate) async fn forget_silent(&self, age: Duration) -> Result<(), StoreError> {
         let statement = self.dialect.statement(self.dialect.texts().forget_relays, [millis(age).into()]);
-        autocommit::run(&self.db, &statement).await.map(drop)
+        autocommit::execute(&self.db, &statement).await.map(drop)
     }
 
     /// Claims up to `most` free or expired lanes, none of `except`.
@@ -102,12 +102,12 @@ impl Lanes {
         reach(FaultPoint::DuringHandover).await?;
         let [lanes, fences] = self.dialect.leases(leases);
         let statement = self.dialect.statement(self.dialect.texts().release, [(&self.relay_id).into(), lanes, fences]);
-        autocommit::run(&self.db, &statement).await.map(drop)
+        autocommit::execute(&self.db, &statement).await.map(drop)
     }
 
     /// Says that this relay is gone.
     pub(crate) async fn deregister(&self) -> Result<(), StoreError> {
         let statement = self.dialect.statement(self.dialect.texts().deregister, [(&self.relay_id).into()]);
-        autocommit::run(&self.db, &statement).await.map(drop)
+        autocommit::execute(&self.db, &statement).await.map(drop)
     }
 }

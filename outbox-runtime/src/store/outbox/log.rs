@@ -99,7 +99,7 @@ pub(crate) async fn find(
 /// Events recorded in the last minute, and how many of them wait. At most so many are looked at.
 pub(crate) async fn recent(db: &DatabaseConnection, most: u64) -> Result<(u64, u64), StoreError> {
     let dialect = Dialect::of(db)?;
-    let rows = autocommit::all(db, || {
+    let rows = autocommit::query_all(db, || {
         dialect.statement(dialect.survey().recent, [i64::try_from(most).unwrap_or(i64::MAX).into()])
     })
     .await?;
@@ -144,7 +144,8 @@ fn counted() -> SelectStatement {
 }
 
 async fn number(db: &DatabaseConnection, query: &SelectStatement) -> Result<u64, StoreError> {
-    let row = autocommit::one(db, &db.get_database_backend().build(query)).await?.ok_or(StoreError::NotMigrated)?;
+    let row =
+        autocommit::query_one(db, &db.get_database_backend().build(query)).await?.ok_or(StoreError::NotMigrated)?;
     Ok(u64::try_from(row.try_get::<i64>("", "events")?).unwrap_or(0))
 }
 
@@ -179,7 +180,7 @@ async fn rows(
     query: &SelectStatement,
 ) -> Result<Vec<StatusRow>, StoreError> {
     let statement = db.get_database_backend().build(query);
-    let rows = autocommit::all(db, || statement.clone()).await?;
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
     Ok(rows.iter().map(|row| status_row(dialect, row)).collect::<Result<_, _>>()?)
 }
 
@@ -191,7 +192,7 @@ fn status_row(dialect: Dialect, row: &QueryResult) -> Result<StatusRow, DbErr> {
         aggregate_sequence: row.try_get("", "aggregate_sequence")?,
         event_type: row.try_get("", "event_type")?,
         schema_version: row.try_get("", "schema_version")?,
-        recorded_at: dialect.get_instant(row, "recorded_at")?,
+        recorded_at: dialect.get_timestamp(row, "recorded_at")?,
         state: row.try_get("", "state")?,
         attempts: row.try_get("", "attempts")?,
         last_error: row.try_get("", "last_error")?,

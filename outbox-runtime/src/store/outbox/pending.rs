@@ -9,7 +9,7 @@ use super::lanes::Lease;
 use crate::{
     db::{StoreError, autocommit},
     event::{Envelope, EventContext, Headers},
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::dialect::Dialect,
 };
 
@@ -82,7 +82,7 @@ pub(crate) async fn read(
     is_short: bool,
 ) -> Result<Vec<PendingRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    autocommit::each(db, || dialect.read(lanes, known, most, is_short), |row| pending_row(dialect, row)).await
+    autocommit::query_map(db, || dialect.read(lanes, known, most, is_short), |row| pending_row(dialect, row)).await
 }
 
 /// The next pending events of an aggregate behind a sequence, in sequence, at most `most`: where the queue is long, this asks the
@@ -97,7 +97,7 @@ pub(crate) async fn refill(
     let dialect = Dialect::of(db)?;
     let values = [aggregate_type.into(), aggregate_id.into(), after.into(), most.into(), lane.into()];
     let statement = dialect.statement(dialect.refill(), values);
-    autocommit::each(db, || statement.clone(), |row| pending_row(dialect, row)).await
+    autocommit::query_map(db, || statement.clone(), |row| pending_row(dialect, row)).await
 }
 
 /// Whether [`read`] takes all lanes in one order of positions instead of `take` rows of each.
@@ -117,7 +117,7 @@ pub(crate) async fn blocked(db: &DatabaseConnection, doubts: &[Doubt]) -> Result
     let dialect = Dialect::of(db)?;
     let mut blocked = Vec::new();
     for doubts in doubts.chunks(DOUBTS) {
-        for row in autocommit::all(db, || dialect.blocked(doubts)).await? {
+        for row in autocommit::query_all(db, || dialect.blocked(doubts)).await? {
             blocked.push((dialect.get_uuid(&row, 0)?, dialect.get_uuid(&row, 1)?));
         }
     }
@@ -133,7 +133,7 @@ pub(crate) async fn mark(
     relay: &str,
     leases: &[Lease],
     published: &[Published],
-    marking: Option<Marking>,
+    marking: Option<CompletionOptions>,
 ) -> Result<Vec<i16>, StoreError> {
     let dialect = Dialect::of(db)?;
     match marking {
@@ -180,7 +180,7 @@ pub(crate) fn envelope(
             aggregate_type: row.try_get_by_index(3)?,
             aggregate_id: String::new(),
             aggregate_sequence: row.try_get_by_index(5)?,
-            occurred_at: dialect.get_instant(row, 10)?,
+            occurred_at: dialect.get_timestamp(row, 10)?,
             headers: serde_json::from_value::<Headers>(headers)
                 .map_err(|error| DbErr::Type(format!("headers are no map of text: {error}")))?,
         };

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::holds::{read_committed, repair};
 use crate::{
-    db::{Begun, StoreError, TxError, autocommit, begin},
+    db::{StoreError, TransactionGuard, TxError, autocommit, begin},
     store::dialect::Dialect,
 };
 
@@ -34,14 +34,14 @@ pub(crate) async fn list(
     let dialect = Dialect::of(db)?;
     let values = [dialect.uuid(after.unwrap_or_default()), i64::from(most).into()];
     let statement = dialect.statement(dialect.repairs().list, values);
-    let rows = autocommit::all(db, || statement.clone()).await?;
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
     rows.iter().map(|row| quarantined_row(dialect, row)).collect()
 }
 
 /// A quarantined event, or one that is being tried again.
 pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let row = autocommit::one(db, &dialect.statement(dialect.repairs().find, [dialect.uuid(event_id)])).await?;
+    let row = autocommit::query_one(db, &dialect.statement(dialect.repairs().find, [dialect.uuid(event_id)])).await?;
     row.map(|row| quarantined_row(dialect, &row)).transpose()
 }
 
@@ -60,7 +60,7 @@ fn quarantined_row(dialect: Dialect, row: &QueryResult) -> Result<QuarantinedRow
         event,
         attempts: u32::try_from(attempts).unwrap_or(0),
         error: row.try_get("", "last_error")?,
-        since: dialect.get_instant(row, "since")?,
+        since: dialect.get_timestamp(row, "since")?,
         is_replaced: row.try_get("", "is_replaced")?,
     })
 }
@@ -69,7 +69,7 @@ fn quarantined_row(dialect: Dialect, row: &QueryResult) -> Result<QuarantinedRow
 pub(crate) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
     let statement = dialect.statement(dialect.texts().retry_hold, [dialect.uuid(event_id)]);
-    Ok(autocommit::run(db, &statement).await? > 0)
+    Ok(autocommit::execute(db, &statement).await? > 0)
 }
 
 /// Makes every quarantined hold due now, of these types where they are given; their number.
@@ -80,12 +80,12 @@ pub(crate) async fn retry_all(
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let values = [aggregate_type.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
-    autocommit::run(db, &dialect.statement(dialect.texts().retry_holds, values)).await
+    autocommit::execute(db, &dialect.statement(dialect.texts().retry_holds, values)).await
 }
 
 /// A held event, locked until the repair is written.
 pub(crate) struct Repair {
-    tx: Begun,
+    tx: TransactionGuard,
     dialect: Dialect,
     event_id: Uuid,
     /// Its type and version, if the log has it.

@@ -96,7 +96,7 @@ pub(crate) async fn insert(
         sequence: 0,
     };
     let json = serde_json::to_string(&selected).map_err(|error| DbErr::Json(error.to_string()))?;
-    autocommit::run(db, &dialect.new_replay(id, &json, &cursor, millis(lease))).await?;
+    autocommit::execute(db, &dialect.new_replay(id, &json, &cursor, millis(lease))).await?;
     Ok(Taken { id, fence: 1, selected, cursor, pass: 0, sent: 0, undecodable: 0, rejected: 0, stops: Vec::new() })
 }
 
@@ -182,7 +182,7 @@ pub(crate) async fn read(
     most: i64,
 ) -> Result<Vec<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let rows = autocommit::all(db, || dialect.read_replay(taken.id, &taken.selected, after, only, most)).await?;
+    let rows = autocommit::query_all(db, || dialect.read_replay(taken.id, &taken.selected, after, only, most)).await?;
     rows.iter().map(|row| log_row(dialect, row)).collect()
 }
 
@@ -212,7 +212,7 @@ pub(crate) async fn stops(
     most: i64,
 ) -> Result<Vec<Place>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let rows = autocommit::all(db, || dialect.stops(id, after, most)).await?;
+    let rows = autocommit::query_all(db, || dialect.stops(id, after, most)).await?;
     let place = |row: &QueryResult| {
         Ok(Place {
             aggregate_type: row.try_get("", "aggregate_type")?,
@@ -229,8 +229,9 @@ pub(crate) async fn names(db: &DatabaseConnection) -> Result<Vec<String>, StoreE
     let mut names = Vec::new();
     loop {
         let after = names.last().map_or("", String::as_str);
-        let next =
-            autocommit::one(db, &dialect.next_name(after)).await?.map(|row| row.try_get::<Option<String>>("", "name"));
+        let next = autocommit::query_one(db, &dialect.next_name(after))
+            .await?
+            .map(|row| row.try_get::<Option<String>>("", "name"));
         match next.transpose()?.flatten() {
             Some(name) => names.push(name),
             None => return Ok(names),
@@ -248,7 +249,9 @@ pub(crate) enum Before {
 }
 
 pub(crate) async fn before(db: &DatabaseConnection, place: &Place, names: &[String]) -> Result<Before, StoreError> {
-    let Some(row) = autocommit::one(db, &Dialect::of(db)?.before(place, names)).await? else { return Ok(Before::Here) };
+    let Some(row) = autocommit::query_one(db, &Dialect::of(db)?.before(place, names)).await? else {
+        return Ok(Before::Here);
+    };
     let is_renamed: bool = row.try_get("", "is_renamed")?;
     Ok(if is_renamed { Before::Renamed { is_later: row.try_get("", "is_later")? } } else { Before::Here })
 }
@@ -257,7 +260,7 @@ pub(crate) async fn before(db: &DatabaseConnection, place: &Place, names: &[Stri
 /// aggregate's names.
 pub(crate) async fn is_missing(db: &DatabaseConnection, place: &Place) -> Result<bool, StoreError> {
     let names = names(db).await?;
-    Ok(autocommit::one(db, &Dialect::of(db)?.is_missing(place, &names)).await?.is_some())
+    Ok(autocommit::query_one(db, &Dialect::of(db)?.is_missing(place, &names)).await?.is_some())
 }
 
 /// An aggregate behind this place whose beginning has left the log, and the first sequence that is left.
@@ -267,6 +270,8 @@ pub(crate) async fn history_gap(
     after: Option<&Place>,
 ) -> Result<Option<(String, String, Option<i64>)>, StoreError> {
     let (dialect, names) = (Dialect::of(db)?, names(db).await?);
-    let Some(row) = autocommit::one(db, &dialect.history_gap(selected, after, &names)).await? else { return Ok(None) };
+    let Some(row) = autocommit::query_one(db, &dialect.history_gap(selected, after, &names)).await? else {
+        return Ok(None);
+    };
     Ok(Some((row.try_get("", "aggregate_type")?, row.try_get("", "aggregate_id")?, row.try_get("", "first_found")?)))
 }

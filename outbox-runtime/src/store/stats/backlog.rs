@@ -34,7 +34,7 @@ pub(crate) async fn waiting(db: &DatabaseConnection) -> Result<Waiting, StoreErr
     let texts = dialect.backlog();
     let ask = |text, values: Vec<sea_orm::Value>| {
         let statement = dialect.statement(text, values);
-        async move { autocommit::all(db, || statement.clone()).await }
+        async move { autocommit::query_all(db, || statement.clone()).await }
     };
     let mut lanes = BTreeMap::new();
     let mut counted = 0;

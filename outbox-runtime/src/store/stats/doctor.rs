@@ -19,7 +19,7 @@ use crate::{
 
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let rows = autocommit::all(db, || dialect.statement(dialect.doctor().settings, [])).await?;
+    let rows = autocommit::query_all(db, || dialect.statement(dialect.doctor().settings, [])).await?;
     Ok(rows.iter().map(|row| Ok((row.try_get_by(0)?, row.try_get_by(1)?))).collect::<Result<_, sea_orm::DbErr>>()?)
 }
 
@@ -30,7 +30,7 @@ pub(crate) async fn tables(db: &DatabaseConnection) -> Result<BTreeSet<String>, 
 
 async fn names(db: &DatabaseConnection, text: &str) -> Result<BTreeSet<String>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let rows = autocommit::all(db, || dialect.statement(text, [])).await?;
+    let rows = autocommit::query_all(db, || dialect.statement(text, [])).await?;
     Ok(rows.iter().map(|row| row.try_get("", "name")).collect::<Result<_, _>>()?)
 }
 
@@ -49,10 +49,11 @@ pub(crate) async fn missing_indexes(
 pub(crate) async fn clock(db: &DatabaseConnection) -> Result<(TimeDelta, Duration), StoreError> {
     let dialect = Dialect::of(db)?;
     let (asked, began) = (Utc::now(), Instant::now());
-    let row =
-        autocommit::one(db, &dialect.statement(dialect.doctor().now, [])).await?.ok_or(StoreError::NotMigrated)?;
+    let row = autocommit::query_one(db, &dialect.statement(dialect.doctor().now, []))
+        .await?
+        .ok_or(StoreError::NotMigrated)?;
     let took = began.elapsed();
-    let theirs: DateTime<Utc> = dialect.get_instant(&row, "now")?;
+    let theirs: DateTime<Utc> = dialect.get_timestamp(&row, "now")?;
     Ok((theirs - (asked + took / 2), took / 2))
 }
 
@@ -60,7 +61,7 @@ pub(crate) async fn clock(db: &DatabaseConnection) -> Result<(TimeDelta, Duratio
 pub(crate) async fn oldest_transaction(db: &DatabaseConnection) -> Result<(Option<Duration>, bool), StoreError> {
     let dialect = Dialect::of(db)?;
     let Some(text) = dialect.doctor().oldest_transaction else { return Ok((None, true)) };
-    let Some(row) = autocommit::one(db, &dialect.statement(text, [])).await? else { return Ok((None, true)) };
+    let Some(row) = autocommit::query_one(db, &dialect.statement(text, [])).await? else { return Ok((None, true)) };
     let age: Option<i64> = row.try_get("", "age")?;
     Ok((age.and_then(|age| u64::try_from(age).ok()).map(Duration::from_millis), row.try_get("", "sees_all")?))
 }
@@ -81,9 +82,9 @@ pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<Rebuilding>,
     if !tables.contains("consumer_rebuilds") {
         return Ok(Vec::new());
     }
-    let looked = autocommit::all(db, || dialect.statement(dialect.doctor().rebuilds, [])).await;
+    let looked = autocommit::query_all(db, || dialect.statement(dialect.doctor().rebuilds, [])).await;
     let mut rebuilds = Vec::new();
-    for row in StoreError::unless_forbidden(looked)?.unwrap_or_default() {
+    for row in StoreError::unless_denied(looked)?.unwrap_or_default() {
         let (replay, age): (String, i64) = (row.try_get("", "replay_id")?, row.try_get("", "age")?);
         let replay: Uuid = replay
             .parse()
@@ -97,8 +98,9 @@ pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<Rebuilding>,
 
 async fn is_running(db: &DatabaseConnection, replay: Uuid) -> Result<Option<bool>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let looked = autocommit::one(db, &dialect.statement(dialect.doctor().is_running, [dialect.uuid(replay)])).await;
-    let row = StoreError::unless_forbidden(looked)?.flatten();
+    let looked =
+        autocommit::query_one(db, &dialect.statement(dialect.doctor().is_running, [dialect.uuid(replay)])).await;
+    let row = StoreError::unless_denied(looked)?.flatten();
     Ok(row.map(|row| row.try_get("", "is_running")).transpose()?)
 }
 

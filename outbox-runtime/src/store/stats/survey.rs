@@ -111,5 +111,5 @@ async fn ask(
     values: Vec<Value>,
 ) -> Result<Vec<sea_orm::QueryResult>, StoreError> {
     let statement = dialect.statement(text, values);
-    autocommit::all(db, || statement.clone()).await
+    autocommit::query_all(db, || statement.clone()).await
 }

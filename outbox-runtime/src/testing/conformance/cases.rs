@@ -250,7 +250,7 @@ const IN_WORK: Duration = Duration::from_secs(5);
 
 pub(super) async fn run<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let session = Session::new(broker).await?;
-    let most = session.publisher.longest_run();
+    let most = session.publisher.max_batch_size();
     if most < 2 {
         return Ok(());
     }

@@ -61,7 +61,7 @@ impl<'b, B: Broker> Session<'b, B> {
         let mut left = events;
         while !left.is_empty() {
             let run = left.get(..most).unwrap_or(left);
-            let Ok((acknowledged, answer)) = timeout_at(deadline, self.publisher.publish_run(run)).await else {
+            let Ok((acknowledged, answer)) = timeout_at(deadline, self.publisher.publish_batch(run)).await else {
                 return Err(format!("events were not acknowledged within {PATIENCE:?}").into());
             };
             if acknowledged > run.len() {

@@ -55,7 +55,7 @@ macro_rules! duty {
 /// In microseconds, how long the log is kept: ?1 in ms, or longer if a live relay says so.
 macro_rules! keeps {
     () => {
-        "(SELECT GREATEST(?1, COALESCE(max(r.keeps_ms), 0)) * 1000 AS keeps FROM outbox_relays r \
+        "(SELECT GREATEST(?1, COALESCE(max(r.retention_ms), 0)) * 1000 AS keeps FROM outbox_relays r \
            WHERE r.heartbeat_until > UTC_TIMESTAMP(6))"
     };
 }
@@ -91,11 +91,11 @@ pub(in crate::store::dialect) const TEXTS: CleanupTexts = CleanupTexts {
     inbox_up: include_str!("inbox_cleanup_up.sql"),
     inbox_down: include_str!("inbox_cleanup_down.sql"),
     log_duty: duty!(
-        "outbox_duties",
+        "outbox_cleanup_leases",
         "(SELECT count(*) FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6)) AS live, \
-         (SELECT max(keeps_ms) FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6)) AS keeps_ms"
+         (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6)) AS retention_ms"
     ),
-    inbox_duty: duty!("consumer_duties", "CAST(8 AS SIGNED) AS live, CAST(NULL AS SIGNED) AS keeps_ms"),
+    inbox_duty: duty!("consumer_cleanup_leases", "CAST(8 AS SIGNED) AS live, CAST(NULL AS SIGNED) AS retention_ms"),
     // The limit stands inside, so that rows that must stay are passed over once.
     log_window: concat!(
         "SELECT e.event_id, e.recorded_at AS at, e.event_id AS tie, ",
@@ -190,15 +190,15 @@ const DELETE_PUBLISHED: &str = concat!(
 
 pub(in crate::store::dialect) async fn delete_log(
     db: &DatabaseConnection,
-    keeps_ms: i64,
+    retention_ms: i64,
     ids: &[Uuid],
     term: &Term,
 ) -> Result<u64, StoreError> {
     let tx = begin(db, latest(db)).await?;
     let owner: [Value; 3] = [LOG.into(), (&term.owner).into(), term.fence.into()];
     let mut gone = 0;
-    if tx.query_one_raw(statement(on_duty!("outbox_duties"), owner)).await?.is_some() {
-        let going = found(&tx.query_all_raw(statement(GOING, [keeps_ms.into(), uuids(ids)])).await?)?;
+    if tx.query_one_raw(statement(on_duty!("outbox_cleanup_leases"), owner)).await?.is_some() {
+        let going = found(&tx.query_all_raw(statement(GOING, [retention_ms.into(), uuids(ids)])).await?)?;
         let list = uuids(&going);
         if !going.is_empty() {
             gone = tx.execute_raw(statement(DELETE, [list.clone()])).await?.rows_affected();
@@ -223,7 +223,7 @@ pub(in crate::store::dialect) async fn delete_inbox(
     let tx = begin(db, latest(db)).await?;
     let owner: [Value; 3] = [consumer.into(), (&term.owner).into(), term.fence.into()];
     let mut gone = 0;
-    if tx.query_one_raw(statement(on_duty!("consumer_duties"), owner)).await?.is_some() {
+    if tx.query_one_raw(statement(on_duty!("consumer_cleanup_leases"), owner)).await?.is_some() {
         let values = |ids: &[Uuid]| -> [Value; 3] { [consumer.into(), horizon_ms.into(), uuids(ids)] };
         let going = found(&tx.query_all_raw(statement(INBOX_GOING, values(ids))).await?)?;
         if !going.is_empty() {

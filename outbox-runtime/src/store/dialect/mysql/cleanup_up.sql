@@ -1,7 +1,7 @@
 -- How long the live relays want the log to be kept; NULL: no opinion, 0: not at all.
-ALTER TABLE outbox_relays ADD COLUMN keeps_ms bigint;
+ALTER TABLE outbox_relays ADD COLUMN retention_ms bigint;
 -- Work that one relay does for all.
-CREATE TABLE IF NOT EXISTS outbox_duties (
+CREATE TABLE IF NOT EXISTS outbox_cleanup_leases (
   duty varchar(255) PRIMARY KEY,
   owner varchar(255),
   until datetime(6),

@@ -1,5 +1,5 @@
 -- One row for each consumer: every delivery holds it with a shared lock, a rebuild closes it.
-CREATE TABLE IF NOT EXISTS consumer_gates (
+CREATE TABLE IF NOT EXISTS consumer_rebuild_locks (
   consumer_name varchar(255) NOT NULL,
   -- The rebuild that has closed it.
   closed_by char(36) CHARACTER SET ascii COLLATE ascii_bin,

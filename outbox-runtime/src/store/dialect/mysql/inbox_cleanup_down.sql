@@ -1,2 +1,2 @@
-DROP TABLE IF EXISTS consumer_duties;
+DROP TABLE IF EXISTS consumer_cleanup_leases;
 ALTER TABLE processed_events DROP INDEX processed_events_age;

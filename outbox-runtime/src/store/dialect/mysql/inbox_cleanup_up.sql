@@ -1,7 +1,7 @@
 -- InnoDB appends the primary key to this index.
 ALTER TABLE processed_events ADD INDEX processed_events_age (consumer_name, processed_at);
 -- Work that one run of a consumer does for all of its name.
-CREATE TABLE IF NOT EXISTS consumer_duties (
+CREATE TABLE IF NOT EXISTS consumer_cleanup_leases (
   duty varchar(255) PRIMARY KEY,
   owner varchar(255),
   until datetime(6),

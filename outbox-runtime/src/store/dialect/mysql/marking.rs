@@ -1,4 +1,4 @@
-//! Marking with a trace, or with the log row, on `MariaDB`.
+//! CompletionOptions with a trace, or with the log row, on `MariaDB`.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Value};
 use uuid::Uuid;
@@ -6,14 +6,14 @@ use uuid::Uuid;
 use super::{DELETE, TEXTS, leases, statement, uuids};
 use crate::{
     db::{StoreError, TxError, begin, latest},
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::outbox::{lanes::Lease, pending::Published},
 };
 
 /// In microseconds, the longest time that a live relay wants the log kept; our own is ?2.
 macro_rules! keeps {
     () => {
-        "(SELECT GREATEST(?2, COALESCE(max(r.keeps_ms), 0)) * 1000 FROM outbox_relays r \
+        "(SELECT GREATEST(?2, COALESCE(max(r.retention_ms), 0)) * 1000 FROM outbox_relays r \
            WHERE r.heartbeat_until > UTC_TIMESTAMP(6))"
     };
 }
@@ -37,7 +37,7 @@ const NOTE: &str = concat!(
 /// In milliseconds, the longest time that a live relay wants the log kept. Asked before and not within the deletion,
 /// which would lock the rows of all relays.
 const KEEPS: &str =
-    "SELECT COALESCE(max(keeps_ms), 0) AS keeps FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6)";
+    "SELECT COALESCE(max(retention_ms), 0) AS keeps FROM outbox_relays WHERE heartbeat_until > UTC_TIMESTAMP(6)";
 
 const DROP: &str = concat!(
     "DELETE e FROM ",
@@ -58,7 +58,7 @@ pub(in crate::store::dialect) async fn mark(
     relay: &str,
     held: &[Lease],
     published: &[Published],
-    marking: Marking,
+    marking: CompletionOptions,
 ) -> Result<Vec<i16>, StoreError> {
     let tx = begin(db, latest(db)).await?;
     let [mine, _] = leases(held);
@@ -67,11 +67,11 @@ pub(in crate::store::dialect) async fn mark(
     let mut done: Vec<Uuid> = published.iter().filter(|p| held.contains(&p.lane)).map(|p| p.event_id).collect();
     if !done.is_empty() {
         done.sort_unstable();
-        let (done, keeps): (Value, Value) = (uuids(&done), marking.keeps_ms.into());
+        let (done, keeps): (Value, Value) = (uuids(&done), marking.retention_ms.into());
         tx.execute_raw(statement(NOTE, [done.clone(), keeps, relay.into(), marking.audits.into()])).await?;
         let others: Option<i64> =
             tx.query_one_raw(statement(KEEPS, [])).await?.map(|row| row.try_get("", "keeps")).transpose()?;
-        if marking.drops && marking.keeps_ms.max(others.unwrap_or(0)) == 0 {
+        if marking.drops && marking.retention_ms.max(others.unwrap_or(0)) == 0 {
             tx.execute_raw(statement(DROP, [done.clone()])).await?;
             tx.execute_raw(statement(DROP_REPAIRS, [done.clone()])).await?;
         }

@@ -14,7 +14,7 @@ CREATE TABLE IF NOT EXISTS outbox_replays (
   heartbeat_until datetime(6) NOT NULL,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
-CREATE TABLE IF NOT EXISTS outbox_replay_stops (
+CREATE TABLE IF NOT EXISTS outbox_replay_deferred (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   aggregate_type varchar(64) NOT NULL,
   aggregate_id varchar(255) NOT NULL,

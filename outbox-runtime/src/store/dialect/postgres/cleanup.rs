@@ -50,7 +50,7 @@ macro_rules! duty {
 /// How long the log is kept: $1, or longer if a live relay says so.
 macro_rules! keeps {
     () => {
-        "WITH k AS MATERIALIZED (SELECT GREATEST($1, (SELECT max(keeps_ms) FROM outbox_relays \
+        "WITH k AS MATERIALIZED (SELECT GREATEST($1, (SELECT max(retention_ms) FROM outbox_relays \
            WHERE heartbeat_until > clock_timestamp())) * interval '1 millisecond' AS keeps)"
     };
 }
@@ -84,11 +84,11 @@ pub(in crate::store::dialect) const TEXTS: CleanupTexts = CleanupTexts {
     inbox_up: include_str!("inbox_cleanup_up.sql"),
     inbox_down: include_str!("inbox_cleanup_down.sql"),
     log_duty: duty!(
-        "outbox_duties",
+        "outbox_cleanup_leases",
         "(SELECT count(*) FROM outbox_relays WHERE heartbeat_until > clock_timestamp()) AS live, \
-         (SELECT max(keeps_ms) FROM outbox_relays WHERE heartbeat_until > clock_timestamp()) AS keeps_ms"
+         (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > clock_timestamp()) AS retention_ms"
     ),
-    inbox_duty: duty!("consumer_duties", "CAST(8 AS bigint) AS live, CAST(NULL AS bigint) AS keeps_ms"),
+    inbox_duty: duty!("consumer_cleanup_leases", "CAST(8 AS bigint) AS live, CAST(NULL AS bigint) AS retention_ms"),
     // The limit stands inside, so that rows that must stay are passed over once.
     log_window: concat!(
         keeps!(),
@@ -113,7 +113,7 @@ pub(in crate::store::dialect) const TEXTS: CleanupTexts = CleanupTexts {
     inbox_delete: "DELETE FROM processed_events e WHERE e.consumer_name = $1 AND e.event_id = ANY ($3) \
           AND e.processed_at < clock_timestamp() - $2 * interval '1 millisecond' \
           AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id) \
-          AND EXISTS (SELECT 1 FROM consumer_duties d WHERE d.duty = $1 AND d.owner = $4 AND d.fence = $5)",
+          AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.duty = $1 AND d.owner = $4 AND d.fence = $5)",
 };
 
 const DELETE: &str = concat!(
@@ -121,7 +121,7 @@ const DELETE: &str = concat!(
     ", log AS (DELETE FROM outbox_events e USING unnest($2::uuid[]) AS old (event_id), k \
         WHERE e.event_id = old.event_id AND e.recorded_at < clock_timestamp() - k.keeps AND ",
     goes!(),
-    " AND EXISTS (SELECT 1 FROM outbox_duties d WHERE d.duty = $3 AND d.owner = $4 AND d.fence = $5) \
+    " AND EXISTS (SELECT 1 FROM outbox_cleanup_leases d WHERE d.duty = $3 AND d.owner = $4 AND d.fence = $5) \
         RETURNING e.event_id), \
       repairs AS (DELETE FROM outbox_repairs r USING log WHERE r.event_id = log.event_id), \
       published AS (DELETE FROM outbox_published u USING log WHERE u.event_id = log.event_id) \
@@ -130,13 +130,13 @@ const DELETE: &str = concat!(
 
 pub(in crate::store::dialect) async fn delete_log(
     db: &DatabaseConnection,
-    keeps_ms: i64,
+    retention_ms: i64,
     ids: &[Uuid],
     term: &Term,
 ) -> Result<u64, StoreError> {
     let values: [Value; 5] =
-        [keeps_ms.into(), Value::from(ids.to_vec()), LOG.into(), (&term.owner).into(), term.fence.into()];
-    let row = autocommit::one(db, &Statement::from_sql_and_values(DbBackend::Postgres, DELETE, values)).await?;
+        [retention_ms.into(), Value::from(ids.to_vec()), LOG.into(), (&term.owner).into(), term.fence.into()];
+    let row = autocommit::query_one(db, &Statement::from_sql_and_values(DbBackend::Postgres, DELETE, values)).await?;
     let gone: i64 = row.map_or(Ok(0), |row| row.try_get("", "gone"))?;
     Ok(u64::try_from(gone).unwrap_or(0))
 }

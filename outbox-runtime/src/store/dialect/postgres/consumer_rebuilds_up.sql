@@ -1,6 +1,6 @@
 -- Ids are text here as everywhere else, so that one statement reads them.
 -- One row for each consumer: every delivery holds it with a shared lock, a rebuild closes it.
-CREATE TABLE consumer_gates (
+CREATE TABLE consumer_rebuild_locks (
   consumer_name text PRIMARY KEY NOT NULL,
   -- The rebuild that has closed it.
   closed_by text,

@@ -1,2 +1,2 @@
-DROP TABLE consumer_duties;
+DROP TABLE consumer_cleanup_leases;
 DROP INDEX processed_events_age;

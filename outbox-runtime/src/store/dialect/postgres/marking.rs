@@ -1,4 +1,4 @@
-//! Marking with a trace, or with the log row, on `PostgreSQL`.
+//! CompletionOptions with a trace, or with the log row, on `PostgreSQL`.
 
 use sea_orm::{DatabaseConnection, DbBackend, Statement, Value};
 use uuid::Uuid;
@@ -6,7 +6,7 @@ use uuid::Uuid;
 use super::{MUCH, leases};
 use crate::{
     db::{StoreError, autocommit, plans},
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::outbox::{lanes::Lease, pending::Published},
 };
 
@@ -17,7 +17,7 @@ WITH held AS MATERIALIZED (
   JOIN unnest($2::smallint[], $3::bigint[]) AS mine (lane, fence) ON l.lane = mine.lane AND l.fence = mine.fence
   WHERE l.claimed_by = $1 FOR SHARE OF l
 ), k AS MATERIALIZED (
-  SELECT GREATEST($5, (SELECT max(keeps_ms) FROM outbox_relays WHERE heartbeat_until > clock_timestamp()))
+  SELECT GREATEST($5, (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > clock_timestamp()))
     * interval '1 millisecond' AS keeps
 ), gone AS (
   DELETE FROM outbox_pending WHERE event_id = ANY ((SELECT $4::uuid[])::uuid[]) AND (lane IN (SELECT lane FROM held)) IS TRUE RETURNING event_id
@@ -39,7 +39,7 @@ pub(in crate::store::dialect) async fn mark(
     relay: &str,
     held: &[Lease],
     published: &[Published],
-    marking: Marking,
+    marking: CompletionOptions,
 ) -> Result<Vec<i16>, StoreError> {
     if published.len() > MUCH {
         plans::has_much(MARK);
@@ -52,12 +52,12 @@ pub(in crate::store::dialect) async fn mark(
             numbers,
             fences,
             Value::from(ids),
-            marking.keeps_ms.into(),
+            marking.retention_ms.into(),
             marking.audits.into(),
             marking.drops.into(),
         ];
         Statement::from_sql_and_values(DbBackend::Postgres, MARK, values)
     };
-    let rows = autocommit::all(db, statement).await?;
+    let rows = autocommit::query_all(db, statement).await?;
     Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
 }

@@ -5,7 +5,7 @@ ALTER TABLE outbox_events SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 ALTER TABLE outbox_published SET (vacuum_truncate = false);
-ALTER TABLE outbox_requests SET (vacuum_truncate = false);
+ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
 -- The pages stay when the rows are taken back, which nobody has seen then, nor whoever reads the write-ahead log. Four fill a page.
 SAVEPOINT room;
 -- Looked up by lists of ids, which are taken to be ten.
@@ -17,6 +17,6 @@ SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM 
 INSERT INTO outbox_repairs (event_id, kind, who, why)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_published (event_id, relay) SELECT gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
-INSERT INTO outbox_requests (request_key, fingerprint) SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
 ROLLBACK TO SAVEPOINT room;
 RELEASE SAVEPOINT room;

@@ -14,7 +14,7 @@ CREATE TABLE outbox_replays (
   heartbeat_until timestamptz NOT NULL,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
-CREATE TABLE outbox_replay_stops (
+CREATE TABLE outbox_replay_deferred (
   replay_id uuid NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,

@@ -58,7 +58,7 @@ macro_rules! duty {
 macro_rules! keeps {
     () => {
         concat!(
-            "WITH k AS MATERIALIZED (SELECT max(?1, COALESCE((SELECT max(keeps_ms) FROM outbox_relays \
+            "WITH k AS MATERIALIZED (SELECT max(?1, COALESCE((SELECT max(retention_ms) FROM outbox_relays \
                WHERE heartbeat_until > ",
             now!(),
             "), 0)) * 1000 AS keeps)"
@@ -98,14 +98,14 @@ pub(in crate::store::dialect) const TEXTS: CleanupTexts = CleanupTexts {
     inbox_up: include_str!("inbox_cleanup_up.sql"),
     inbox_down: include_str!("inbox_cleanup_down.sql"),
     log_duty: duty!(
-        "outbox_duties",
+        "outbox_cleanup_leases",
         "(SELECT count(*) FROM outbox_relays WHERE heartbeat_until > ",
         now!(),
-        ") AS live, (SELECT max(keeps_ms) FROM outbox_relays WHERE heartbeat_until > ",
+        ") AS live, (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > ",
         now!(),
-        ") AS keeps_ms"
+        ") AS retention_ms"
     ),
-    inbox_duty: duty!("consumer_duties", "8 AS live, NULL AS keeps_ms"),
+    inbox_duty: duty!("consumer_cleanup_leases", "8 AS live, NULL AS retention_ms"),
     // The limit stands inside, so that rows that must stay are passed over once.
     log_window: concat!(
         keeps!(),
@@ -137,7 +137,7 @@ pub(in crate::store::dialect) const TEXTS: CleanupTexts = CleanupTexts {
         now!(),
         " - ?2 * 1000 \
           AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = ?1 AND q.event_id = e.event_id) \
-          AND EXISTS (SELECT 1 FROM consumer_duties d WHERE d.duty = ?1 AND d.owner = ?4 AND d.fence = ?5)"
+          AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.duty = ?1 AND d.owner = ?4 AND d.fence = ?5)"
     ),
 };
 
@@ -147,7 +147,7 @@ const DELETE: &str = concat!(
     now!(),
     " - (SELECT keeps FROM k) AND ",
     goes!(),
-    " AND EXISTS (SELECT 1 FROM outbox_duties d WHERE d.duty = ?3 AND d.owner = ?4 AND d.fence = ?5)"
+    " AND EXISTS (SELECT 1 FROM outbox_cleanup_leases d WHERE d.duty = ?3 AND d.owner = ?4 AND d.fence = ?5)"
 );
 
 /// Of these events only, and only of those whose row is gone.
@@ -158,13 +158,13 @@ const DELETE_PUBLISHED: &str = "DELETE FROM outbox_published AS u WHERE u.event_
 
 pub(in crate::store::dialect) async fn delete_log(
     db: &DatabaseConnection,
-    keeps_ms: i64,
+    retention_ms: i64,
     ids: &[Uuid],
     term: &Term,
 ) -> Result<u64, StoreError> {
     let list = uuids(ids);
     let tx = begin(db, TransactionOptions::default()).await?;
-    let values: [Value; 5] = [keeps_ms.into(), list.clone(), LOG.into(), (&term.owner).into(), term.fence.into()];
+    let values: [Value; 5] = [retention_ms.into(), list.clone(), LOG.into(), (&term.owner).into(), term.fence.into()];
     let gone = tx.execute_raw(statement(DELETE, values)).await?.rows_affected();
     tx.execute_raw(statement(DELETE_REPAIRS, [list.clone()])).await?;
     tx.execute_raw(statement(DELETE_PUBLISHED, [list])).await?;

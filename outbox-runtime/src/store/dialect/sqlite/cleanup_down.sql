@@ -1,2 +1,2 @@
-DROP TABLE outbox_duties;
-ALTER TABLE outbox_relays DROP COLUMN keeps_ms;
+DROP TABLE outbox_cleanup_leases;
+ALTER TABLE outbox_relays DROP COLUMN retention_ms;

@@ -1,7 +1,7 @@
 -- How long the live relays want the log to be kept; NULL: no opinion, 0: not at all.
-ALTER TABLE outbox_relays ADD COLUMN keeps_ms INTEGER;
+ALTER TABLE outbox_relays ADD COLUMN retention_ms INTEGER;
 -- Work that one relay does for all.
-CREATE TABLE outbox_duties (
+CREATE TABLE outbox_cleanup_leases (
   duty TEXT PRIMARY KEY NOT NULL,
   owner TEXT,
   until INTEGER,

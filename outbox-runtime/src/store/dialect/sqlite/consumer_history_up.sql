@@ -3,7 +3,7 @@ ALTER TABLE consumer_repairs ADD COLUMN replacement TEXT;
 -- It was parked when the consumer's state was cleared, so it had not been applied.
 ALTER TABLE consumer_parked ADD COLUMN was_waiting INTEGER NOT NULL DEFAULT 0;
 -- The oldest event that the consumer had had when its state was cleared.
-ALTER TABLE consumer_gates ADD COLUMN first_event TEXT;
+ALTER TABLE consumer_rebuild_locks ADD COLUMN first_event TEXT;
 -- How far its aggregates were then: what the log has up to there is applied for the second time.
 CREATE TABLE consumer_former_positions (
   consumer_name TEXT NOT NULL,

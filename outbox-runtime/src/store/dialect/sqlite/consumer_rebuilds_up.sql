@@ -1,5 +1,5 @@
 -- One row for each consumer: every delivery looks at it, a rebuild closes it.
-CREATE TABLE consumer_gates (
+CREATE TABLE consumer_rebuild_locks (
   consumer_name TEXT PRIMARY KEY NOT NULL,
   -- The rebuild that has closed it.
   closed_by TEXT,

@@ -1,6 +1,6 @@
 CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
 -- Work that one run of a consumer does for all of its name.
-CREATE TABLE consumer_duties (
+CREATE TABLE consumer_cleanup_leases (
   duty TEXT PRIMARY KEY NOT NULL,
   owner TEXT,
   until INTEGER,

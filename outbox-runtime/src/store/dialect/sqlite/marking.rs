@@ -1,4 +1,4 @@
-//! Marking with a trace, or with the log row, on `SQLite`.
+//! CompletionOptions with a trace, or with the log row, on `SQLite`.
 
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, TransactionOptions, Value};
 use serde_json::json;
@@ -6,7 +6,7 @@ use serde_json::json;
 use super::{DELETE, HELD, leases, list, statement};
 use crate::{
     db::{StoreError, TxError, begin},
-    retention::policy::Marking,
+    retention::policy::CompletionOptions,
     store::outbox::{lanes::Lease, pending::Published},
 };
 
@@ -14,7 +14,7 @@ use crate::{
 macro_rules! keeps {
     () => {
         concat!(
-            "(SELECT max(?2, COALESCE((SELECT max(keeps_ms) FROM outbox_relays WHERE heartbeat_until > ",
+            "(SELECT max(?2, COALESCE((SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > ",
             now!(),
             "), 0)) * 1000)"
         )
@@ -50,7 +50,7 @@ pub(in crate::store::dialect) async fn mark(
     relay: &str,
     held: &[Lease],
     published: &[Published],
-    marking: Marking,
+    marking: CompletionOptions,
 ) -> Result<Vec<i16>, StoreError> {
     // IMMEDIATE: from here to the end nobody else writes.
     let tx = begin(db, TransactionOptions::default()).await?;
@@ -58,7 +58,7 @@ pub(in crate::store::dialect) async fn mark(
     let rows = tx.query_all_raw(statement(HELD, [relay.into(), lanes, fences])).await?;
     let held = rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<Vec<i16>, _>>()?;
     let done = list(published.iter().filter(|p| held.contains(&p.lane)).map(|p| json!(p.event_id)));
-    let keeps: Value = marking.keeps_ms.into();
+    let keeps: Value = marking.retention_ms.into();
     tx.execute_raw(statement(NOTE, [done.clone(), keeps.clone(), relay.into(), marking.audits.into()])).await?;
     if marking.drops {
         tx.execute_raw(statement(DROP, [done.clone(), keeps])).await?;

@@ -14,7 +14,7 @@ CREATE TABLE outbox_replays (
   heartbeat_until INTEGER NOT NULL,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
-CREATE TABLE outbox_replay_stops (
+CREATE TABLE outbox_replay_deferred (
   replay_id TEXT NOT NULL,
   aggregate_type TEXT NOT NULL,
   aggregate_id TEXT NOT NULL,
