@@ -502,7 +502,7 @@ impl ::outbox_runtime::UpcastFrom<InvoiceSentV3> for InvoiceSent {
 const _: () = ::core::assert!(
     < InvoiceSentV2 as ::outbox_runtime::Payload > ::VERSION == 0 || < InvoiceSentV2 as
     ::outbox_runtime::Payload > ::VERSION == 2u16 &&
-    ::outbox_runtime::__private::same_text(< InvoiceSentV2 as ::outbox_runtime::Payload >
+    ::outbox_runtime::__private::same_name(< InvoiceSentV2 as ::outbox_runtime::Payload >
     ::TYPE, "invoice.sent"), "`from` must name version 2 of `invoice.sent`"
 );
 #[automatically_derived]
@@ -711,7 +711,7 @@ impl ::outbox_runtime::Payload for SeatTaken {
 const _: () = ::core::assert!(
     < SeatTakenV1 as ::outbox_runtime::Payload > ::VERSION == 0 || < SeatTakenV1 as
     ::outbox_runtime::Payload > ::VERSION == 1u16 &&
-    ::outbox_runtime::__private::same_text(< SeatTakenV1 as ::outbox_runtime::Payload >
+    ::outbox_runtime::__private::same_name(< SeatTakenV1 as ::outbox_runtime::Payload >
     ::TYPE, "chair.taken"), "`from` must name version 1 of `chair.taken`"
 );
 #[doc(hidden)]

@@ -88,16 +88,16 @@ impl ::outbox_runtime::Aggregate for Cart {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        let watched = ::outbox_runtime::__private::Watched::new(tx);
-        let flat = &::outbox_runtime::__private::Flat::new(&watched);
+        let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
+        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks);
         let saved: ModelEx = match write {
-            ::outbox_runtime::__private::Write::Insert => row.insert(flat).await?,
+            ::outbox_runtime::__private::Write::Insert => row.insert(conn).await?,
             ::outbox_runtime::__private::Write::Update => {
                 ::outbox_runtime::__private::lock_row(&row, tx).await?;
-                ::core::convert::TryFrom::try_from(row.save(flat).await?)?
+                ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };
-        watched.is_whole().await?;
+        hooks.check_usable().await?;
         let model: Model = ::core::convert::From::from(
             ::core::clone::Clone::clone(&saved),
         );
@@ -107,12 +107,12 @@ impl ::outbox_runtime::Aggregate for Cart {
         row: Self::Row,
         tx: &::outbox_runtime::__private::DatabaseTransaction,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        let watched = ::outbox_runtime::__private::Watched::new(tx);
+        let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let deleted = row
-            .delete(&::outbox_runtime::__private::Flat::new(&watched))
+            .delete(&::outbox_runtime::__private::NoSavepoints::new(&hooks))
             .await?
             .rows_affected;
-        watched.is_whole().await?;
+        hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
     }
 }

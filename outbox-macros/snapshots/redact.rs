@@ -211,7 +211,7 @@ impl ::outbox_runtime::Payload for PassportLost {
 const _: () = ::core::assert!(
     < PassportLostV1 as ::outbox_runtime::Payload > ::VERSION == 0 || < PassportLostV1 as
     ::outbox_runtime::Payload > ::VERSION == 1u16 &&
-    ::outbox_runtime::__private::same_text(< PassportLostV1 as ::outbox_runtime::Payload
+    ::outbox_runtime::__private::same_name(< PassportLostV1 as ::outbox_runtime::Payload
     > ::TYPE, "passport.lost"), "`from` must name version 1 of `passport.lost`"
 );
 #[automatically_derived]

@@ -1,4 +1,4 @@
-//! What generated code may name. Not part of the public interface.
+//! Support for generated code. Not part of the public API.
 #![allow(missing_docs)]
 
 use std::sync::Arc;
@@ -19,10 +19,10 @@ use crate::{
     event::{BoxError, DecodeError, Payload, RawEvent, UpcastFrom},
 };
 
-/// A payload whose struct is gone.
+/// The payload of an old event version that no longer has a struct.
 pub type Json = serde_json::Value;
 
-/// What serde reads as `None` where the field is missing.
+/// A type that serde deserializes as `None` if the field is missing.
 #[diagnostic::on_unimplemented(
     message = "this field is not always written, and without it nobody can read the event",
     label = "not an `Option`",
@@ -35,17 +35,17 @@ impl<T> MayBeMissing for Option<T> {}
 impl<T: MayBeMissing> MayBeMissing for Box<T> {}
 impl<T: MayBeMissing> MayBeMissing for Arc<T> {}
 
-/// Reads `raw` as exactly version `P::VERSION`.
+/// Deserializes `raw`, which must have version `P::VERSION`.
 pub fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
     crate::event::parse(raw)
 }
 
-/// Whether the event is stored under one of these names.
+/// Returns whether the type of `raw` is `ty` or one of its former names.
 pub fn is_named(raw: &RawEvent, ty: &str, formerly: &[&str]) -> bool {
     event::is_named(raw, ty, formerly)
 }
 
-/// Reads `raw` as version `P::VERSION`, or as an older one that is converted.
+/// Deserializes `raw`, upcasting it if it is older than `P::VERSION`.
 pub fn parse_or_upcast<P, Old>(raw: &RawEvent) -> Result<P, DecodeError>
 where
     P: Payload + DeserializeOwned + UpcastFrom<Old>,
@@ -54,12 +54,12 @@ where
     if is_older::<P>(raw) { upcast(raw) } else { event::parse(raw) }
 }
 
-/// The JSON of exactly version `P::VERSION`.
+/// Returns the payload of `raw`, which must have version `P::VERSION`.
 pub fn json<P: Payload>(raw: &RawEvent) -> Result<Json, DecodeError> {
     event::as_read::<P>(raw).map(|()| raw.payload.clone())
 }
 
-/// As [`parse_or_upcast`], of a version whose struct is gone.
+/// Decodes like [`parse_or_upcast`], for a version that is represented as [`Json`].
 pub fn json_or_upcast<P, Old>(raw: &RawEvent, new: fn(Json) -> P) -> Result<P, DecodeError>
 where
     P: Payload + UpcastFrom<Old>,
@@ -68,7 +68,7 @@ where
     if is_older::<P>(raw) { upcast(raw) } else { json::<P>(raw).map(new) }
 }
 
-/// What an upcaster made of JSON.
+/// Deserializes the output of a JSON upcaster.
 pub fn from_json<P: Payload + DeserializeOwned>(json: &Json) -> Result<P, BoxError> {
     Ok(event::as_shaped(json)?)
 }
@@ -82,7 +82,7 @@ where
     P: Payload + UpcastFrom<Old>,
     Old: Payload,
 {
-    // It has the names of the newest, whatever those of a struct written by hand are.
+    // The newest version defines the accepted type names. A handwritten `Old` may not list all of them.
     let old = if event::is_of::<Old>(raw) {
         Old::load(raw)?
     } else {
@@ -91,8 +91,9 @@ where
     P::upcast_from(old, &raw.context).map_err(|source| DecodeError::Upcast { ty: P::TYPE, from: Old::VERSION, source })
 }
 
-/// Whether two events have the same wire name. An empty one is no name: such an event was refused already.
-pub const fn same_text(a: &str, b: &str) -> bool {
+/// Compares event type names in a const context. An empty name never matches, because it marks an event that has
+/// already caused a compile error.
+pub const fn same_name(a: &str, b: &str) -> bool {
     let (mut a, mut b) = (a.as_bytes(), b.as_bytes());
     if a.is_empty() {
         return false;
@@ -106,13 +107,13 @@ pub const fn same_text(a: &str, b: &str) -> bool {
     a.is_empty() && b.is_empty()
 }
 
-/// Whether something may be stored that both events read: they have a name in common, of today or of before.
+/// Returns whether two events share a current or former type name, which would make decoding ambiguous.
 pub const fn share_a_name(ty: &str, mut formerly: &[&str], other: &str, others: &[&str]) -> bool {
-    if same_text(ty, other) || is_among(ty, others) || is_among(other, formerly) {
+    if same_name(ty, other) || is_one_of(ty, others) || is_one_of(other, formerly) {
         return true;
     }
     while let [name, rest @ ..] = formerly {
-        if is_among(name, others) {
+        if is_one_of(name, others) {
             return true;
         }
         formerly = rest;
@@ -120,9 +121,9 @@ pub const fn share_a_name(ty: &str, mut formerly: &[&str], other: &str, others: 
     false
 }
 
-const fn is_among(name: &str, mut names: &[&str]) -> bool {
+const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
     while let [first, rest @ ..] = names {
-        if same_text(name, first) {
+        if same_name(name, first) {
             return true;
         }
         names = rest;
@@ -130,22 +131,24 @@ const fn is_among(name: &str, mut names: &[&str]) -> bool {
     false
 }
 
-/// Registers an event with the tools. What stands behind the braces is compiled with the feature `testing` only.
+/// Registers an `EventDescriptor`, including the fields after the braces, which require the `testing` feature.
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __describe_event {
-    ({ $($fact:ident: $is:expr),* $(,)? } $($more:ident: $code:expr),* $(,)?) => {
-        $crate::__private::inventory::submit! { $crate::EventDescriptor { $($fact: $is,)* $($more: $code,)* } }
+    ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:ident: $testing_value:expr),* $(,)?) => {
+        $crate::__private::inventory::submit! {
+            $crate::EventDescriptor { $($field: $value,)* $($testing_field: $testing_value,)* }
+        }
     };
 }
 
-/// Registers an event with the tools.
+/// Registers an `EventDescriptor` without the fields that require the `testing` feature.
 #[cfg(not(feature = "testing"))]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __describe_event {
-    ({ $($fact:ident: $is:expr),* $(,)? } $($more:tt)*) => {
-        $crate::__private::inventory::submit! { $crate::EventDescriptor { $($fact: $is,)* } }
+    ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:tt)*) => {
+        $crate::__private::inventory::submit! { $crate::EventDescriptor { $($field: $value,)* } }
     };
 }

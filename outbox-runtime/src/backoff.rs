@@ -1,41 +1,78 @@
-//! How long to wait between tries: twice as long each time, with jitter, never longer than the longest.
+//! Exponential backoff with jitter.
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use tokio::time::Instant;
 
-/// Waits that grow from `first` to `longest` and go on for ever.
+/// An endless sequence of delays that double from a minimum to a maximum.
 #[derive(Debug)]
 pub(crate) struct Backoff {
-    growing: ExponentialBackoff,
-    longest: Duration,
+    delays: ExponentialBackoff,
+    max: Duration,
 }
 
 impl Backoff {
-    /// Neither is taken to be longer than ten years.
-    pub(crate) fn new(first: Duration, longest: Duration) -> Self {
+    /// Both bounds saturate at ten years, so that a delay can be added to any clock.
+    pub(crate) fn new(min: Duration, max: Duration) -> Self {
         const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
-        let (first, longest) = (first.min(TEN_YEARS), longest.min(TEN_YEARS));
-        let growing = ExponentialBuilder::new()
-            .with_min_delay(first)
-            // The jitter comes on top, up to as much again.
-            .with_max_delay((longest / 2).max(first))
+        let (min, max) = (min.min(TEN_YEARS), max.min(TEN_YEARS));
+        let delays = ExponentialBuilder::new()
+            .with_min_delay(min)
+            // Jitter can double a delay.
+            .with_max_delay((max / 2).max(min))
             .without_max_times()
             .with_jitter()
             .build();
-        Self { growing, longest }
+        Self { delays, max }
     }
 
-    /// The next wait.
     pub(crate) fn next(&mut self) -> Duration {
-        self.growing.next().unwrap_or(self.longest).min(self.longest)
+        self.delays.next().unwrap_or(self.max).min(self.max)
     }
 }
 
-/// How often a failing handler, or a rejected publish, is tried before its event is quarantined, and how long to wait in
-/// between.
+/// Delays the retries of one kind of database operation.
+#[derive(Debug, Default)]
+pub(crate) struct FailureBackoff {
+    /// The remaining delays and the time of the next attempt. `None` after a success.
+    retry: Option<(Backoff, Instant)>,
+}
+
+impl FailureBackoff {
+    const MIN: Duration = Duration::from_millis(100);
+    const MAX: Duration = Duration::from_secs(5);
+
+    pub(crate) fn record_failure(&mut self, now: Instant) {
+        let (backoff, retry_at) = self.retry.get_or_insert_with(|| (Backoff::new(Self::MIN, Self::MAX), now));
+        *retry_at = now + backoff.next();
+    }
+
+    pub(crate) fn reset(&mut self) {
+        self.retry = None;
+    }
+
+    /// Returns `due`, or the end of the backoff if that is later.
+    pub(crate) fn delay(&self, due: Instant) -> Instant {
+        self.retry.as_ref().map_or(due, |(_, retry_at)| due.max(*retry_at))
+    }
+
+    /// Returns whether the last attempt failed.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.retry.is_some()
+    }
+
+    /// Like [`is_failing`](Self::is_failing), but expires once a retry with this `timeout` is long overdue. An operation
+    /// that is no longer needed never succeeds.
+    pub(crate) fn is_retrying(&self, timeout: Duration, now: Instant) -> bool {
+        self.retry.as_ref().is_some_and(|(_, retry_at)| now <= *retry_at + Self::MAX + timeout)
+    }
+}
+
+/// The number of attempts, and the backoff between them, for a failing handler or a rejected publish.
 ///
-/// The waits are counted by the database's clock and survive a restart.
+/// Defaults to 8 attempts, with delays from 1 second to 5 minutes. Retry times are stored in the database and use its
+/// clock, so they survive a restart.
 ///
 /// ```
 /// use std::time::Duration;
@@ -46,44 +83,43 @@ impl Backoff {
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
     max_attempts: u32,
-    first_delay: Duration,
+    min_delay: Duration,
     max_delay: Duration,
 }
 
 impl Default for RetryPolicy {
-    /// 8 attempts, 1 second to 5 minutes between them.
     fn default() -> Self {
-        Self { max_attempts: 8, first_delay: Duration::from_secs(1), max_delay: Duration::from_mins(5) }
+        Self { max_attempts: 8, min_delay: Duration::from_secs(1), max_delay: Duration::from_mins(5) }
     }
 }
 
 impl RetryPolicy {
-    /// How often one event is tried at most, the first time included; at least once.
+    /// Sets the maximum number of attempts per event, including the first. 0 is treated as 1.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = attempts.max(1);
         self
     }
 
-    /// The wait before the second attempt, and the longest wait; it doubles in between, with jitter.
-    pub fn delays(mut self, first: Duration, longest: Duration) -> Self {
-        self.first_delay = first;
-        self.max_delay = longest.max(first);
+    /// Sets the initial and maximum delay. The delay doubles after each attempt, with jitter.
+    pub fn delays(mut self, min: Duration, max: Duration) -> Self {
+        self.min_delay = min;
+        self.max_delay = max.max(min);
         self
     }
 
-    /// How long to wait after the attempt of this number failed. `None`: it was the last.
+    /// Returns the delay after failed attempt number `attempt`, or `None` if that was the last.
     pub(crate) fn delay_after(&self, attempt: u32) -> Option<Duration> {
         (attempt < self.max_attempts).then(|| self.delay_forever(attempt))
     }
 
-    /// The same without a last attempt.
+    /// Like [`delay_after`](Self::delay_after), but ignores the attempt limit.
     pub(crate) fn delay_forever(&self, attempt: u32) -> Duration {
-        let mut waits = Backoff::new(self.first_delay, self.max_delay);
-        // They have long stopped growing by then.
+        let mut backoff = Backoff::new(self.min_delay, self.max_delay);
+        // Every delay reaches its maximum within 64 doublings.
         for _ in 1..attempt.min(64) {
-            waits.next();
+            backoff.next();
         }
-        waits.next()
+        backoff.next()
     }
 }
 
@@ -92,17 +128,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_durations_do_no_harm() {
-        let mut waits = Backoff::new(Duration::MAX, Duration::MAX);
-        assert!((0..5).all(|_| waits.next() > Duration::from_hours(1)));
+    fn maximum_duration_does_not_overflow() {
+        let mut backoff = Backoff::new(Duration::MAX, Duration::MAX);
+        assert!((0..5).all(|_| backoff.next() > Duration::from_hours(1)));
     }
 
     #[test]
-    fn waits_grow_and_never_exceed_the_longest() {
-        let (first, longest) = (Duration::from_millis(10), Duration::from_secs(1));
-        let mut waits = Backoff::new(first, longest);
-        let all: Vec<Duration> = (0..20).map(|_| waits.next()).collect();
-        assert!(all.iter().all(|wait| (first..=longest).contains(wait)), "{all:?}");
-        assert!(all.iter().skip(8).all(|wait| *wait >= longest / 2), "{all:?}");
+    fn delays_grow_within_their_bounds() {
+        let (min, max) = (Duration::from_millis(10), Duration::from_secs(1));
+        let mut backoff = Backoff::new(min, max);
+        let delays: Vec<Duration> = (0..20).map(|_| backoff.next()).collect();
+        assert!(delays.iter().all(|delay| (min..=max).contains(delay)), "{delays:?}");
+        assert!(delays.iter().skip(8).all(|delay| *delay >= max / 2), "{delays:?}");
     }
 }

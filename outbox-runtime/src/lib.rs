@@ -77,14 +77,10 @@
 //! | `mysql` | the tables on MySQL 8.4 and MariaDB 10.11 |
 //! | `kafka`, `nats`, `rabbitmq`, `redis` | a publisher and a source for each of these brokers |
 //! | `http` | a publisher of webhooks |
-//! | `tracing` (default) | warnings and errors of relay and consumer as `tracing` events, and spans |
 //! | `opentelemetry` | one trace from `emit` to the consumer's handler, through the headers of the event |
 //! | `metrics` | counters, histograms and gauges through the `metrics` facade |
 //! | `cli` | the command line `outbox`, also to mount in a program of one's own |
 //! | `testing` | for tests: the lock of schemas (`schema`), and tools for tests of your own (`testing`) |
-
-// Some values are made for the log only.
-#![cfg_attr(not(feature = "tracing"), allow(unused_variables, clippy::match_same_arms))]
 
 extern crate self as outbox_runtime;
 
@@ -170,6 +166,7 @@ pub use event::{
     MAX_PAYLOAD_DEPTH, Payload, PayloadError, REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT,
     UpcastFrom, redacted,
 };
+pub use notify::Notifications;
 #[cfg(feature = "postgres")]
 pub use notify::{Notifier, NotifierError, NotifierStatus};
 /// Makes a struct with named fields an event that can be emitted.
@@ -240,10 +237,8 @@ pub use outbox_macros::EventSet;
 /// ```
 #[doc(inline)]
 pub use outbox_macros::aggregate;
-pub use relay::{
-    CleanupStatus, Notifications, PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus,
-};
-pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, Retention};
+pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus};
+pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
 pub use store::{DEFAULT_LANES, MAX_LANES, inbox_migrations, lane_of, migrations, outbox_migrations};
 pub use telemetry::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
 pub use transport::{

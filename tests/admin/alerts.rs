@@ -87,7 +87,7 @@ fn alerts_are_valid_and_name_what_there_is() {
 /// A value that is misspelt would make an alert silent for ever.
 #[test]
 fn values_of_labels_are_those_that_the_library_writes() {
-    let files = ["admin/sampler.rs", "store/dialect/survey.rs", "store/inbox.rs"];
+    let files = ["admin/sampler.rs", "store/stats/overview.rs", "store/inbox/parked.rs"];
     let source = files.map(|file| read(&format!("outbox-runtime/src/{file}"))).concat();
     let quoted = Regex::new(r#"[=~]"([^"]+)""#).unwrap();
     for alert in alerts() {

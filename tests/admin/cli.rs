@@ -22,29 +22,29 @@ use crate::{
 
 /// What a command said, and how it ended.
 #[derive(Debug)]
-pub struct SignalCounters {
+pub struct CliOutput {
     pub code: ExitCode,
     pub text: String,
     pub complaint: String,
 }
 
-impl SignalCounters {
+impl CliOutput {
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
 /// Runs `outbox …` on this database.
-pub async fn outbox(db: &TestDb, args: &[&str]) -> SignalCounters {
+pub async fn outbox(db: &TestDb, args: &[&str]) -> CliOutput {
     let all = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
     let cli = cli::Cli::try_parse_from(all).unwrap_or_else(|error| panic!("{error}"));
     let (mut text, mut complaint) = (Vec::new(), Vec::new());
     let code = cli::run_to(cli, &mut text, &mut complaint).await;
-    SignalCounters { code, text: String::from_utf8(text).unwrap(), complaint: String::from_utf8(complaint).unwrap() }
+    CliOutput { code, text: String::from_utf8(text).unwrap(), complaint: String::from_utf8(complaint).unwrap() }
 }
 
 /// It must succeed.
-pub async fn done(db: &TestDb, args: &[&str]) -> SignalCounters {
+pub async fn done(db: &TestDb, args: &[&str]) -> CliOutput {
     let said = outbox(db, args).await;
     assert_eq!(said.code, ExitCode::SUCCESS, "{args:?}: {said:?}");
     said
@@ -113,7 +113,8 @@ each_database! {
         done(&db, &[&skip[..], &["--yes"]].concat()).await;
         publisher.recorder.wait_for(5).await;
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        let noted = "SELECT count(*) FROM outbox_repairs WHERE who = 'ada' AND why = 'sent by hand' AND kind = 'skip'";
+        let noted =
+            "SELECT count(*) FROM outbox_repairs WHERE actor = 'ada' AND reason = 'sent by hand' AND kind = 'skip'";
         assert_eq!(db.count(noted).await, 1);
         let again = outbox(&db, &[&skip[..], &["--yes"]].concat()).await;
         assert_eq!(again.code, ExitCode::FAILURE);
@@ -189,8 +190,7 @@ each_database! {
         assert!(!outbox(&taken, &["doctor"]).await.text.contains("outbox_migrations"));
         assert_eq!(outbox(&taken, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
         let planned = done(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
-        let planned = planned["migrations"].as_array().unwrap().len();
-        assert!(planned >= 5);
+        assert_eq!(planned["migrations"], serde_json::json!(["m20261201_000001_outbox_v1"]));
         done(&db, &["migrate", "--part", "outbox", "--lanes", "16"]).await;
         assert_eq!(db.rows("outbox_lanes").await, 16);
         done(&db, &["status"]).await;

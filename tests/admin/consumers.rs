@@ -64,7 +64,7 @@ each_database! {
         done(&db, &[&replace[..], &BY].concat()).await;
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(db.count("SELECT amount FROM ledger").await, 7);
-        let noted = "SELECT count(*) FROM consumer_repairs WHERE who = 'ada' AND why = 'lost in the move'";
+        let noted = "SELECT count(*) FROM consumer_repairs WHERE actor = 'ada' AND reason = 'lost in the move'";
         assert_eq!(db.count(noted).await, 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Operating a running outbox.
 
 mod alerts;
-mod cli;
+pub mod cli;
 mod consumers;
 mod help;
 mod hostile;

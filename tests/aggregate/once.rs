@@ -181,7 +181,7 @@ each_database! {
             Order::place(5).save(tx).await?;
             Ok::<_, Failed>(f64::NAN)
         });
-        assert!(matches!(lost.await, Err(Failed::Request(IdempotencyError::Answer(_)))));
+        assert!(matches!(lost.await, Err(Failed::Request(IdempotencyError::Response(_)))));
         assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([2; 4], 2));
     }
 }
@@ -210,7 +210,8 @@ each_database! {
             "recorded_at - INTERVAL 1441 MINUTE",
         );
         let rows: Vec<String> = (0..1_000).map(|nth| format!("('{nth}', '', 'null')")).collect();
-        db.run(&format!("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, answer) VALUES {}", rows.join(", "))).await;
+        let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response)";
+        db.run(&format!("{insert} VALUES {}", rows.join(", "))).await;
         db.run(&format!("UPDATE outbox_idempotency_keys SET recorded_at = {yesterday}")).await;
         let young = place(&db.conn, "young", 5).await.unwrap();
         let mut gone = Vec::new();

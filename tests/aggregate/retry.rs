@@ -137,6 +137,16 @@ each_database! {
 }
 
 each_database! {
+    async fn not_found_error_suggests_root_type(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let mut missing = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
+        missing.raise(5);
+        let message = missing.save(&db.conn).await.unwrap_err().to_string();
+        assert!(message.contains("`Order::new`"), "{message}");
+    }
+}
+
+each_database! {
     async fn a_missing_row_is_not_found_and_nothing_is_written(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut ghost = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });

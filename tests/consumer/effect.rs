@@ -218,7 +218,7 @@ each_database! {
         first.abort();
         assert!(within(first).await.expect_err("aborted").is_cancelled());
         // Its time is over.
-        db.run("UPDATE consumer_effects SET busy_until = began_at").await;
+        db.run("UPDATE consumer_effects SET busy_until = started_at").await;
         assert_eq!(broker.acknowledged().await, one.context.event_id);
         assert_eq!((gateway.charges(key_of(&one)), gateway.heard()), (1, (1, 1)));
         assert_eq!(effects(&db.conn, "a").await, [1]);

@@ -150,7 +150,7 @@ each_database! {
             let other = live.iter().find(|event| event.context.aggregate_id != live[0].context.aggregate_id).unwrap();
             broker.settle(other).await;
             assert_eq!(parked(&db.conn, &other.context.aggregate_id).await, ["1 behind_parked 0"]);
-            assert_eq!(db.count("SELECT count(*) FROM consumer_rebuild_locks WHERE closed_by IS NOT NULL").await, 0);
+            assert_eq!(db.count("SELECT count(*) FROM consumer_rebuild_locks WHERE locked_by IS NOT NULL").await, 0);
         }
         gate.open();
         assert_eq!(within(running).await.unwrap().unwrap().sent, 6);

@@ -37,8 +37,8 @@ macro_rules! refusing {
     };
 }
 
-async fn closed_by(db: &TestDb) -> Vec<String> {
-    db.texts("SELECT closed_by FROM consumer_rebuild_locks WHERE closed_by IS NOT NULL").await
+async fn locked_by(db: &TestDb) -> Vec<String> {
+    db.texts("SELECT locked_by FROM consumer_rebuild_locks WHERE locked_by IS NOT NULL").await
 }
 
 each_database! {
@@ -54,7 +54,7 @@ each_database! {
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
         assert!(matches!(&failed, ReplayError::Failed { event, .. } if event.aggregate_sequence == 3), "{failed:?}");
-        assert_eq!(closed_by(&db).await, [id.to_string()]);
+        assert_eq!(locked_by(&db).await, [id.to_string()]);
         // Live events are parked, and repairs wait.
         let consumer = billing!(db);
         let status = consumer.status();
@@ -84,7 +84,7 @@ each_database! {
             }
             assert_eq!(booked, all("replay", 1..=4));
         }
-        assert_eq!(closed_by(&db).await, [""; 0]);
+        assert_eq!(locked_by(&db).await, [""; 0]);
         assert!(status.has_changed().unwrap());
         assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
     }
@@ -167,9 +167,9 @@ each_database! {
         };
         let narrow = within(instead(Selection::of("order"))).await;
         assert!(matches!(narrow, Err(ReplayError::NotCovered { .. })), "{narrow:?}");
-        assert_eq!(closed_by(&db).await, [former.to_string()]);
+        assert_eq!(locked_by(&db).await, [former.to_string()]);
         assert_eq!(within(instead(Selection::all())).await.unwrap().sent, 8);
-        assert_eq!(closed_by(&db).await, [""; 0]);
+        assert_eq!(locked_by(&db).await, [""; 0]);
         for id in &ids {
             assert_eq!(booked(&db, *id).await, all("replay", 1..=4));
         }
@@ -190,7 +190,7 @@ each_database! {
         assert!(matches!(refused, Err(ReplayError::HistoryGap { .. })), "{refused:?}");
         let resumed = Replay::resume_rebuild(db.conn.clone(), former, billing!(db), unbook).gaps(Gaps::Accept);
         within(resumed.run()).await.unwrap();
-        assert_eq!(closed_by(&db).await, [""; 0]);
+        assert_eq!(locked_by(&db).await, [""; 0]);
     }
 }
 

@@ -66,7 +66,7 @@ async fn so_is_what_was_applied_between_the_beginning_and_the_clearing() {
         // Somebody holds the consumer's gate, as a delivery in work does.
         let held = db.conn.begin().await.unwrap();
         let shared = db.either("", " FOR SHARE", " LOCK IN SHARE MODE");
-        held.execute_unprepared(&format!("SELECT closed_by FROM consumer_rebuild_locks{shared}")).await.unwrap();
+        held.execute_unprepared(&format!("SELECT locked_by FROM consumer_rebuild_locks{shared}")).await.unwrap();
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let running = tokio::spawn(replay.run());
         db.until("SELECT count(*) FROM consumer_rebuilds", 1).await;

@@ -73,7 +73,8 @@ async fn quarantined(db: &DatabaseConnection) -> Stage {
 /// What became of the event was written down.
 async fn noted(db: &TestDb, kind: &str) -> i64 {
     db.count(&format!(
-        "SELECT count(*) FROM consumer_repairs WHERE kind = '{kind}' AND who = 'ada' AND why = 'it was entered twice'"
+        "SELECT count(*) FROM consumer_repairs WHERE kind = '{kind}' AND actor = 'ada' \
+         AND reason = 'it was entered twice'"
     ))
     .await
 }

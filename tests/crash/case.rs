@@ -218,8 +218,10 @@ impl Line {
         };
         match trouble {
             Trouble::Point(FaultPoint::DuringMigration) => {
-                for _ in 0..2 {
-                    let faults = format!("{}@{}", FaultPoint::DuringMigration, 1 + pause(0, 0).await % 6);
+                // On every database the outbox migration has at least 18 statements, and both together at least 29.
+                // The first kill leaves both unrecorded, so the second can hit either.
+                for statements in [18, 29] {
+                    let faults = format!("{}@{}", FaultPoint::DuringMigration, 1 + pause(0, 0).await % statements);
                     let mut child = self.child(Role::Migrator, 0, &[("FAULTS", &faults)], None);
                     child.hear_all().await;
                     self.kills += usize::from(!child.said.iter().any(|line| line == "done"));

@@ -235,7 +235,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
         if let Some(millis) = number("RETENTION") {
             relay = relay
                 .retention(Retention::For(Duration::from_millis(millis)))
-                .cleanup_config(CleanupConfig::default().every(Duration::from_millis(100)));
+                .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(100)));
         }
         // The server may be away.
         if let Ok(relay) = relay.start().await {

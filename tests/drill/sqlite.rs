@@ -63,7 +63,7 @@ fn c9_every_transaction_of_the_library_begins_as_a_writer() {
         for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
             if [".begin()", ".begin_with_config(", ".begin_with_options(", ".transaction("]
                 .iter()
-                .any(|call| line.contains(call))
+                .any(|call| line.split('`').step_by(2).any(|code| code.contains(call)))
             {
                 begins.push(format!("{}: {}", file.file_name().unwrap().to_string_lossy(), line.trim()));
             }
@@ -71,11 +71,12 @@ fn c9_every_transaction_of_the_library_begins_as_a_writer() {
     });
     begins.sort();
     let immediate =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src/store/begun.rs")).unwrap();
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src/db/transaction/guard.rs"))
+            .unwrap();
     assert!(immediate.contains("SqliteTransactionMode::Immediate"));
     // The first of these files has that function, the others savepoints.
-    const KNOWN: [&str; 4] = ["begun.rs", "tx.rs", "session.rs", "flat.rs"];
-    begins.retain(|begin| !KNOWN.iter().any(|file| begin.starts_with(file)) && !begin.contains("pace.begin()"));
+    const KNOWN: [&str; 4] = ["guard.rs", "sqlite.rs", "tx.rs", "hook_connection.rs"];
+    begins.retain(|begin| !KNOWN.iter().any(|file| begin.starts_with(file)));
     assert_eq!(begins, Vec::<String>::new());
 }
 

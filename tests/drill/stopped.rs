@@ -36,11 +36,11 @@ async fn a_stopped_holder_marks_nothing_and_says_so(db: TestDb) {
     // What was on its way is acknowledged in the moment in which the holder wakes.
     std::fs::write(&gate, "").unwrap();
     holder.signal(Signal::CONT);
-    holder.hear(|line| line.contains("lease_lost")).await;
+    holder.hear(|line| line.contains("lease lost")).await;
     let mut lanes = 1;
     holder
         .hear(|line| {
-            lanes += usize::from(line.contains("lease_lost"));
+            lanes += usize::from(line.contains("lease lost"));
             lanes == 64
         })
         .await;

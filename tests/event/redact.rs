@@ -132,7 +132,7 @@ fn asked(answer: &str, minutes: f64) -> Traveller {
 async fn what_cannot_be_emitted_is_told_without_it_and_the_table_has_all() {
     for (answer, minutes, place) in [("\0", 1.0, "`answers`"), ("s3cr3t", f64::NAN, "`minutes`")] {
         let traveller = asked(answer, minutes);
-        let told = with_causes(traveller.pending()[0].problem().unwrap());
+        let told = with_causes(traveller.pending()[0].payload_error().unwrap());
         assert!(told.contains(place), "{told}");
         assert_discreet(&[told]);
         traveller.discard();

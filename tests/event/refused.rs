@@ -59,7 +59,7 @@ fn every_odd_value_is_named_with_its_place() {
     for (what, kind, path) in oddities() {
         let mut odd = Odd::with_id(1);
         odd.emit(Found { what: what.clone() });
-        let problem = odd.pending()[0].problem().unwrap_or_else(|| panic!("{what:?} was taken"));
+        let problem = odd.pending()[0].payload_error().unwrap_or_else(|| panic!("{what:?} was taken"));
         let (found, place) = kind_and_path(problem);
         assert_eq!(found, kind, "{what:?}: {problem}");
         assert!(place == path || (kind != "Nul" && place.starts_with(path)), "{what:?}: {place}");

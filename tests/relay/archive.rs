@@ -80,7 +80,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         orders(&db, 5, 3).await;
         published_long_ago(&db).await;
-        db.run("INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, who, why) \
+        db.run("INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) \
             SELECT event_id, 'replace', '{\"by_cents\": 7}', 1, 'ada', 'because' FROM outbox_events WHERE aggregate_sequence = 3").await;
         db.run("INSERT INTO outbox_published (event_id, relay) SELECT event_id, 'r' FROM outbox_events WHERE aggregate_sequence = 1").await;
         age(&db, "outbox_published", "published_at", 2, "1 = 1").await;
@@ -111,7 +111,7 @@ each_database! {
             assert_eq!((&kept.event_type, kept.schema_version), (&event.event_type, event.version));
             assert!(kept.recorded_at < chrono::Utc::now() - HOUR);
             assert_eq!(kept.published_at.is_some(), event.sequence == 1);
-            let repair = kept.repair.as_ref().map(|repair| (repair.kind.as_str(), repair.who.as_str()));
+            let repair = kept.repair.as_ref().map(|repair| (repair.kind.as_str(), repair.actor.as_str()));
             assert_eq!(repair, (event.sequence == 3).then_some(("replace", "ada")));
         }
     }
@@ -166,7 +166,7 @@ each_database! {
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id <> '{young}'")).await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
         let shelf = Shelf::new(Mood::Good);
-        let cleanup = Cleanup::older_than(HOUR).pace(CleanupConfig::default().batch(3).rest(0)).archive(shelf.clone());
+        let cleanup = Cleanup::older_than(HOUR).config(CleanupConfig::default().batch(3).pause_factor(0)).archive(shelf.clone());
         for polls in 1..40 {
             drop_after(polls, false, cleanup.run(&db.conn)).await;
             let kept: HashSet<String> =
@@ -176,7 +176,7 @@ each_database! {
             assert!(30 - left.len() <= kept.len(), "nothing is gone that was not archived");
             let in_use = db.count("SELECT count(*) FROM outbox_cleanup_leases WHERE owner IS NOT NULL").await;
             if in_use > 0 {
-                age(&db, "outbox_cleanup_leases", "until", 1, "1 = 1").await;
+                age(&db, "outbox_cleanup_leases", "lease_until", 1, "1 = 1").await;
             }
         }
         let done = cleanup.run(&db.conn).await.unwrap();

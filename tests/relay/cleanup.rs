@@ -30,13 +30,13 @@ each_database! {
         shelf.wait_for(1).await;
         let busy = Cleanup::older_than(HOUR).run(&db.conn).await;
         assert!(matches!(busy, Err(CleanupError::Busy)), "{busy:?}");
-        age(&db, "outbox_cleanup_leases", "until", 1, "duty = 'cleanup'").await;
+        age(&db, "outbox_cleanup_leases", "lease_until", 1, "task = 'cleanup'").await;
         // Somebody else, who stops half-way.
         let other = Cleanup::older_than(HOUR).archive(Shelf::new(Mood::Refuses)).run(&db.conn).await;
         assert!(matches!(other, Err(CleanupError::Archive(_))), "{other:?}");
         shelf.gate.add_permits(1);
         let lost = sleeper.await.unwrap();
-        assert!(matches!(lost, Err(CleanupError::Lost)), "{lost:?}");
+        assert!(matches!(lost, Err(CleanupError::LeaseLost)), "{lost:?}");
         assert_eq!(db.rows("outbox_events").await, 4);
         let done = Cleanup::older_than(HOUR).run(&db.conn).await.unwrap();
         assert_eq!((done.deleted, done.kept, db.rows("outbox_events").await), (4, 0, 0));
@@ -51,9 +51,9 @@ each_database! {
         // What a relay wants counts while its lease runs.
         let relay = patient(&db.conn, Recorder::new()).retention(Retention::Forever).start().await.unwrap();
         let kept = Cleanup::older_than(HOUR).run(&db.conn).await;
-        assert!(matches!(kept, Err(CleanupError::Kept)), "{kept:?}");
+        assert!(matches!(kept, Err(CleanupError::RetainedForever)), "{kept:?}");
         relay.stop().await.unwrap();
-        let pace = CleanupConfig::default().every(HOUR);
+        let pace = CleanupConfig::default().interval(HOUR);
         let relay = patient(&db.conn, Recorder::new()).retention(Retention::For(3 * HOUR)).cleanup_config(pace).start().await.unwrap();
         relay.status().wait_for(|status| status.cleanup.passes == 1).await.unwrap();
         assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.unwrap().deleted, 0);
@@ -73,7 +73,7 @@ each_database! {
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
         // Many share one instant, as after a bulk insert.
         db.run("UPDATE outbox_events SET recorded_at = (SELECT m FROM (SELECT min(recorded_at) AS m FROM outbox_events) t)").await;
-        let done = Cleanup::older_than(HOUR).pace(CleanupConfig::default().batch(10)).run(&db.conn).await.unwrap();
+        let done = Cleanup::older_than(HOUR).config(CleanupConfig::default().batch(10)).run(&db.conn).await.unwrap();
         assert_eq!((done.deleted, done.kept), (25, 45));
         assert_eq!((db.rows("outbox_events").await, pending(&db).await), (45, 45));
     }
@@ -97,7 +97,7 @@ each_database! {
         age(&db, "outbox_events", "recorded_at", 2, "aggregate_id NOT IN ('0', '1', '2', '3')").await;
         let shelf = Shelf::new(Mood::Good);
         let pace = CleanupConfig::default().batch(8);
-        let done = Cleanup::older_than(HOUR).pace(pace).archive(shelf.clone()).run(&db.conn).await.unwrap();
+        let done = Cleanup::older_than(HOUR).config(pace).archive(shelf.clone()).run(&db.conn).await.unwrap();
         assert_eq!((done.deleted, db.rows("outbox_events").await), (36, 4));
         let kept: Vec<_> = shelf.batches().into_iter().flatten().collect();
         assert_eq!(kept.len(), 36);
@@ -161,8 +161,8 @@ each_database! {
         }
         let before: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
         let queued = pending(&db).await;
-        let pace = CleanupConfig::default().batch(random.random_range(1..200)).rest(0);
-        let done = Cleanup::older_than(4 * HOUR).pace(pace).run(&db.conn).await.unwrap();
+        let pace = CleanupConfig::default().batch(random.random_range(1..200)).pause_factor(0);
+        let done = Cleanup::older_than(4 * HOUR).config(pace).run(&db.conn).await.unwrap();
         let after: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
         let gone: HashSet<String> = before.difference(&after).cloned().collect();
         assert_eq!(gone, expected);
@@ -179,8 +179,8 @@ async fn r5_twenty_idle_relays_send_about_as_many_cleanup_statements_as_one() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
-    let pace = CleanupConfig::default().every(Duration::from_millis(400));
-    let is_ours = |sql: &&String| sql.contains("outbox_cleanup_leases") || sql.contains("AS goes");
+    let pace = CleanupConfig::default().interval(Duration::from_millis(400));
+    let is_ours = |sql: &&String| sql.contains("outbox_cleanup_leases") || sql.contains("AS deletable");
     let passes = |statements: &[String]| statements.iter().filter(|sql| sql.contains("SET owner = NULL")).count();
     let measure = async |relays: usize| {
         let mut running = Vec::new();
@@ -223,7 +223,7 @@ each_database! {
         assert_eq!(db.rows("outbox_events").await, 3);
         assert_eq!(status.borrow().cleanup.passes, 0);
         drop(relay);
-        age(&db, "outbox_cleanup_leases", "until", 1, "1 = 1").await;
+        age(&db, "outbox_cleanup_leases", "lease_until", 1, "1 = 1").await;
         let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
         relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
         relay.stop().await.unwrap();

@@ -113,7 +113,7 @@ each_database! {
         db.run("ALTER TABLE outbox_lanes RENAME TO hidden_lanes").await;
         db.run("ALTER TABLE outbox_pending RENAME TO hidden_pending").await;
         let mut status = relay.status();
-        status.wait_for(|status| status.last_error.as_deref().is_some_and(|e| e.contains("renewed"))).await.unwrap();
+        status.wait_for(|status| status.last_error.as_deref().is_some_and(|e| e.contains("renew leases"))).await.unwrap();
         status.wait_for(|status| status.last_error.as_deref().is_some_and(|e| e.contains("read"))).await.unwrap();
         db.run("ALTER TABLE hidden_lanes RENAME TO outbox_lanes").await;
         db.run("ALTER TABLE hidden_pending RENAME TO outbox_pending").await;

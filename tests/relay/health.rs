@@ -37,20 +37,20 @@ async fn a_relay_is_not_ready_while_the_broker_or_the_database_is_away() {
     until(&mut status, |health| health.ready).await;
 
     db.run("ALTER TABLE outbox_relays RENAME TO away").await;
-    assert!(until(&mut status, |health| says(health, "the database does not answer: ")).await.live);
+    assert!(until(&mut status, |health| says(health, "the database is unavailable: ")).await.live);
     db.run("ALTER TABLE away RENAME TO outbox_relays").await;
     until(&mut status, |health| health.ready).await;
 
     // A right that an upgrade has forgotten: leases are renewed, and nothing is published.
     db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
     orders(&db, 1, 1).await;
-    assert!(until(&mut status, |health| says(health, "the database refuses what the relay asks: ")).await.live);
+    assert!(until(&mut status, |health| says(health, "database operations are failing: ")).await.live);
     db.run("ALTER TABLE away RENAME TO outbox_repairs").await;
     until(&mut status, |health| health.ready).await;
 
     relay.stop().await.unwrap();
     let ended = until(&mut status, |health| !health.live).await;
-    assert_eq!(ended.reason.as_deref(), Some("the relay has ended"));
+    assert_eq!(ended.reason.as_deref(), Some("the relay has stopped"));
 }
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn a_relay_whose_lanes_have_gone_meanwhile_is_well_again() {
     let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
     let mut status = relay.status();
     db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
-    until(&mut status, |health| says(health, "the database refuses what the relay asks: ")).await;
+    until(&mut status, |health| says(health, "database operations are failing: ")).await;
     // Nothing is left that it could read and find right.
     db.run(
         "UPDATE outbox_lanes SET fence = fence + 1, claimed_by = 'another', claim_until = now() + interval '1 hour'",

@@ -268,6 +268,29 @@ async fn a_notifier_without_a_database_harms_no_save_and_mends() {
     notifier.stop().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn commit_before_notifier_is_first_polled_is_notified() {
+    let db = postgres().await;
+    let mut notifications = listener(&db, &channel(&db).await).await;
+    // Connections opened on the notifier's runtime stop working when it shuts down, so keep them out of `db.conn`.
+    let pool = Database::connect(db.url.as_str()).await.unwrap();
+    // A current-thread runtime does not poll its tasks until `block_on` is called.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let notifier = {
+        let _context = runtime.enter();
+        Notifier::start(&pool).unwrap()
+    };
+    let status = notifier.status();
+
+    Order::place(1).save(&db.conn).await.unwrap();
+    tokio::task::spawn_blocking(move || runtime.block_on(notifier.stop())).await.unwrap().unwrap();
+
+    let status = status.borrow().clone();
+    assert!(status.sent >= 1, "{status:?}");
+    assert_eq!(hear(&mut notifications).await, "committed");
+}
+
 /// N4: nothing arrives, whatever the reason.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]

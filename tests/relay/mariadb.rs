@@ -11,11 +11,13 @@ use crate::{
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-/// As the relay runs it, for this many lanes.
-fn claim(most: i64) -> Statement {
-    let text = include_str!("../../outbox-runtime/src/store/dialect/mysql/claim.sql");
-    let text = text.replace("?1", &most.to_string()).replace("?2", "'[]'");
-    Statement::from_string(DbBackend::MySql, text)
+/// Captures the statement with which a relay selects lanes, and changes its limit to 20.
+async fn claim_statement(db: &TestDb) -> Statement {
+    let (pool, statements) = db.connect_recording().await;
+    quick(&pool, Recorder::new()).start().await.unwrap().stop().await.unwrap();
+    let mut claim = statements.try_iter().find(|statement| statement.sql.contains("SKIP LOCKED")).unwrap();
+    *claim.values.as_mut().unwrap().0.last_mut().unwrap() = 20.into();
+    claim
 }
 
 /// C4: where the order comes from a sort and not from an index, the first worker locks every candidate.
@@ -23,18 +25,19 @@ fn claim(most: i64) -> Statement {
 #[ignore = "requires MariaDB"]
 async fn c4_a_second_worker_gets_the_lanes_that_the_first_left() {
     let db = TestDb::new(Kind::MariaDb).await;
-    let plan = Statement::from_string(DbBackend::MySql, format!("EXPLAIN {}", claim(20).sql));
+    let claim = claim_statement(&db).await;
+    let plan = Statement::from_string(DbBackend::MySql, format!("EXPLAIN {claim}"));
     for row in db.conn.query_all_raw(plan).await.unwrap() {
         let extra: String = row.try_get("", "Extra").unwrap();
         assert!(!extra.contains("filesort") && !extra.contains("temporary"), "{extra}");
     }
-    let lanes = async |tx: &sea_orm::DatabaseTransaction, most| -> Vec<i16> {
-        let rows = tx.query_all_raw(claim(most)).await.unwrap();
+    let lanes = async |tx: &sea_orm::DatabaseTransaction| -> Vec<i16> {
+        let rows = tx.query_all_raw(claim.clone()).await.unwrap();
         rows.iter().map(|row| row.try_get("", "lane").unwrap()).collect()
     };
     let (one, other) = (db.conn.begin().await.unwrap(), db.conn.begin().await.unwrap());
-    assert_eq!(lanes(&one, 20).await, (0..20).collect::<Vec<_>>());
-    assert_eq!(lanes(&other, 20).await, (20..40).collect::<Vec<_>>());
+    assert_eq!(lanes(&one).await, (0..20).collect::<Vec<_>>());
+    assert_eq!(lanes(&other).await, (20..40).collect::<Vec<_>>());
     one.rollback().await.unwrap();
     other.rollback().await.unwrap();
 }

@@ -107,7 +107,7 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
     published_long_ago(&db).await;
     let shelf = Shelf::new(Mood::Refuses);
     // One pass, which fails; the next is not due before the end.
-    let slowly = CleanupConfig::default().every(HOUR);
+    let slowly = CleanupConfig::default().interval(HOUR);
     let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(slowly).archive(shelf);
     let relay = relay.start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap();

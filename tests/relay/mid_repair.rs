@@ -125,7 +125,7 @@ each_database! {
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
         relay.stop().await.unwrap();
-        assert_eq!(db.texts("SELECT who FROM outbox_repairs WHERE kind = 'replace'").await, ["ada"]);
+        assert_eq!(db.texts("SELECT actor FROM outbox_repairs WHERE kind = 'replace'").await, ["ada"]);
     }
 }
 
@@ -156,7 +156,8 @@ each_database! {
         let mut order = Order::place(0);
         (1..40).for_each(|by| order.raise(by));
         order.save(&db.conn).await.unwrap();
-        let insert = "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, who, why) SELECT event_id,";
+        let insert =
+            "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) SELECT event_id,";
         for sequence in [2, 33] {
             let sql = format!("{insert} 'replace', '{{\"by_cents\": 0}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = {sequence}");
             db.run(&sql).await;

@@ -13,6 +13,7 @@ mod idle;
 mod lease;
 mod listen;
 mod load;
+mod lost_claim;
 mod mariadb;
 pub mod metrics;
 mod mid_repair;

@@ -120,7 +120,7 @@ each_database! {
         let open = left_open(&db, ids[7]).await;
         let relay = quick(&db.conn, Recorder::new())
             .retention(Retention::For(Duration::from_hours(1)))
-            .cleanup_config(CleanupConfig::default().batch(7).every(Duration::from_millis(50)))
+            .cleanup_config(CleanupConfig::default().batch(7).interval(Duration::from_millis(50)))
             .start();
         let relay = soon("start", relay).await.unwrap();
         soon("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;

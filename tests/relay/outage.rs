@@ -157,7 +157,7 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.paused_routes == 1).await.unwrap();
-        assert!(status.borrow().last_error.as_deref().unwrap().contains("counts as an outage"));
+        assert!(status.borrow().last_error.as_deref().unwrap().contains("indicate an outage"));
         // Those before it looked like an outage were taken at their word.
         status.wait_for(|status| status.quarantined == 4).await.unwrap();
         assert_eq!(db.rows("outbox_holds").await, 4);

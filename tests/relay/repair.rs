@@ -66,7 +66,7 @@ each_database! {
         relay.stop().await.unwrap();
         let original = db.texts("SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_sequence = 14").await;
         assert_eq!(serde_json::from_str::<serde_json::Value>(&original[0]).unwrap(), json!({ "by_cents": 13 }));
-        assert_eq!(db.texts("SELECT who FROM outbox_repairs").await, ["ada"]);
+        assert_eq!(db.texts("SELECT actor FROM outbox_repairs").await, ["ada"]);
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
     }
 }
@@ -88,7 +88,7 @@ each_database! {
         assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
         for (who, kind, why) in [("ada", "replace", BY.why), ("bob", "skip", "twice unlucky")] {
             let noted = format!(
-                "SELECT count(*) FROM outbox_audit WHERE who = '{who}' AND kind = '{kind}' AND why = '{why}' \
+                "SELECT count(*) FROM outbox_audit WHERE actor = '{who}' AND kind = '{kind}' AND reason = '{why}' \
                    AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
                    AND aggregate_id = '{id}' AND aggregate_sequence = 14"
             );

@@ -21,7 +21,7 @@ pub const HOUR: Duration = Duration::from_hours(1);
 
 /// Passes follow each other without delay.
 pub fn soon() -> CleanupConfig {
-    CleanupConfig::default().every(Duration::from_millis(20)).rest(0)
+    CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0)
 }
 
 pub fn keeping<P: Publisher>(db: &TestDb, publisher: P, retention: Retention) -> RelayBuilder<P> {
@@ -83,7 +83,7 @@ each_database! {
         relay.stop().await.unwrap();
         assert_eq!(db.rows("outbox_events").await, 4);
         orders(&db, 1, 1).await;
-        db.run("INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, who, why) \
+        db.run("INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) \
             SELECT e.event_id, 'replace', '{\"total_cents\": 7}', 1, 'ada', 'because' FROM outbox_events e JOIN outbox_pending p ON p.event_id = e.event_id").await;
         let relay = keeping(&db, Recorder::new(), Retention::None).start().await.unwrap();
         let mut status = relay.status();
@@ -107,8 +107,8 @@ each_database! {
         age(&db, "outbox_events", "recorded_at", 2, &which).await;
         status.wait_for(|status| status.cleanup.deleted == 4).await.unwrap();
         let shown = cleaned(&mut status).await.cleanup;
-        assert_eq!((shown.deleted, shown.kept, shown.is_kept_by_another), (4, 0, false));
-        assert!(shown.last_pass.is_some() && shown.last_error.is_none());
+        assert_eq!((shown.deleted, shown.kept, shown.retained_forever), (4, 0, false));
+        assert!(shown.last_pass_duration.is_some() && shown.last_error.is_none());
         relay.stop().await.unwrap();
         assert_eq!(db.rows("outbox_events").await, 8);
         assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_events WHERE {which}")).await, 0);
@@ -189,7 +189,7 @@ each_database! {
         assert_eq!((db.rows("outbox_events").await, pending(&db).await), (40, 0), "none of them has deleted a log row");
         age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
         for relay in [&day, &none] {
-            relay.status().wait_for(|status| status.cleanup.is_kept_by_another).await.unwrap();
+            relay.status().wait_for(|status| status.cleanup.retained_forever).await.unwrap();
         }
         assert_eq!(db.rows("outbox_events").await, 40);
         forever.stop().await.unwrap();

@@ -38,7 +38,7 @@ each_database! {
         gated.let_through(6);
         let mut status = relay.status();
         let failed = |what: &'static str| move |status: &outbox_runtime::RelayStatus| status.last_error.as_deref().is_some_and(|error| error.contains(what));
-        soon("a failed mark", status.wait_for(failed("marked"))).await.unwrap();
+        soon("a failed mark", status.wait_for(failed("complete"))).await.unwrap();
         db.run("ALTER TABLE hidden_lanes RENAME TO outbox_lanes").await;
         soon("marks", status.wait_for(|status| status.published == 6)).await.unwrap();
         soon("stop", relay.stop()).await.unwrap();

@@ -31,7 +31,7 @@ each_database! {
         builder().publish_timeout(Duration::from_millis(7_999)).start().await.unwrap().stop().await.unwrap();
         refused(Relay::builder(db.conn.clone(), Patient).lease(Duration::from_millis(99)).start().await.unwrap_err());
         let too_long = Relay::builder(db.conn.clone(), Recorder::new()).lease(Duration::MAX).start().await.unwrap_err();
-        assert!(refused(too_long).contains("a day is the longest"));
+        assert!(refused(too_long).contains("maximum of one day"));
         refused(Relay::builder(db.conn.clone(), Patient).relay_id("").start().await.unwrap_err());
     }
 }
@@ -40,7 +40,7 @@ each_database! {
     async fn another_number_of_lanes_is_refused(db: TestDb) {
         let relay = Relay::builder(db.conn.clone(), Recorder::new());
         let error = relay.clone().expect_lanes(16).start().await.unwrap_err().to_string();
-        assert!(error.contains("64 lanes, 16 were expected"), "{error}");
+        assert!(error.contains("expected 16 lanes, but the outbox was created with 64"), "{error}");
         relay.expect_lanes(64).start().await.unwrap().stop().await.unwrap();
     }
 }

@@ -2,7 +2,8 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized model features benchmarks plain)
+FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized simulation model
+  features benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -154,11 +155,17 @@ stage_randomized() {
   nextest 'test(/^end_to_end::invariants|^aggregate::model|^relay::cleanup::of_random/)' --stress-count 10
 }
 
+# The `unit` stage runs the first 1,000 of these seeds.
+stage_simulation() {
+  OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
+    cargo test --quiet --release --locked -p outbox-runtime --lib relay::simulation::invariants -- --nocapture
+}
+
 stage_model() { nextest "$MODEL" --profile full; }
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
-  for features in {sqlite,postgres,mysql}{,\,tracing} sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http}; do
+  for features in sqlite postgres mysql sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http}; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
   done

@@ -35,9 +35,15 @@ async fn s5_a_row_with_a_text_key_is_saved_once_and_said_to_be() {
 async fn s13_no_statement_of_ours_says_returning() {
     let db = TestDb::new(Kind::MariaDb).await;
     assert!(!db.conn.support_returning());
-    let dialect = include_str!("../../outbox-runtime/src/store/dialect/mysql.rs");
-    let statements = dialect.lines().filter(|line| !line.trim_start().starts_with("//"));
-    assert_eq!(statements.filter(|line| line.contains("RETURNING")).count(), 0);
+    fixtures::create_tables(&db).await;
+    let (pool, statements) = db.connect_recording().await;
+    Customer::register("ana").save(&pool).await.unwrap();
+    save_all(&mut ["bob", "eve"].map(Customer::register), &pool).await.unwrap();
+    let relay = crate::relay::quick(&pool, crate::support::publisher::Recorder::new()).start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    let sql: String = statements.try_iter().map(|statement| statement.sql).collect();
+    assert!(sql.contains("outbox_sequences") && sql.contains("DELETE") && !sql.contains("RETURNING"), "{sql}");
 }
 
 /// S16: of many rows inserted at once one database tells the first key, another the last.

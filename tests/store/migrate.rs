@@ -107,7 +107,8 @@ each_database! {
         WithLanes::<64>::down(&db.conn, None).await.unwrap();
         assert!(ours(&db).await.iter().all(|table| !table.starts_with("outbox") && !table.starts_with("consumer")));
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
-        assert!(made.iter().all(|table| made.contains(table)));
+        let recreated = ours(&db).await;
+        assert!(made.iter().all(|table| recreated.contains(table)), "{recreated:?}");
         assert_eq!(db.stored("outbox_lanes").await, [64, 0, 0, 0]);
     }
 }
@@ -210,4 +211,18 @@ async fn every_migration_can_be_repeated_on_mariadb() {
         }
     }
     assert!(ours(&db).await.is_empty());
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn rerun_with_another_lane_count_keeps_lanes_consistent_on_mariadb() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    let manager = SchemaManager::new(&db.conn);
+    // Simulate a crash after the lanes were inserted. The first run that completes fixes the count.
+    db.run("DELETE FROM outbox_meta").await;
+    for lanes in [16, 32, 8] {
+        outbox_migrations(lanes)[0].up(&manager).await.unwrap();
+        assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, 16);
+        assert_eq!(db.rows("outbox_lanes").await, 16);
+    }
 }

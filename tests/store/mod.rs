@@ -4,4 +4,5 @@ mod lanes;
 mod log;
 mod mariadb;
 mod migrate;
+mod schema_version;
 mod upgrade;

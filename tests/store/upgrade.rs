@@ -1,6 +1,6 @@
-//! A database that an earlier version made and left in the middle of its work.
+//! Upgrades a database that version 0.1.0 left with unfinished work.
 //!
-//! The rows are written by SQL that never changes, as those versions wrote them.
+//! The fixture uses plain SQL in the 0.1.0 format. Do not adapt it to later schemas.
 
 use std::time::Duration;
 
@@ -11,31 +11,23 @@ use crate::{
     drill::until,
     fixtures::order::OrderEvent,
     relay::quick,
-    support::{Kind, TestDb, publisher::Recorder},
+    support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
-/// In the order of the list.
-struct Listed;
-impl MigratorTrait for Listed {
+/// Runs only the migrations released in 0.1.0.
+struct FirstRelease;
+impl MigratorTrait for FirstRelease {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        migrations()
+        let names = ["m20261201_000001_outbox_v1", "m20261201_000002_inbox_v1"];
+        migrations().into_iter().filter(|migration| names.contains(&migration.name())).collect()
     }
 }
 
-/// In the order in which they were added to it.
-struct Dated;
-impl MigratorTrait for Dated {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        let mut all = migrations();
-        all.sort_by_key(|migration| migration.name().to_owned());
-        all
-    }
-}
-
-/// One event: its number among all, its aggregate, its sequence, whether it is pending, and whether it is flagged.
+/// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
 struct Row(u32, &'static str, i64, bool, bool);
 
-/// `plain` is pending, `late` due by its schedule, `failing` is tried again, `poison` in quarantine, `going` half let go.
+/// `plain` is pending, `late` is scheduled and due, `failing` is being retried, `poison` is quarantined, and `going` is
+/// partly released.
 const EVENTS: [Row; 14] = [
     Row(1, "plain", 1, false, false),
     Row(2, "plain", 2, true, false),
@@ -68,14 +60,16 @@ async fn write_outbox(db: &TestDb) {
         db.run(&format!(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                schema_version, payload, headers, occurred_at) \
-             VALUES ('{id}', 'order', '{aggregate}', {sequence}, 'order.raised', 1, '{{\"by_cents\": {sequence}}}', '{{}}', {at})"
+             VALUES ('{id}', 'order', '{aggregate}', {sequence}, 'order.raised', 1, \
+               '{{\"by_cents\": {sequence}}}', '{{}}', {at})"
         ))
         .await;
         if is_pending {
             let lane = lane_of("order", aggregate, 64).unwrap();
             let available = if number == 4 { at } else { "NULL" };
             db.run(&format!(
-                "INSERT INTO outbox_pending (lane, event_id, available_at, held) VALUES ({lane}, '{id}', {available}, {})",
+                "INSERT INTO outbox_pending (lane, event_id, available_at, held) \
+                 VALUES ({lane}, '{id}', {available}, {})",
                 yes(is_held)
             ))
             .await;
@@ -121,15 +115,15 @@ async fn write_inbox(db: &TestDb) {
     db.run("INSERT INTO consumer_positions VALUES ('billing', 'order', 'parked', 0)").await;
 }
 
-async fn drain_outbox(db: &TestDb, made_by: &str) {
+async fn drain_outbox(db: &TestDb) {
     let recorder = Recorder::new();
     let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
     // All but the two in quarantine.
     recorder.wait_for(10).await;
     until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 2).await;
-    assert_eq!(recorder.sequences("poison"), Vec::<i64>::new(), "{made_by}");
+    assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
     let quarantined = quarantine::list(&db.conn, None, 10).await.unwrap();
-    assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)), "{made_by}");
+    assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
     quarantine::retry(&db.conn, quarantined[0].event_id).await.unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
@@ -139,74 +133,38 @@ async fn drain_outbox(db: &TestDb, made_by: &str) {
         ("poison", vec![1, 2]),
         ("going", vec![2, 3, 4]),
     ] {
-        assert_eq!(recorder.sequences(aggregate), expected, "{aggregate} of {made_by}");
+        assert_eq!(recorder.sequences(aggregate), expected, "{aggregate}");
     }
-    assert_eq!(recorder.log().len(), 12, "{made_by}");
+    assert_eq!(recorder.log().len(), 12);
     until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_holds", |holds| holds == 0).await;
     until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
     relay.stop().await.unwrap();
 }
 
-async fn drain_inbox(db: &TestDb, made_by: &str) {
+async fn drain_inbox(db: &TestDb) {
     let bus = LocalBus::new(["billing"]).unwrap();
-    let (heard, mut hears) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .retries(RetryPolicy::default().delays(Duration::from_millis(5), Duration::from_millis(50)))
         .on(async move |_: OrderEvent, delivery: Delivery, _: &Tx| {
-            heard.send(delivery.aggregate_sequence()).unwrap();
+            sender.send(delivery.aggregate_sequence()).unwrap();
             Ok(())
         });
     let source = bus.source("billing").unwrap();
     let running = tokio::spawn(consumer.run(source));
-    assert_eq!((hears.recv().await, hears.recv().await), (Some(1), Some(2)), "{made_by}");
+    assert_eq!((received.recv().await, received.recv().await), (Some(1), Some(2)));
     until(db, Duration::from_secs(20), "SELECT count(*) FROM consumer_parked", |parked| parked == 0).await;
     running.abort();
 }
 
-async fn every_earlier_version_is_drained<M: MigratorTrait>(kind: Kind) {
-    let all = M::migrations().len();
-    for applied in 1..=all {
+each_database! {
+    async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        M::up(&db.conn, Some(u32::try_from(applied).unwrap())).await.unwrap();
-        let names: Vec<String> = M::migrations().iter().take(applied).map(|one| one.name().to_owned()).collect();
-        let (made_by, has) = (names.join(", "), |part: &str| names.iter().any(|name| name.ends_with(part)));
-        let (has_outbox, has_inbox) = (has("_outbox"), has("_000002_inbox"));
-        if has_outbox {
-            write_outbox(&db).await;
-        }
-        if has_inbox {
-            write_inbox(&db).await;
-        }
-        // The list of today, whatever order the database was made in.
-        Listed::up(&db.conn, None).await.unwrap();
-        if has_outbox {
-            drain_outbox(&db, &made_by).await;
-        }
-        if has_inbox {
-            drain_inbox(&db, &made_by).await;
-        }
+        FirstRelease::up(&db.conn, None).await.unwrap();
+        write_outbox(&db).await;
+        write_inbox(&db).await;
+        db.migrate().await;
+        drain_outbox(&db).await;
+        drain_inbox(&db).await;
     }
-}
-
-/// Both orders: the list is grouped by side, the dates are those of the releases.
-async fn both_orders(kind: Kind) {
-    every_earlier_version_is_drained::<Listed>(kind).await;
-    every_earlier_version_is_drained::<Dated>(kind).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_earlier_version_migrates_and_is_drained_on_sqlite() {
-    both_orders(Kind::Sqlite).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires PostgreSQL"]
-async fn every_earlier_version_migrates_and_is_drained_on_postgres() {
-    both_orders(Kind::Postgres).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "requires MariaDB"]
-async fn every_earlier_version_migrates_and_is_drained_on_mariadb() {
-    both_orders(Kind::MariaDb).await;
 }

@@ -30,6 +30,8 @@ pub struct Wiretap {
     kept: watch::Sender<Option<String>>,
     /// How many answers were kept back.
     answers: watch::Sender<usize>,
+    /// Makes the next withheld reply close its connection instead of being delivered.
+    loses_reply: Arc<AtomicBool>,
 }
 
 impl Wiretap {
@@ -44,7 +46,9 @@ impl Wiretap {
             blocked: Arc::default(),
             kept: watch::Sender::new(None),
             answers: watch::Sender::new(0),
+            loses_reply: Arc::default(),
         };
+        let loses_reply = Arc::clone(&tap.loses_reply);
         let (statements, heard, frozen) = (Arc::clone(&tap.statements), tap.heard.clone(), tap.frozen.clone());
         let (blocked, kept, answers) = (Arc::clone(&tap.blocked), tap.kept.clone(), tap.answers.clone());
         tokio::spawn(async move {
@@ -55,7 +59,7 @@ impl Wiretap {
                 let (mut cut, mut cut_too) = (frozen.subscribe(), frozen.subscribe());
                 let is_kept = Arc::new(AtomicBool::new(false));
                 let (keeps, mut kept, answers) = (Arc::clone(&is_kept), kept.subscribe(), answers.clone());
-                let keep_patterns = kept.clone();
+                let (keep_patterns, loses_reply) = (kept.clone(), Arc::clone(&loses_reply));
                 let answering = async move {
                     let mut chunk = vec![0; 65_536];
                     loop {
@@ -64,6 +68,9 @@ impl Wiretap {
                             answers.send_modify(|answers| *answers += 1);
                             drop(kept.wait_for(Option::is_none).await);
                             keeps.store(false, Ordering::SeqCst);
+                            if loses_reply.swap(false, Ordering::SeqCst) {
+                                break;
+                            }
                         }
                         if read == 0 || to_client.write_all(&chunk[..read]).await.is_err() {
                             break;
@@ -138,6 +145,12 @@ impl Wiretap {
     /// Answers to statements with `pattern` in them stay here. `None`: what was kept goes on.
     pub fn keep_answers(&self, pattern: Option<&str>) {
         self.kept.send_replace(pattern.map(str::to_owned));
+    }
+
+    /// Closes the connection whose reply is being withheld, and stops withholding replies.
+    pub fn lose_reply(&self) {
+        self.loses_reply.store(true, Ordering::SeqCst);
+        self.keep_answers(None);
     }
 
     /// Returns when so many answers were kept back since the start.

@@ -85,10 +85,10 @@ fn events_are_listed() {
 
 #[test]
 fn types_of_events_are_compared() {
-    use outbox_runtime::__private::{same_text, share_a_name};
-    assert!(same_text("a.b", "a.b"));
+    use outbox_runtime::__private::{same_name, share_a_name};
+    assert!(same_name("a.b", "a.b"));
     for (a, b) in [("a", "b"), ("a.b", "a.c"), ("a", "ab"), ("ab", "a"), ("", "a"), ("a", ""), ("", "")] {
-        assert!(!same_text(a, b), "{a} {b}");
+        assert!(!same_name(a, b), "{a} {b}");
     }
     assert!(share_a_name("a", &["x"], "a", &[]));
     assert!(share_a_name("a", &["x", "b"], "b", &[]));

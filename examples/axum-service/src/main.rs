@@ -75,7 +75,7 @@ impl From<IdempotencyError> for Problem {
             IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
             IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
             // A repeat would fare the same.
-            IdempotencyError::TooLarge { .. } | IdempotencyError::Answer { .. } | IdempotencyError::Changed { .. } => {
+            IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
             _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key

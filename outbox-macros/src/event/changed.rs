@@ -53,7 +53,7 @@ pub(super) struct Removed {
     pub(super) attributes: Vec<Attribute>,
     pub(super) field: Ident,
     pub(super) ty: Type,
-    /// SignalCounters by `redact`.
+    /// Set by `redact`.
     pub(super) is_redacted: bool,
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use sea_orm::DatabaseConnection;
 
-use crate::{db::StoreError, store::stats::backlog::waiting};
+use crate::{db::StoreError, store::stats::backlog::measure};
 
 /// What has not been published.
 ///
@@ -66,16 +66,16 @@ pub struct Backlog {
 /// }
 /// ```
 pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
-    let waiting = waiting(db).await?;
+    let stats = measure(db).await?;
     Ok(Backlog {
-        pending: waiting.pending,
-        is_estimated: waiting.is_estimated,
-        lanes: waiting.lanes,
-        oldest: waiting.oldest.values().max().copied(),
-        oldest_free: waiting.oldest_free,
-        oldest_by_type: waiting.oldest,
-        held: waiting.held,
-        scheduled: waiting.scheduled,
-        quarantined: waiting.quarantined,
+        pending: stats.pending,
+        is_estimated: stats.is_estimated,
+        lanes: stats.lanes,
+        oldest: stats.oldest_by_type.values().max().copied(),
+        oldest_free: stats.oldest_ready,
+        oldest_by_type: stats.oldest_by_type,
+        held: stats.held,
+        scheduled: stats.scheduled,
+        quarantined: stats.quarantined,
     })
 }

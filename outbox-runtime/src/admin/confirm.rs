@@ -9,9 +9,8 @@ use uuid::Uuid;
 use crate::{
     backoff::Backoff,
     db::StoreError,
-    notify::signal::Awaited,
-    relay::until_published,
-    store::outbox::confirm::{Standing, standing},
+    notify::signal::PublishWaiter,
+    store::outbox::log::{PublicationState, publication_state},
 };
 
 /// What is known of an event's publication.
@@ -63,22 +62,22 @@ pub async fn published(db: &DatabaseConnection, event_id: Uuid, timeout: Duratio
     // A deadline past the end of time is none.
     let deadline = Instant::now().checked_add(timeout);
     // Before the first look, so that nothing falls between look and wait.
-    let awaited = Awaited::new(event_id);
+    let waiter = PublishWaiter::new(event_id);
     let mut waits = Backoff::new(FIRST_LOOK, LAST_LOOK);
     let mut was_pending = false;
     loop {
-        match standing(db, event_id).await? {
-            Standing::Published => return Ok(Publication::Published),
+        match publication_state(db, event_id).await? {
+            PublicationState::Published => return Ok(Publication::Published),
             // Only its acknowledgement takes an event that was pending out of the queue.
-            Standing::Absent if was_pending => return Ok(Publication::Published),
-            Standing::Absent => return Ok(Publication::Unknown),
-            Standing::Pending => was_pending = true,
+            PublicationState::Absent if was_pending => return Ok(Publication::Published),
+            PublicationState::Absent => return Ok(Publication::Unknown),
+            PublicationState::Pending => was_pending = true,
         }
         let left = deadline.map_or(LAST_LOOK, |deadline| deadline.saturating_duration_since(Instant::now()));
         if left.is_zero() {
             return Ok(Publication::NotYet);
         }
-        until_published(&awaited, waits.next().min(left)).await;
+        let _ = tokio::time::timeout(waits.next().min(left), waiter.wait()).await;
     }
 }
 

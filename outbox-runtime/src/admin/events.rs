@@ -18,13 +18,13 @@ use uuid::Uuid;
 
 use crate::{
     db::StoreError,
-    retention::ArchivedEvent,
     store::{
+        cleanup::archive::{self, ArchivedEvent},
         outbox::{
             log,
-            log::{StatusRow, Wanted},
+            log::{StatusFilter, StatusRow},
         },
-        stats::survey,
+        stats::overview,
     },
 };
 
@@ -131,17 +131,16 @@ pub struct Find<'f> {
 /// # Errors
 /// [`StoreError`] if the database cannot be asked.
 pub async fn list(db: &DatabaseConnection, find: &Find<'_>, most: u32) -> Result<Vec<LoggedEvent>, StoreError> {
-    let owned = |text: Option<&str>| text.map(str::to_owned);
-    let wanted = Wanted {
-        aggregate_type: owned(find.aggregate_type),
-        aggregate_id: owned(find.aggregate_id),
-        event_type: owned(find.event_type),
-        is_unpublished: find.only_unpublished || find.state.is_some_and(|state| *state != EventState::Published),
+    let filter = StatusFilter {
+        aggregate_type: find.aggregate_type,
+        aggregate_id: find.aggregate_id,
+        event_type: find.event_type,
+        only_unpublished: find.only_unpublished || find.state.is_some_and(|state| *state != EventState::Published),
         state: find.state.map(ToString::to_string),
-        behind: find.behind,
-        most,
+        after: find.behind,
+        limit: most,
     };
-    let mut events: Vec<LoggedEvent> = log::list(db, &wanted).await?.into_iter().map(LoggedEvent::from).collect();
+    let mut events: Vec<LoggedEvent> = log::list(db, &filter).await?.into_iter().map(LoggedEvent::from).collect();
     forget_the_dead(db, &mut events).await?;
     Ok(events)
 }
@@ -149,8 +148,8 @@ pub async fn list(db: &DatabaseConnection, find: &Find<'_>, most: u32) -> Result
 /// A lane keeps the name of a relay that was killed until another claims it.
 async fn forget_the_dead(db: &DatabaseConnection, events: &mut [LoggedEvent]) -> Result<(), StoreError> {
     if events.iter().any(|event| event.relay.is_some()) {
-        let relays = survey::heartbeats(db).await?;
-        let is_alive = |name: &String| relays.iter().any(|relay| relay.fresh_ms > 0 && relay.relay == *name);
+        let relays = overview::heartbeats(db).await?;
+        let is_alive = |name: &String| relays.iter().any(|relay| relay.expires_in_ms > 0 && relay.relay == *name);
         for event in events {
             event.relay = event.relay.take().filter(is_alive);
         }
@@ -172,7 +171,14 @@ async fn forget_the_dead(db: &DatabaseConnection, events: &mut [LoggedEvent]) ->
 /// }
 /// ```
 pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(LoggedEvent, ArchivedEvent)>, StoreError> {
-    let Some((row, stored)) = log::find(db, event_id).await? else { return Ok(None) };
+    let Some(row) = log::find(db, event_id).await? else { return Ok(None) };
+    let (events, error) = archive::load(db, &[event_id]).await?;
+    let stored = match (events.into_iter().next(), error) {
+        (Some(stored), _) => stored,
+        (None, Some(found)) => return Err(StoreError::Corrupt { table: "outbox_events", found }),
+        // Cleanup deleted the event between the two queries.
+        (None, None) => return Ok(None),
+    };
     let mut event = LoggedEvent::from(row);
     forget_the_dead(db, std::slice::from_mut(&mut event)).await?;
     Ok(Some((event, stored)))

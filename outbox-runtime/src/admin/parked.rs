@@ -28,11 +28,8 @@ use super::quarantine::{By, RepairError, current_json, same_type};
 use crate::{
     event::{DomainEvent, Envelope, EventContext, SKIPPED_EVENT, redacted, to_checked_value, to_payload},
     store::{
-        inbox::{
-            parked,
-            parked::{NotOpened, ParkedRepair, ParkedRow},
-        },
-        outbox::holds::SKIP_MARKER_VERSION,
+        inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
+        outbox::repair::SKIP_MARKER_VERSION,
     },
 };
 
@@ -139,7 +136,7 @@ pub async fn list(
     after: Option<Uuid>,
     most: u32,
 ) -> Result<Vec<ParkedEvent>, RepairError> {
-    Ok(parked::list(db, consumer, after, most).await?.into_iter().map(ParkedEvent::from).collect())
+    Ok(repair::list(db, consumer, after, most).await?.into_iter().map(ParkedEvent::from).collect())
 }
 
 /// Hands the event to the handler again as it is, with all attempts before it.
@@ -149,8 +146,8 @@ pub async fn list(
 /// [`RepairError::BeingRebuilt`], [`RepairError::Store`].
 pub async fn retry(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<(), RepairError> {
     let held = open(db, consumer, event_id).await?;
-    if let Err(error) = applicable(&held.row, held.mark) {
-        held.give_up().await?;
+    if let Err(error) = applicable(held.row(), held.position()) {
+        held.rollback().await?;
         return Err(error);
     }
     Ok(held.retry().await?)
@@ -165,7 +162,7 @@ pub async fn retry_all(
     consumer: &str,
     aggregate_type: Option<&str>,
 ) -> Result<u64, RepairError> {
-    Ok(parked::retry_all(db, consumer, aggregate_type).await?)
+    Ok(repair::retry_all(db, consumer, aggregate_type).await?)
 }
 
 /// Hands `event` to the handler in the place of the payload that was delivered, with the same id and sequence.
@@ -225,12 +222,12 @@ pub async fn skip(db: &DatabaseConnection, consumer: &str, event_id: Uuid, by: B
     by.check()?;
     let held = open(db, consumer, event_id).await?;
     if let Err(error) = skippable(&held).await {
-        held.give_up().await?;
+        held.rollback().await?;
         return Err(error);
     }
-    let marker = marker(&held.row, by.why);
-    if held.row.aggregate_sequence <= held.mark || held.has_twin().await? {
-        return Ok(held.take_away(&marker, by.who, by.why).await?);
+    let marker = marker(held.row(), by.why);
+    if held.row().aggregate_sequence <= held.position() || held.has_duplicate_sequence().await? {
+        return Ok(held.discard(&marker, by.who, by.why).await?);
     }
     Ok(held.replace("skip", &marker, by.who, by.why).await?)
 }
@@ -250,18 +247,18 @@ pub async fn accept_gap(
     by.check()?;
     let held = open(db, consumer, event_id).await?;
     if let Err(error) = has_gap(&held, consumer).await {
-        held.give_up().await?;
+        held.rollback().await?;
         return Err(error);
     }
     Ok(held.accept_gap(by.who, by.why).await?)
 }
 
 async fn has_gap(held: &ParkedRepair, consumer: &str) -> Result<(), RepairError> {
-    let event_id = held.row.event_id;
-    if held.row.aggregate_sequence <= held.mark.saturating_add(1) {
+    let event_id = held.row().event_id;
+    if held.row().aggregate_sequence <= held.position().saturating_add(1) {
         return Err(RepairError::NoGap(event_id));
     }
-    if !held.is_first().await? {
+    if !held.is_head().await? {
         return Err(RepairError::NotParked { consumer: consumer.to_owned(), event_id });
     }
     Ok(())
@@ -278,11 +275,15 @@ fn applicable(row: &ParkedRow, mark: i64) -> Result<(), RepairError> {
 
 /// A marker would wait for what is missing as the event does, which would be given up for nothing.
 async fn skippable(held: &ParkedRepair) -> Result<(), RepairError> {
-    let (event_id, missing) = (held.row.event_id, held.mark.saturating_add(1));
+    let (event_id, missing) = (held.row().event_id, held.position().saturating_add(1));
     // `OrderPolicy::Reject` quarantines it at once, untried.
-    let is_rejected = held.row.reason == QUARANTINED && held.row.attempts == 0 && held.row.envelope.is_ok();
-    let waits = held.row.reason == GAP || is_rejected;
-    if waits && held.row.aggregate_sequence > missing && held.is_first().await? && !held.has_twin().await? {
+    let is_rejected = held.row().reason == QUARANTINED && held.row().attempts == 0 && held.row().envelope.is_ok();
+    let waits = held.row().reason == GAP || is_rejected;
+    if waits
+        && held.row().aggregate_sequence > missing
+        && held.is_head().await?
+        && !held.has_duplicate_sequence().await?
+    {
         return Err(RepairError::BehindGap { event_id, missing });
     }
     Ok(())
@@ -314,20 +315,20 @@ pub(crate) async fn try_out(
 ) -> Result<(), RepairError> {
     let held = open(db, consumer, event_id).await?;
     let outcome = match trial {
-        Trial::Retry => applicable(&held.row, held.mark),
+        Trial::Retry => applicable(held.row(), held.position()),
         Trial::Skip => skippable(&held).await,
-        Trial::Replace => replaceable(&held.row, held.mark).map(drop),
+        Trial::Replace => replaceable(held.row(), held.position()).map(drop),
         Trial::AcceptGap => has_gap(&held, consumer).await,
     };
-    held.give_up().await?;
+    held.rollback().await?;
     outcome
 }
 
 async fn open(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<ParkedRepair, RepairError> {
     let consumer_name = || consumer.to_owned();
-    ParkedRepair::open(db, consumer, event_id).await?.map_err(|why| match why {
-        NotOpened::NotParked => RepairError::NotParked { consumer: consumer_name(), event_id },
-        NotOpened::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer_name() },
+    ParkedRepair::begin(db, consumer, event_id).await?.map_err(|why| match why {
+        NotRepairable::NotParked => RepairError::NotParked { consumer: consumer_name(), event_id },
+        NotRepairable::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer_name() },
     })
 }
 
@@ -345,14 +346,14 @@ async fn write(
 ) -> Result<(), RepairError> {
     by.check()?;
     let held = open(db, consumer, event_id).await?;
-    let judged = replaceable(&held.row, held.mark).and_then(|envelope| {
+    let judged = replaceable(held.row(), held.position()).and_then(|envelope| {
         let (payload, schema_version) = judge(&envelope.event_type)?;
         Ok(Envelope { schema_version, payload, ..envelope.clone() })
     });
     match judged {
         Ok(envelope) => Ok(held.replace("replace", &envelope, by.who, by.why).await?),
         Err(error) => {
-            held.give_up().await?;
+            held.rollback().await?;
             Err(error)
         }
     }
@@ -396,7 +397,7 @@ impl From<ParkedRow> for ParkedEvent {
             attempts: row.attempts,
             error: row.error.or(problem),
             since: row.since,
-            applied: row.applied,
+            applied: row.position,
         }
     }
 }

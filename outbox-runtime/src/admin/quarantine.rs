@@ -33,9 +33,8 @@ use crate::{
     },
     notify::signal,
     store::outbox::{
-        holds::SKIP_MARKER_VERSION,
         repair,
-        repair::{QuarantinedRow, Repair},
+        repair::{QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
     },
     telemetry,
 };
@@ -301,10 +300,11 @@ pub async fn replace_json(
 /// [`RepairError::NotHeld`], [`RepairError::NoReason`], [`RepairError::Store`].
 pub async fn skip(db: &DatabaseConnection, event_id: Uuid, by: By<'_>) -> Result<(), RepairError> {
     by.check()?;
-    let Some(held) = Repair::open(db, event_id).await? else { return Err(RepairError::NotHeld(event_id)) };
-    let (ty, version) = held.stored.clone().unwrap_or_default();
+    let Some(held) = RepairTransaction::begin(db, event_id).await? else { return Err(RepairError::NotHeld(event_id)) };
+    let (ty, version) = held.original().unwrap_or_default();
     let marker = json!({ "event_type": ty, "schema_version": version, "reason": by.why });
-    held.write("skip", &marker, SKIP_MARKER_VERSION, by.who, by.why).await?;
+    let (schema_version, actor, reason) = (SKIP_MARKER_VERSION, by.who, by.why);
+    held.commit(&Repair { event_id, kind: "skip", payload: &marker, schema_version, actor, reason }).await?;
     signal::repaired();
     Ok(())
 }
@@ -338,15 +338,19 @@ async fn write(
     judge: impl FnOnce(&str, i32) -> Result<(Value, u16), RepairError>,
 ) -> Result<(), RepairError> {
     by.check()?;
-    let Some(held) = Repair::open(db, event_id).await? else { return Err(RepairError::NotHeld(event_id)) };
-    let judged = match &held.stored {
-        Some((ty, version)) => judge(ty, *version),
+    let Some(held) = RepairTransaction::begin(db, event_id).await? else { return Err(RepairError::NotHeld(event_id)) };
+    let judged = match held.original() {
+        Some((ty, version)) => judge(ty, version),
         None => Err(RepairError::NotInLog(event_id)),
     };
     match judged {
-        Ok((payload, version)) => held.write("replace", &payload, version, by.who, by.why).await?,
+        Ok((payload, schema_version)) => {
+            let repair =
+                Repair { event_id, kind: "replace", payload: &payload, schema_version, actor: by.who, reason: by.why };
+            held.commit(&repair).await?;
+        }
         Err(error) => {
-            held.give_up().await?;
+            held.rollback().await?;
             return Err(error);
         }
     }

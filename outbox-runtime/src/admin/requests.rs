@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use crate::{db::StoreError, store::outbox::idempotency::forget};
+use crate::{db::StoreError, store::outbox::idempotency};
 
 /// How long clients may go on repeating a request with the same key, unless they were told otherwise: 24 hours.
 pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
@@ -26,5 +26,5 @@ pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
 /// }
 /// ```
 pub async fn delete_expired_idempotency_keys(db: &DatabaseConnection, age: Duration) -> Result<u64, StoreError> {
-    forget(db, age).await
+    idempotency::delete_expired(db, age).await
 }

@@ -9,7 +9,7 @@ use metrics::{Label, gauge};
 use sea_orm::DatabaseConnection;
 
 use super::backlog;
-use crate::{db::StoreError, store::stats::survey, telemetry::metrics as names};
+use crate::{db::StoreError, store::stats::overview, telemetry::metrics as names};
 
 /// Looks at the tables and sets the gauges of [`metrics`](crate::metrics): what is pending, held, parked, and how large it is.
 ///
@@ -48,7 +48,7 @@ impl Sampler {
     /// # Errors
     /// [`StoreError`] if there are no tables of this library, or the database cannot be asked.
     pub async fn sample(&self) -> Result<(), StoreError> {
-        let tables = survey::tables(&self.db).await?;
+        let tables = overview::tables(&self.db).await?;
         let has = |name: &str| tables.iter().any(|table| table.name == name);
         if tables.is_empty() {
             return Err(StoreError::NotMigrated);
@@ -62,11 +62,11 @@ impl Sampler {
             pending = waiting;
         }
         if has("consumer_parked")
-            && let Some(parked) = StoreError::unless_denied(survey::parked(&self.db).await)?
+            && let Some(parked) = StoreError::unless_denied(overview::parked_groups(&self.db).await)?
         {
             for parked in parked {
                 let labels = vec![("consumer", parked.consumer), ("reason", parked.reason)];
-                seen.push(((names::PARKED, labels.clone()), float(unsigned(parked.rows))));
+                seen.push(((names::PARKED, labels.clone()), float(parked.events)));
                 seen.push(((names::OLDEST_PARKED_SECONDS, labels), parked.oldest.as_secs_f64()));
             }
         }
@@ -88,12 +88,12 @@ impl Sampler {
     /// With the number of pending events.
     async fn outbox(&self) -> Result<(Vec<(Gauge, f64)>, u64), StoreError> {
         let backlog = backlog(&self.db).await?;
-        let (live, free) = survey::relays(&self.db).await?;
+        let (live, free) = overview::live_relays_and_free_lanes(&self.db).await?;
         let mut seen = vec![
             ((names::PENDING, Vec::new()), float(backlog.pending)),
             ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
-            ((names::LIVE_RELAYS, Vec::new()), float(unsigned(live))),
-            ((names::FREE_LANES, Vec::new()), float(unsigned(free))),
+            ((names::LIVE_RELAYS, Vec::new()), float(live)),
+            ((names::FREE_LANES, Vec::new()), float(free)),
         ];
         for (aggregate_type, age) in backlog.oldest_by_type {
             let labels = vec![("aggregate_type", aggregate_type)];
@@ -107,7 +107,7 @@ impl Sampler {
         for (state, held) in states {
             seen.push(((names::HELD, vec![("state", state.to_owned())]), float(held)));
         }
-        if let Some(usage) = survey::notifications(&self.db).await? {
+        if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
             seen.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
         }
         Ok((seen, backlog.pending))

@@ -8,10 +8,7 @@ use uuid::Uuid;
 use super::{Backlog, backlog, parked::Reason};
 use crate::{
     db::StoreError,
-    store::{
-        outbox::log,
-        stats::{doctor, survey},
-    },
+    store::{outbox::log, stats::overview},
 };
 
 /// How an outbox does at this moment.
@@ -138,7 +135,7 @@ pub struct RebuildInfo {
 /// }
 /// ```
 pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
-    let tables = survey::tables(db).await?;
+    let tables = overview::tables(db).await?;
     let has = |name: &str| tables.iter().any(|table| table.name == name);
     if tables.is_empty() {
         return Err(StoreError::NotMigrated);
@@ -148,37 +145,36 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         status = of_outbox(db).await?;
     }
     if has("consumer_parked") {
-        let parked = |found: survey::Parked| ParkedCount {
+        let parked = |found: overview::ParkedGroup| ParkedCount {
             consumer: found.consumer,
             reason: (found.reason != "behind_parked").then(|| Reason::of(&found.reason)),
-            events: u64::try_from(found.rows).unwrap_or(0),
+            events: found.events,
             oldest: found.oldest,
         };
-        status.parked = survey::parked(db).await?.into_iter().map(parked).collect();
+        status.parked = overview::parked_groups(db).await?.into_iter().map(parked).collect();
         status.parked.sort_by(|a, b| (&a.consumer, b.oldest).cmp(&(&b.consumer, a.oldest)));
-        let rebuild = |found: doctor::Rebuilding| RebuildInfo {
+        let rebuild = |found: overview::RebuildRow| RebuildInfo {
             consumer: found.consumer,
-            replay_id: found.replay,
+            replay_id: found.replay_id,
             age: found.age,
             is_running: found.is_running,
         };
-        status.rebuilds = doctor::rebuilds(db).await?.into_iter().map(rebuild).collect();
+        status.rebuilds = overview::rebuilds(db).await?.into_iter().map(rebuild).collect();
     }
     Ok(status)
 }
 
 async fn of_outbox(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let mut status = Status { backlog: backlog(db).await?, ..Status::default() };
-    (status.recorded, status.waiting) = log::recent(db, RECENT).await?;
-    let live = |claim: (String, i64)| (claim.1 > 0).then_some(claim.0);
-    let lane = |owner: survey::Owner| LaneOwner {
-        lane: u16::try_from(owner.lane).unwrap_or(0),
-        relay: owner.claim.and_then(live),
+    (status.recorded, status.waiting) = log::count_recent(db, RECENT).await?;
+    let lane = |lease: overview::LaneLease| LaneOwner {
+        lane: u16::try_from(lease.lane).unwrap_or(0),
+        relay: lease.claimed_by.filter(|_| lease.expires_in_ms.is_some_and(|millis| millis > 0)),
     };
-    status.lanes = survey::owners(db).await?.into_iter().map(lane).collect();
-    for found in survey::heartbeats(db).await? {
+    status.lanes = overview::lane_leases(db).await?.into_iter().map(lane).collect();
+    for found in overview::heartbeats(db).await? {
         let lanes = status.lanes.iter().filter(|lane| lane.relay.as_ref() == Some(&found.relay)).count();
-        let silent_for = u64::try_from(found.fresh_ms.saturating_neg()).ok().map(Duration::from_millis);
+        let silent_for = u64::try_from(found.expires_in_ms.saturating_neg()).ok().map(Duration::from_millis);
         let is_live = silent_for.is_none();
         status.relays.push(RelayInfo { relay: found.relay, is_live, silent_for, age: found.age, lanes });
     }

@@ -1,21 +1,32 @@
-//! What a root can be saved on: a connection opens its own transaction, a transaction is joined.
+//! The connection types on which roots can be loaded and saved.
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction};
 
 use crate::db::Tx;
 
-/// Where the row and its events are written, in one transaction. Sealed.
+/// A connection on which a root and its events can be saved atomically. This trait is sealed.
 ///
-/// `DatabaseConnection` opens a transaction of its own; [`Tx`] and `DatabaseTransaction` are joined.
+/// Saving on a `DatabaseConnection` begins and commits a new transaction. Saving on a [`Tx`] or `DatabaseTransaction`
+/// joins that transaction.
 ///
-/// A `DatabaseTransaction` commits whatever it is told to. If a `save` in it failed or was dropped half-way, by
-/// a time-out for example, roll it back: `PostgreSQL` answers the COMMIT of a failed transaction with success,
-/// and the row of a dropped `save` may stand in it without its events. Nor can it tell that a savepoint of it is
-/// open: a `save` on it then is undone with the savepoint. `SQLite` ends a transaction by itself when its disk is full, for
-/// instance: what follows the failed `save` is committed without what was before it. [`Tx`] looks after all four by itself.
+/// # Using `DatabaseTransaction`
 ///
-/// On `MariaDB` no `save` may be dropped before it ends: the driver would put a connection back into the pool whose
-/// answers are out of step. Where a time-out or a client that hangs up can do so, spawn it as a task and await that.
+/// Always roll back a `DatabaseTransaction` after a failed or cancelled `save`. Unlike [`Tx`], it does not protect
+/// against these cases:
+///
+/// - PostgreSQL reports success for the `COMMIT` of an aborted transaction, but stores nothing.
+/// - A cancelled `save` may have written the row without its events.
+/// - SQLite can roll back automatically, for example when the disk is full. Later writes then commit without the
+///   earlier ones.
+/// - A `save` on the outer transaction while a savepoint is open is rolled back with that savepoint.
+///
+/// # Cancel safety
+///
+/// Do not cancel a `save` on MySQL or MariaDB. The driver would return the connection to the pool and match later
+/// responses to the wrong statements. If a timeout or client disconnect can drop the future, spawn it and await the
+/// task.
+///
+/// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -30,13 +41,13 @@ use crate::db::Tx;
     label = "expected `DatabaseConnection`, `DatabaseTransaction` or `Tx`",
     note = "the row and its events must be written in one transaction"
 )]
-pub trait OutboxConnection: ConnectionTrait + sealed::Target + Send + Sync {}
+pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 
-/// An open transaction, in which a row can be locked. Sealed.
+/// An open transaction in which a root's row can be locked. This trait is sealed.
 ///
-/// On `SQLite` a plain `db.begin()` is DEFERRED: it locks nothing before its first write, so others can write
-/// between a read and that write, which then fails at once with BUSY, whatever the busy time-out. Open it with
-/// `SqliteTransactionMode::Immediate`, as [`transact`](crate::transact) does.
+/// On SQLite, begin the transaction with `SqliteTransactionMode::Immediate`, as [`transact`](crate::transact) does. A
+/// plain `db.begin()` takes the write lock only at its first write. If another connection has written since the
+/// transaction's first read, that write fails with `SQLITE_BUSY` regardless of the busy timeout.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -49,7 +60,8 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Target + Send + Sync {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot lock an aggregate's row",
     label = "expected `Tx` or `DatabaseTransaction`",
-    note = "a lock lasts as long as its transaction: load, change and save inside `transact(&db, TxPolicy::default(), async |tx| …)`"
+    note = "a lock lasts as long as its transaction: load, change and save inside \
+            `transact(&db, TxPolicy::default(), async |tx| …)`"
 )]
 pub trait OutboxTransaction: OutboxConnection {}
 
@@ -62,30 +74,30 @@ impl OutboxTransaction for Tx {}
 pub(super) mod sealed {
     use super::{DatabaseConnection, DatabaseTransaction, Tx};
 
-    /// How to get at the transaction.
+    /// The concrete type of an `OutboxConnection`.
     #[derive(Debug)]
-    pub enum Place<'c> {
-        Open(&'c DatabaseConnection),
-        Raw(&'c DatabaseTransaction),
-        Ours(&'c Tx),
+    pub enum ConnectionKind<'c> {
+        Pool(&'c DatabaseConnection),
+        Transaction(&'c DatabaseTransaction),
+        Tx(&'c Tx),
     }
 
-    pub trait Target {
-        fn place(&self) -> Place<'_>;
+    pub trait Sealed {
+        fn connection_kind(&self) -> ConnectionKind<'_>;
     }
-    impl Target for DatabaseConnection {
-        fn place(&self) -> Place<'_> {
-            Place::Open(self)
+    impl Sealed for DatabaseConnection {
+        fn connection_kind(&self) -> ConnectionKind<'_> {
+            ConnectionKind::Pool(self)
         }
     }
-    impl Target for DatabaseTransaction {
-        fn place(&self) -> Place<'_> {
-            Place::Raw(self)
+    impl Sealed for DatabaseTransaction {
+        fn connection_kind(&self) -> ConnectionKind<'_> {
+            ConnectionKind::Transaction(self)
         }
     }
-    impl Target for Tx {
-        fn place(&self) -> Place<'_> {
-            Place::Ours(self)
+    impl Sealed for Tx {
+        fn connection_kind(&self) -> ConnectionKind<'_> {
+            ConnectionKind::Tx(self)
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What tools know about the aggregates linked into a program.
+//! A registry of the aggregates linked into the program.
 
-/// One aggregate linked into this program. It serves tools only.
+/// Metadata that `#[aggregate]` registers for tools such as the schema lock.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -11,18 +11,18 @@
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AggregateDescriptor {
-    /// The name under which its events are stored.
+    /// The aggregate type stored with each event.
     pub name: &'static str,
-    /// The name under which they are counted: the first that it had.
+    /// The aggregate's original name, which identifies its sequences across renames.
     pub sequence_name: &'static str,
-    /// Path of the root, for messages.
+    /// The Rust path of the root type, for diagnostics.
     pub rust_path: &'static str,
 }
 
 inventory::collect!(AggregateDescriptor);
 
 impl AggregateDescriptor {
-    /// Every aggregate linked into this program, in no order.
+    /// Returns all aggregates linked into the program, in unspecified order.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         inventory::iter::<Self>.into_iter()
     }

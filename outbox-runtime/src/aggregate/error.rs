@@ -1,4 +1,4 @@
-//! Why a root was not loaded or saved.
+//! Errors from loading and saving aggregate roots.
 
 use sea_orm::DbErr;
 use uuid::Uuid;
@@ -8,10 +8,9 @@ use crate::{
     event::PayloadError,
 };
 
-/// Why `save`, `save_all` or `delete` wrote nothing.
+/// An error returned by `save`, `save_all` or `delete`.
 ///
-/// Unless the variant says otherwise, the root still holds its row and its events, with the same event ids,
-/// and may be saved again.
+/// Unless documented otherwise, the root keeps its changes and events, with the same event IDs, and can be saved again.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -19,7 +18,7 @@ use crate::{
 /// async fn place(db: &sea_orm::DatabaseConnection) -> Result<(), SaveError> {
 ///     let mut order = Order::place(4_200);
 ///     match order.save(db).await {
-///         // The first try had committed after all: nothing to do.
+///         // `AlreadyCommitted` means that an earlier attempt succeeded.
 ///         Ok(_) | Err(SaveError::AlreadyCommitted { .. }) => Ok(()),
 ///         Err(error) => Err(error),
 ///     }
@@ -29,40 +28,43 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SaveError {
-    /// The database refused a statement, or could not be reached; or a hook of the entity returned this error.
+    /// A statement or entity hook failed, or the database was unreachable.
     #[error("the database refused to store aggregate `{aggregate}`{}", hint(.source))]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The database's answer.
+        /// The underlying error.
         #[source]
         source: DbErr,
     },
-    /// A transaction could not be opened or committed. After a failed COMMIT the outcome is unknown: save
-    /// again, and [`SaveError::AlreadyCommitted`] says if it had succeeded: as long as the log has its events, which under
-    /// [`Retention::None`](crate::Retention::None) is until they are published.
+    /// The transaction could not begin or commit.
+    ///
+    /// After a failed `COMMIT` the outcome is unknown. Saving again returns [`SaveError::AlreadyCommitted`] if the
+    /// commit succeeded and its events are still in the log. With [`Retention::None`](crate::Retention::None), they
+    /// remain only until they are published.
     #[error(transparent)]
     Tx(#[from] TxError),
-    /// An emitted payload cannot be stored. Take it back with `retract(event_id)` and emit a correct one.
+    /// An event's payload is invalid. Remove the event with `retract(event_id)` and emit a valid one.
     #[error("event `{event_type}` ({event_id}) cannot be stored")]
     Payload {
         /// The event's type.
         event_type: &'static str,
-        /// The event's id.
+        /// The event's ID.
         event_id: Uuid,
-        /// What is wrong with it.
+        /// The reason the payload is invalid.
         #[source]
         source: PayloadError,
     },
-    /// The row to update or delete is not there.
+    /// The row to update or delete does not exist.
     #[error(
-        "aggregate `{aggregate}` has no row with this key: it was deleted, or never inserted (use `{aggregate}::new` for a new one)"
+        "aggregate `{aggregate}` has no row with this key: it was deleted, or never inserted (use \
+         `{aggregate}::new` for a new one)"
     )]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The row was changed by somebody else since it was read. `transact` reruns its closure on this.
+    /// Another transaction changed the row after it was read. `transact` retries on this error.
     #[error(
         "aggregate `{aggregate}` was changed by another transaction since it was read: load it again, or use `transact`"
     )]
@@ -70,15 +72,16 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The version column is not set, or has no next number.
+    /// The version column is not set or would overflow.
     #[error(
-        "the version column of aggregate `{aggregate}` is not set or at its end: build the root from a row that was read"
+        "the version column of aggregate `{aggregate}` is not set or at its end: build the root from a row that was \
+         read"
     )]
     Version {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The root was saved in a transaction whose outcome is not known, or that was rolled back.
+    /// The root's last save was rolled back or is not known to have committed. Load the root again.
     #[error(
         "aggregate `{aggregate}` was already saved in a transaction that may have rolled back: rebuild it from the row"
     )]
@@ -86,11 +89,11 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// A savepoint (`tx.begin()`) is open in the [`Tx`](crate::Tx) that the root was to be saved on. The row and the
-    /// events would stand inside that savepoint and be undone with it, while the root counted as saved. Save on
-    /// the savepoint, or end it first.
+    /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would undo the save while the root still appeared
+    /// saved. Save on the savepoint, or end it first.
     #[error(
-        "aggregate `{aggregate}` cannot be saved on a transaction while a savepoint of it is open: save on the savepoint, or end it first"
+        "aggregate `{aggregate}` cannot be saved on a transaction while a savepoint of it is open: save on the \
+         savepoint, or end it first"
     )]
     SavepointOpen {
         /// The aggregate's name.
@@ -102,39 +105,40 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// All of these events are stored already: an earlier save committed, or a clone of the root was saved.
-    /// Nothing was written twice; rebuild the root from the row.
+    /// The events were already stored by an earlier attempt or by a clone of the root. Nothing was written twice. Load
+    /// the root again.
     ///
-    /// If only some are, because more was emitted since, it is [`SaveError::Db`] with the database's answer.
-    /// Inside a joined transaction the log cannot be asked, so there it means that some are. A [`Tx`](crate::Tx) does
-    /// not commit then; roll a plain `DatabaseTransaction` back.
+    /// On a `DatabaseConnection`, this means that all events are stored; if only some are, the error is
+    /// [`SaveError::Db`]. In a joined transaction, it means that at least one is stored. A [`Tx`](crate::Tx) then
+    /// refuses to commit, and you must roll back a `DatabaseTransaction` yourself.
     #[error("the events of aggregate `{aggregate}` are stored already (`{event_id}`): rebuild the root from the row")]
     AlreadyCommitted {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The first of the events.
+        /// The ID of the first event in the save.
         event_id: Uuid,
     },
-    /// `emit_with` builds its payload from the saved row, and a delete has none.
+    /// `delete` cannot store an event from `emit_with`, which requires the saved row.
     #[error("`{event_type}` was emitted by `emit_with`, which needs the saved row: use `emit` before `delete`")]
     NoRow {
         /// The event's type.
         event_type: &'static str,
     },
-    /// The primary key cannot be an aggregate id.
+    /// The primary key cannot be encoded as an aggregate ID.
     #[error("the primary key of aggregate `{aggregate}` cannot be an aggregate id: {problem}")]
     Key {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// What is wrong.
+        /// The reason the key is invalid.
         problem: String,
     },
 }
 
-/// The one-connection pool is SeaORM's default for `SQLite` and the commonest cause of a time-out there.
+/// Suggests a remedy. Acquire timeouts are common on SQLite, where SeaORM's pool defaults to one connection.
 fn hint(error: &DbErr) -> &'static str {
     if matches!(error, DbErr::ConnectionAcquire(_)) {
-        ": no connection came free; a `save(&db)` inside an open transaction needs a second one, so pass the transaction instead"
+        ": no connection came free; a `save(&db)` inside an open transaction needs a second one, so pass the \
+         transaction instead"
     } else if may_be_missing_table(error) {
         "; if the outbox tables are missing: add `outbox_runtime::migrations()` to your `Migrator` and run it"
     } else if is_permission_denied(error) {
@@ -144,45 +148,32 @@ fn hint(error: &DbErr) -> &'static str {
     }
 }
 
-/// Why a root was not loaded.
-///
-/// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::{LoadError, Tx};
-/// async fn exists(tx: &Tx, id: i64) -> Result<bool, LoadError> {
-///     match Order::load(tx, id).await {
-///         Ok(_) => Ok(true),
-///         Err(LoadError::NotFound { .. }) => Ok(false),
-///         Err(error) => Err(error),
-///     }
-/// }
-/// # fn main() {}
-/// ```
+/// An error returned by a root's `load` or `find`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
-    /// There is no such row.
+    /// No row has the given primary key.
     #[error("aggregate `{aggregate}` has no row with this key")]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// A savepoint (`tx.begin()`) is open in the [`Tx`](crate::Tx) that the row was to be locked in. Undoing it would
-    /// give up the lock, and a `save` after that could overwrite what others wrote. Load on the savepoint, or end
-    /// it first.
+    /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would release the row lock, so a later `save` could
+    /// overwrite concurrent changes. Load on the savepoint, or end it first.
     #[error(
-        "aggregate `{aggregate}` cannot be locked in a transaction while a savepoint of it is open: load it on the savepoint, or end that first"
+        "aggregate `{aggregate}` cannot be locked in a transaction while a savepoint of it is open: load it on the \
+         savepoint, or end that first"
     )]
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// The database refused to read, or could not be reached.
+    /// The query failed, or the database was unreachable.
     #[error("aggregate `{aggregate}` could not be read")]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The database's answer.
+        /// The underlying error.
         #[source]
         source: DbErr,
     },

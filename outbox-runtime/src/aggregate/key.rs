@@ -1,15 +1,17 @@
-//! The aggregate id: the primary key as text.
+//! Encodes primary keys as aggregate IDs.
 
 use sea_orm::{
     Value,
     sea_query::{OptionEnum, ValueTuple},
 };
 
-use super::SaveError;
+use super::error::SaveError;
 use crate::event::MAX_AGGREGATE_ID;
 
-/// Parts of a composite key are joined by `/`, with `~` written `~0` and `/` written `~1` inside a part
-/// (as in JSON Pointer, RFC 6901). A single key is taken as it is.
+/// Encodes `key` as text.
+///
+/// The parts of a composite key are joined with `/` and escaped as in JSON Pointer (RFC 6901): `~` becomes `~0` and `/`
+/// becomes `~1`. A single-column key is not escaped.
 pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
@@ -17,7 +19,7 @@ pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String,
     };
     let mut parts = Vec::new();
     for value in key {
-        parts.push(part(&value).ok_or_else(|| unsupported(&value))?);
+        parts.push(encode_part(&value).ok_or_else(|| unsupported(&value))?);
     }
     let id = match <[String; 1]>::try_from(parts) {
         Ok([single]) => single,
@@ -34,7 +36,7 @@ pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String,
     Ok(id)
 }
 
-fn part(value: &Value) -> Option<String> {
+fn encode_part(value: &Value) -> Option<String> {
     Some(match value {
         Value::TinyInt(Some(n)) => n.to_string(),
         Value::SmallInt(Some(n)) => n.to_string(),

@@ -1,14 +1,18 @@
-//! Reading a root to change it.
-#![allow(clippy::missing_errors_doc, reason = "called by generated code only; the generated methods say it")]
+//! Loads roots by primary key.
+#![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{EntityTrait, PrimaryKeyTrait, QuerySelect as _, Select};
 
-use super::{Aggregate, LoadError, OutboxConnection, OutboxTransaction, connection::sealed::Place};
+use super::{
+    connection::{OutboxConnection, OutboxTransaction, sealed::ConnectionKind},
+    error::LoadError,
+    root::Aggregate,
+};
 
 type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
-async fn read<A: Aggregate, C: OutboxConnection>(db: &C, row: Select<A::Entity>) -> Result<Option<A>, LoadError> {
-    let found = row.one(db).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
+async fn read<A: Aggregate, C: OutboxConnection>(db: &C, query: Select<A::Entity>) -> Result<Option<A>, LoadError> {
+    let found = query.one(db).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
     Ok(found.map(A::from))
 }
 
@@ -23,14 +27,14 @@ where
     C: OutboxTransaction,
     K: Into<KeyOf<A>> + Send,
 {
-    if matches!(tx.place(), Place::Ours(tx) if tx.has_open_savepoint()) {
+    if matches!(tx.connection_kind(), ConnectionKind::Tx(tx) if tx.has_open_savepoint()) {
         return Err(LoadError::SavepointOpen { aggregate: A::NAME });
     }
-    // SQLite knows no row lock and needs none: our transactions there are IMMEDIATE.
+    // SQLite has no row locks. A `Tx` begins with `BEGIN IMMEDIATE`, which already excludes other writers.
     read(tx, A::Entity::find_by_id(id).lock_exclusive()).await
 }
 
-/// As [`find_locked`]; a missing row is an error.
+/// Calls [`find_locked`] and fails if the row does not exist.
 pub async fn load_locked<A, C, K>(tx: &C, id: K) -> Result<A, LoadError>
 where
     A: Aggregate,
@@ -40,7 +44,7 @@ where
     required(find_locked(tx, id).await?)
 }
 
-/// Reads without a lock, for roots whose `version` column finds conflicts at `save`.
+/// Reads the row without locking it. Used for versioned roots, which detect conflicts on `save`.
 pub async fn find<A, C, K>(db: &C, id: K) -> Result<Option<A>, LoadError>
 where
     A: Aggregate,
@@ -50,7 +54,7 @@ where
     read(db, A::Entity::find_by_id(id)).await
 }
 
-/// As [`find`]; a missing row is an error.
+/// Calls [`find`] and fails if the row does not exist.
 pub async fn load<A, C, K>(db: &C, id: K) -> Result<A, LoadError>
 where
     A: Aggregate,

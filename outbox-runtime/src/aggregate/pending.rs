@@ -1,4 +1,4 @@
-//! Events that wait on a root: id and instant fixed at `emit`, payload checked there.
+//! Events buffered on a root between `emit` and `save`.
 
 use std::{fmt, sync::Arc};
 
@@ -11,7 +11,9 @@ use crate::{
     telemetry::propagation,
 };
 
-/// An event that was emitted and is not saved yet.
+/// An event that has been emitted but not saved.
+///
+/// Its ID, timestamp and headers are assigned by `emit` and stay the same if a save is retried.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -31,16 +33,17 @@ pub struct PendingEvent<M> {
     body: Body<M>,
 }
 
-const LAST_INSTANT: DateTime<Utc> = match DateTime::from_timestamp(253_402_300_799, 0) {
+/// The end of the year 9999, the latest time that every supported database can store.
+const MAX_TIMESTAMP: DateTime<Utc> = match DateTime::from_timestamp(253_402_300_799, 0) {
     Some(instant) => instant,
     None => DateTime::<Utc>::MAX_UTC,
 };
 
-type Build<M> = dyn Fn(&M) -> Result<Value, PayloadError> + Send + Sync;
+type PayloadBuilder<M> = dyn Fn(&M) -> Result<Value, PayloadError> + Send + Sync;
 
 enum Body<M> {
     Ready(Result<Value, PayloadError>),
-    FromRow(Arc<Build<M>>),
+    FromRow(Arc<PayloadBuilder<M>>),
 }
 
 impl<M> PendingEvent<M> {
@@ -56,7 +59,7 @@ impl<M> PendingEvent<M> {
         let now = Utc::now();
         Self {
             event_id: Uuid::now_v7(),
-            // PostgreSQL rounds nanoseconds where the driver cuts them: cut once, here.
+            // PostgreSQL rounds to microseconds whereas the driver truncates. Truncate here so that both agree.
             occurred_at: now.duration_trunc(TimeDelta::microseconds(1)).unwrap_or(now),
             available_at: None,
             event_type: E::TYPE,
@@ -66,40 +69,39 @@ impl<M> PendingEvent<M> {
         }
     }
 
-    /// Publishes it, and what follows it in its aggregate, not before `instant`.
+    /// Delays publication of this event, and later events of its aggregate, until `instant`.
     pub(super) fn not_before(self, instant: DateTime<Utc>) -> Self {
-        // The last instant that every database can store, and whole microseconds.
-        let instant = instant.min(LAST_INSTANT);
-        let available_at = DateTime::from_timestamp_micros(instant.timestamp_micros()).or(Some(LAST_INSTANT));
+        let instant = instant.min(MAX_TIMESTAMP);
+        let available_at = DateTime::from_timestamp_micros(instant.timestamp_micros()).or(Some(MAX_TIMESTAMP));
         Self { available_at, ..self }
     }
 
-    /// The id that every copy of this event will carry.
+    /// Returns the event's ID, which is the same in every delivery.
     pub fn event_id(&self) -> Uuid {
         self.event_id
     }
 
-    /// The wire name.
+    /// Returns the event type, such as `order.placed`.
     pub fn event_type(&self) -> &'static str {
         self.event_type
     }
 
-    /// The payload's schema version.
+    /// Returns the payload's schema version.
     pub fn schema_version(&self) -> u16 {
         self.schema_version
     }
 
-    /// The emitting program's clock at `emit`, in whole microseconds.
+    /// Returns the time of `emit` according to the application's clock, truncated to microseconds.
     pub fn occurred_at(&self) -> DateTime<Utc> {
         self.occurred_at
     }
 
-    /// The instant before which it is not published, if one was set; at most the end of the year 9999.
+    /// Returns the earliest publication time if set by `emit_at`, capped at the end of the year 9999.
     pub fn available_at(&self) -> Option<DateTime<Utc>> {
         self.available_at
     }
 
-    /// The payload, or `None` while it still depends on the row (`emit_with`) or cannot be stored.
+    /// Returns the payload, or `None` if it is invalid or will be built from the saved row (`emit_with`).
     pub fn payload(&self) -> Option<&Value> {
         match &self.body {
             Body::Ready(Ok(payload)) => Some(payload),
@@ -107,10 +109,10 @@ impl<M> PendingEvent<M> {
         }
     }
 
-    /// What is wrong with the payload; `save` will return it.
-    pub fn problem(&self) -> Option<&PayloadError> {
+    /// Returns the error that `save` will fail with if the payload is invalid.
+    pub fn payload_error(&self) -> Option<&PayloadError> {
         match &self.body {
-            Body::Ready(Err(problem)) => Some(problem),
+            Body::Ready(Err(error)) => Some(error),
             Body::Ready(Ok(_)) | Body::FromRow(_) => None,
         }
     }
@@ -119,7 +121,7 @@ impl<M> PendingEvent<M> {
         matches!(self.body, Body::FromRow(_))
     }
 
-    /// The payload to store, built from `model` where it depends on it.
+    /// Returns the payload to store, or `None` if it requires the saved row and `model` is `None`.
     pub(super) fn build(&self, model: Option<&M>) -> Option<Result<Value, PayloadError>> {
         match (&self.body, model) {
             (Body::Ready(payload), _) => Some(payload.clone()),
@@ -128,13 +130,13 @@ impl<M> PendingEvent<M> {
         }
     }
 
-    /// The headers that will travel with it: the trace and the cause, if there are any.
+    /// Returns the trace, correlation and causation headers captured by `emit`.
     pub fn headers(&self) -> &Headers {
         &self.headers
     }
 }
 
-// By hand: `M` need not be `Clone`.
+// Deriving would require `M: Clone`.
 impl<M> Clone for PendingEvent<M> {
     fn clone(&self) -> Self {
         Self {
@@ -153,7 +155,7 @@ impl<M> Clone for PendingEvent<M> {
 }
 
 impl<M> fmt::Debug for PendingEvent<M> {
-    // Payloads may hold personal data: never printed.
+    // Omits the payload, which may contain personal data.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} v{} {}", self.event_type, self.schema_version, self.event_id)
     }

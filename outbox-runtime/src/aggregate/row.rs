@@ -1,5 +1,5 @@
-//! Writing the aggregate's own row, with the user's hooks, through SeaORM.
-#![allow(clippy::missing_errors_doc, reason = "called by generated code only; the generated methods say it")]
+//! Writes an aggregate's row through SeaORM and runs the entity's hooks.
+#![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
     ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr,
@@ -8,9 +8,9 @@ use sea_orm::{
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
-use super::watched::Watched;
+use super::hook_connection::HookConnection;
 
-/// What `save` does to the row.
+/// The statement with which `save` writes the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Write {
     /// The root is new.
@@ -19,26 +19,28 @@ pub enum Write {
     Update,
 }
 
-/// Why the row was not written.
+/// An error writing or deleting the row.
 ///
-/// A hook may return any [`DbErr`], `RecordNotUpdated` included, also after the row was written. So only what our
-/// own statement says is [`WriteError::NotFound`] or [`WriteError::Conflict`].
+/// A hook can return any [`DbErr`], including `RecordNotUpdated`, even after the row was written. Hook errors are
+/// therefore always [`WriteError::Db`], never [`WriteError::NotFound`] or [`WriteError::Conflict`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum WriteError {
-    /// The database or a hook said so; something may have been written.
+    /// A statement or hook failed. Data may have been written.
     Db(DbErr),
-    /// There is no such row. A hook may have written something before that was seen.
-    NotFound(Hooked),
-    /// The version column holds another number than the root was loaded with. As above.
-    Conflict(Hooked),
-    /// The version column is not set, so a conflict could not be seen, or has no next number.
+    /// The row does not exist.
+    NotFound {
+        /// Whether a hook ran a statement and may therefore have written data.
+        hook_ran_sql: bool,
+    },
+    /// No row has the key and version with which the root was loaded.
+    Conflict {
+        /// Whether a hook ran a statement and may therefore have written data.
+        hook_ran_sql: bool,
+    },
+    /// The version column is not set or would overflow.
     Version,
 }
-
-/// Whether a hook ran a statement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hooked(pub(super) bool);
 
 impl From<DbErr> for WriteError {
     fn from(error: DbErr) -> Self {
@@ -48,152 +50,167 @@ impl From<DbErr> for WriteError {
 
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
 
-/// Inserts or updates by primary key, hooks included.
+/// Inserts the row or updates it by primary key, and runs the save hooks.
 pub async fn write_row<R>(row: R, write: Write, tx: &DatabaseTransaction) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
     ModelOf<R>: IntoActiveModel<R> + Clone + Send,
 {
-    put(row, write, None, tx).await
+    write_with_hooks(row, write, None, tx).await
 }
 
-/// As [`write_row`], but updates only while `unchanged` holds.
+/// Writes like [`write_row`], but updates the row only if it matches `version_check`.
 pub async fn write_versioned_row<R>(
     row: R,
     write: Write,
-    unchanged: SimpleExpr,
+    version_check: SimpleExpr,
     tx: &DatabaseTransaction,
 ) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
     ModelOf<R>: IntoActiveModel<R> + Clone + Send,
 {
-    put(row, write, Some(unchanged), tx).await
+    write_with_hooks(row, write, Some(version_check), tx).await
 }
 
-/// What `ActiveModelTrait::insert` and `update` do, with one more condition, and knowing whose error it is.
-async fn put<R>(
+/// Mirrors `ActiveModelTrait::insert` and `update`, but adds the version check and distinguishes a missing row from a
+/// hook's error.
+async fn write_with_hooks<R>(
     row: R,
     write: Write,
-    unchanged: Option<SimpleExpr>,
+    version_check: Option<SimpleExpr>,
     tx: &DatabaseTransaction,
 ) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
     ModelOf<R>: IntoActiveModel<R> + Clone + Send,
 {
-    let watched = Watched::new(tx);
+    let hooks = HookConnection::new(tx);
     let model = match write {
-        Write::Insert => row.insert(&watched).await?,
+        Write::Insert => row.insert(&hooks).await?,
         Write::Update => {
-            let row = ActiveModelBehavior::before_save(row, &watched, false).await?;
-            watched.is_whole().await?;
-            let (key, is_changed) = (row.get_primary_key_value(), sets_something(&row));
+            let row = ActiveModelBehavior::before_save(row, &hooks, false).await?;
+            hooks.check_usable().await?;
+            let (key, is_changed) = (row.get_primary_key_value(), has_changes(&row));
             let mut update = R::Entity::update(row).validate()?;
-            let missing = missing(unchanged.is_some());
-            if let Some(unchanged) = unchanged {
-                update = update.filter(unchanged);
+            let versioned = version_check.is_some();
+            if let Some(version_check) = version_check {
+                update = update.filter(version_check);
             }
             let model = if is_changed && tx.support_returning() {
                 update.exec(tx).await.map(Some)
             } else {
-                // Read with a lock: `MariaDB` would show the row as it was when the transaction began, and elsewhere somebody could
-                // delete it before our events are stored.
+                // Without a lock, MySQL would return the row from the transaction's snapshot, and another transaction
+                // could delete an unchanged row before the events are stored.
                 match update.exec_without_returning(tx).await {
-                    Ok(_) => locked::<R::Entity>(key, tx).await,
+                    Ok(_) => select_for_update::<R::Entity>(key, tx).await,
                     Err(error) => Err(error),
                 }
             };
             let model = match model {
-                Ok(None) | Err(DbErr::RecordNotUpdated) => return Err(missing(watched.used())),
+                Ok(None) | Err(DbErr::RecordNotUpdated) => return Err(no_match_error(versioned, hooks.was_used())),
                 Ok(Some(model)) => model,
                 Err(error) => return Err(error.into()),
             };
-            R::after_save(model, &watched, false).await?
+            R::after_save(model, &hooks, false).await?
         }
     };
-    watched.is_whole().await?;
+    hooks.check_usable().await?;
     Ok((model.clone().into_active_model(), model))
 }
 
-/// Deletes by primary key, hooks included; the number of rows deleted.
+/// Deletes the row by primary key and runs the delete hooks. Returns the number of deleted rows.
 pub async fn delete_row<R>(row: R, tx: &DatabaseTransaction) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
-    remove(row, None, tx).await
+    delete_with_hooks(row, None, tx).await
 }
 
-/// As [`delete_row`], but only while `unchanged` holds.
-pub async fn delete_versioned_row<R>(row: R, unchanged: SimpleExpr, tx: &DatabaseTransaction) -> Result<u64, WriteError>
+/// Deletes like [`delete_row`], but only if the row matches `version_check`.
+pub async fn delete_versioned_row<R>(
+    row: R,
+    version_check: SimpleExpr,
+    tx: &DatabaseTransaction,
+) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
-    remove(row, Some(unchanged), tx).await
+    delete_with_hooks(row, Some(version_check), tx).await
 }
 
-/// What `ActiveModelTrait::delete` does, except that `after_delete` does not run for a row that was not there.
-async fn remove<R>(row: R, unchanged: Option<SimpleExpr>, tx: &DatabaseTransaction) -> Result<u64, WriteError>
+/// Mirrors `ActiveModelTrait::delete`, but skips `after_delete` if no row was deleted.
+async fn delete_with_hooks<R>(
+    row: R,
+    version_check: Option<SimpleExpr>,
+    tx: &DatabaseTransaction,
+) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
-    let watched = Watched::new(tx);
-    let row = ActiveModelBehavior::before_delete(row, &watched).await?;
-    watched.is_whole().await?;
-    let key = row.clone();
+    let hooks = HookConnection::new(tx);
+    let row = ActiveModelBehavior::before_delete(row, &hooks).await?;
+    hooks.check_usable().await?;
+    let deleted_row = row.clone();
     let mut delete = R::Entity::delete(row).validate()?;
-    let missing = missing(unchanged.is_some());
-    if let Some(unchanged) = unchanged {
-        delete = delete.filter(unchanged);
+    let versioned = version_check.is_some();
+    if let Some(version_check) = version_check {
+        delete = delete.filter(version_check);
     }
     let deleted = delete.exec(tx).await?.rows_affected;
     if deleted == 0 {
-        return Err(missing(watched.used()));
+        return Err(no_match_error(versioned, hooks.was_used()));
     }
-    ActiveModelBehavior::after_delete(key, &watched).await?;
-    watched.is_whole().await?;
+    ActiveModelBehavior::after_delete(deleted_row, &hooks).await?;
+    hooks.check_usable().await?;
     Ok(deleted)
 }
 
-/// SeaORM writes these columns; the key only says which row it is.
-fn sets_something<R: ActiveModelTrait>(row: &R) -> bool {
+/// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.
+fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
     let is_key = |column| <R::Entity as EntityTrait>::PrimaryKey::from_column(column).is_some();
     <R::Entity as EntityTrait>::Column::iter().any(|column| row.get(column).is_set() && !is_key(column))
 }
 
-/// The row as it is now, which nobody deletes before the transaction ends.
-async fn locked<E: EntityTrait>(key: Option<ValueTuple>, tx: &DatabaseTransaction) -> Result<Option<E::Model>, DbErr> {
+/// Reads the current row and locks it until the transaction ends.
+async fn select_for_update<E: EntityTrait>(
+    key: Option<ValueTuple>,
+    tx: &DatabaseTransaction,
+) -> Result<Option<E::Model>, DbErr> {
     let key = key.ok_or(DbErr::UpdateGetPrimaryKey)?;
     let key = <<E::PrimaryKey as PrimaryKeyTrait>::ValueType as FromValueTuple>::from_value_tuple(key);
-    // As an UPDATE does: whoever inserts a row that refers to this one goes on. `MariaDB` has only one kind.
+    // Like `UPDATE`, `FOR NO KEY UPDATE` does not block inserts that reference the row. MySQL has no equivalent.
     let is_postgres = tx.get_database_backend() == DbBackend::Postgres;
     let kind = if is_postgres { LockType::NoKeyUpdate } else { LockType::Update };
     E::find_by_id(key).lock(kind).one(tx).await
 }
 
-/// Locks the row of a `nested` root before anything is written. SeaORM does not ask for it where no column is changed, and its error for
-/// a missing row may also be that of a child or a hook.
+/// Locks the row of a `nested` root and checks that it exists.
+///
+/// SeaORM does not access the row if no column has changed, and its error for a missing row could also come from a
+/// child or a hook.
 pub async fn lock_row<R: ActiveModelTrait>(row: &R, tx: &DatabaseTransaction) -> Result<(), WriteError> {
-    match locked::<R::Entity>(row.get_primary_key_value(), tx).await? {
+    match select_for_update::<R::Entity>(row.get_primary_key_value(), tx).await? {
         Some(_) => Ok(()),
-        None => Err(WriteError::NotFound(Hooked(false))),
+        None => Err(WriteError::NotFound { hook_ran_sql: false }),
     }
 }
 
-fn missing(versioned: bool) -> fn(Hooked) -> WriteError {
-    if versioned { WriteError::Conflict } else { WriteError::NotFound }
+/// Returns the error for an update or delete that matched no row.
+fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
+    if versioned { WriteError::Conflict { hook_ran_sql } } else { WriteError::NotFound { hook_ran_sql } }
 }
 
-/// An integer that can count the versions of a row.
+/// An integer type that can be used as a version column.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot count the versions of a row",
     label = "the column named by `version = …` must be an integer",
     note = "use one of i16, i32, i64, u16, u32, u64"
 )]
 pub trait VersionNumber: Copy + Into<Value> + sea_orm::sea_query::Nullable {
-    /// Of a row just inserted.
+    /// The version of a newly inserted row.
     const FIRST: Self;
-    /// The number after this one.
+    /// Returns the next version, or `None` on overflow.
     fn next(self) -> Option<Self>;
 }
 
@@ -207,15 +224,15 @@ macro_rules! version_number {
 }
 version_number!(i16, i32, i64, u16, u32, u64);
 
-/// Raises the version column for this write and returns the number that must still be in the database.
+/// Initializes or increments the version column. Returns the version that an update must find in the database.
 pub fn next_version<V: VersionNumber>(column: &mut ActiveValue<V>, write: Write) -> Result<V, WriteError> {
-    let found = match column {
+    let current = match column {
         ActiveValue::Set(number) | ActiveValue::Unchanged(number) => Some(*number),
         ActiveValue::NotSet => None,
     };
-    match (write, found) {
-        (Write::Insert, found) => {
-            let first = found.unwrap_or(V::FIRST);
+    match (write, current) {
+        (Write::Insert, current) => {
+            let first = current.unwrap_or(V::FIRST);
             *column = ActiveValue::Set(first);
             Ok(first)
         }
@@ -227,8 +244,9 @@ pub fn next_version<V: VersionNumber>(column: &mut ActiveValue<V>, write: Write)
     }
 }
 
-/// The number that must still be in the database for a delete. That it is a [`VersionNumber`] is for
-/// [`next_version`] to ask, so that a column of another type is one error.
+/// Returns the version that a delete must find in the database.
+///
+/// Only [`next_version`] requires [`VersionNumber`], so that an unsupported column type causes a single compile error.
 pub fn current_version<V: Clone + Into<Value>>(column: &ActiveValue<V>) -> Result<V, WriteError> {
     match column {
         ActiveValue::Set(number) | ActiveValue::Unchanged(number) => Ok(number.clone()),

@@ -1,48 +1,39 @@
-//! Row, sequence and outbox rows in one transaction.
+//! Saves and deletes roots together with their pending events.
 
 use std::ops::Deref;
 
 use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, DatabaseTransaction, ModelTrait as _};
+use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
-    Aggregate, OutboxConnection, PendingEvent, SaveError,
-    connection::sealed::Place,
+    connection::{OutboxConnection, sealed::ConnectionKind},
+    error::SaveError,
     key,
-    root::Standing,
+    pending::PendingEvent,
+    root::{Aggregate, RowStatus},
     row::Write,
-    within::{Appended, Failure, within},
+    save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
-    db::is_duplicate_event,
     store::{
         lane_hash,
-        outbox::append::{NewEvent, append},
+        outbox::append::{NewEvent, append, is_duplicate_event},
     },
-    telemetry::{span, span::Instrument as _},
+    telemetry::span,
 };
 
-/// An event as it was stored.
-///
-/// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::StoredEvent;
-/// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::SaveError> {
-/// let saved = Order::place(4_200).save(db).await?;
-/// assert_eq!(saved.events[0].aggregate_sequence, 1);
-/// # Ok(()) }
-/// # fn main() {}
-/// ```
+/// The ID and sequence number of a saved event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEvent {
-    /// The id fixed at `emit`.
+    /// The ID assigned by `emit`.
     pub event_id: Uuid,
-    /// The position among the events of its aggregate, counted from 1.
+    /// The event's position within its aggregate, starting at 1.
     pub aggregate_sequence: i64,
 }
 
-/// What a save wrote. Derefs to the model as the database returned it.
+/// The result of a save. Dereferences to the saved model.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -56,11 +47,11 @@ pub struct StoredEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved<M> {
-    /// The row.
+    /// The row as returned by the database, including generated keys and defaults.
     pub model: M,
-    /// The encoded primary key, as stored beside the events.
+    /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
-    /// The events, in the order of `emit`.
+    /// The stored events, in the order they were emitted.
     pub events: Vec<StoredEvent>,
 }
 
@@ -71,40 +62,33 @@ impl<M> Deref for Saved<M> {
     }
 }
 
-/// What a delete wrote.
-///
-/// ```
-/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::Deleted;
-/// # async fn run(mut order: Order, db: &sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::SaveError> {
-/// let deleted: Deleted = order.delete(db).await?;
-/// assert!(deleted.events.is_empty());
-/// # Ok(()) }
-/// # fn main() {}
-/// ```
+/// The result of a delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Deleted {
-    /// The encoded primary key, as stored beside the events.
+    /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
-    /// The events, in the order of `emit`.
+    /// The stored events, in the order they were emitted.
     pub events: Vec<StoredEvent>,
 }
 
-/// Writes one root; called by the generated `save`.
-#[allow(clippy::missing_errors_doc, reason = "the generated method says it")]
+/// Implements the generated `save` method.
+#[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::Model>, SaveError> {
     let mut saved = save_all(std::slice::from_mut(root), db).await?;
     saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME })
 }
 
-/// Saves many roots of one kind in one transaction, with one statement for all their events.
+/// Saves several roots of the same type in one transaction and appends their events as one batch.
 ///
-/// Rows are written one by one, so that hooks run, in the order of their keys, so that two calls cannot wait
-/// for each other. The answers stand in the order of `roots`.
+/// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
+/// deadlock. The results are in the same order as `roots`.
 ///
 /// # Errors
-/// As the root's own `save`; then nothing was written, and every root still holds its events.
+///
+/// Returns a [`SaveError`] if any root cannot be saved. The save is atomic, and every root keeps its events on error.
+///
+/// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -124,122 +108,116 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
         return Ok(Vec::new());
     }
     let writes = roots.iter_mut().map(|root| prepare(root, db)).collect::<Result<Vec<_>, _>>()?;
-    let events = all_events(roots);
+    let events = EventIds::of(roots);
     let shared: &[A] = roots;
     let writes = &writes;
-    let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending.len()).sum());
-    let (written, settled) =
-        within::<A, _, _, _>(db, events, async move |tx| write_all(shared, writes, tx).await).instrument(span).await?;
-    let mut answers = Vec::with_capacity(roots.len());
+    let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
+    let (written, commit_status) =
+        save_transaction::run::<A, _, _, _>(db, events, async move |tx| write_all(shared, writes, tx).await)
+            .instrument(span)
+            .await?;
+    let mut results = Vec::with_capacity(roots.len());
     for (root, (row, saved)) in roots.iter_mut().zip(written) {
         let (old, state) = root.__parts_mut();
         *old = row;
-        state.pending.clear();
-        state.origin = settled.origin(false);
-        answers.push(saved);
+        state.mark_saved(RowStatus::Stored, commit_status.clone());
+        results.push(saved);
     }
-    Ok(answers)
+    Ok(results)
 }
 
-/// Deletes one root's row and stores its events; called by the generated `delete`.
-#[allow(clippy::missing_errors_doc, reason = "the generated method says it")]
+/// Implements the generated `delete` method.
+#[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Deleted, SaveError> {
     prepare(root, db)?;
     let (row, state) = root.__parts();
-    if let Some(event) = state.pending.iter().find(|event| event.needs_row()) {
+    if let Some(event) = state.pending().iter().find(|event| event.needs_row()) {
         return Err(SaveError::NoRow { event_type: event.event_type() });
     }
     let unset = || SaveError::Key { aggregate: A::NAME, problem: "it is not set".into() };
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
-    let staged = stage::<A>(state.pending(), &aggregate_id, None)?;
-    let (id, row, staged) = (aggregate_id.as_str(), row.clone(), &staged);
+    let new_events = build_events::<A>(state.pending(), &aggregate_id, None)?;
+    let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
     let work = async move |tx: &DatabaseTransaction| {
         match A::__delete(row, tx).await {
-            // Only a `nested` delete gets here, and its hooks ran.
+            // Only a `nested` delete returns 0. Its hooks have run and may have written data.
             Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME }.into()),
             Ok(_) => {}
-            Err(error) => return Err(Failure::row::<A>(error, false)),
+            Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }
-        let events = store::<A>(tx, staged).await?;
+        let events = append_events::<A>(tx, new_events).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
-    let events = all_events(std::slice::from_ref(root));
-    let span = span::save(A::NAME, state.pending.len());
-    let (deleted, settled) = within::<A, _, _, _>(db, events, work).instrument(span).await?;
-    let state = root.__parts_mut().1;
-    state.pending.clear();
-    state.origin = settled.origin(true);
+    let events = EventIds::of(std::slice::from_ref(root));
+    let span = span::save(A::NAME, state.pending().len());
+    let (deleted, commit_status) = save_transaction::run::<A, _, _, _>(db, events, work).instrument(span).await?;
+    root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
     Ok(deleted)
 }
 
-fn all_events<A: Aggregate>(roots: &[A]) -> Appended {
-    let pending = || roots.iter().map(|root| root.__parts().1.pending());
-    Appended {
-        events: pending().flatten().map(PendingEvent::event_id).collect(),
-        can_tell: !pending().any(<[_]>::is_empty),
-    }
-}
-
-/// Everything that can be refused before any SQL.
+/// Runs the checks that need no SQL and chooses between insert and update.
 fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Write, SaveError> {
     let state = root.__parts_mut().1;
-    state.tried = true;
-    for event in &state.pending {
-        if let Some(problem) = event.problem() {
+    state.mark_save_attempted();
+    for event in state.pending() {
+        if let Some(error) = event.payload_error() {
             let (event_type, event_id) = (event.event_type(), event.event_id());
-            return Err(SaveError::Payload { event_type, event_id, source: problem.clone() });
+            return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
     }
-    let scope = match db.place() {
-        Place::Ours(tx) if tx.has_open_savepoint() => return Err(SaveError::SavepointOpen { aggregate: A::NAME }),
-        Place::Ours(tx) => Some(tx.scope()),
-        Place::Open(_) | Place::Raw(_) => None,
+    let scope = match db.connection_kind() {
+        ConnectionKind::Tx(tx) if tx.has_open_savepoint() => {
+            return Err(SaveError::SavepointOpen { aggregate: A::NAME });
+        }
+        ConnectionKind::Tx(tx) => Some(tx.scope()),
+        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) => None,
     };
-    match state.standing(scope) {
-        Standing::New => Ok(Write::Insert),
-        Standing::Loaded => Ok(Write::Update),
-        Standing::Deleted => Err(SaveError::Deleted { aggregate: A::NAME }),
-        Standing::Spent => Err(SaveError::Spent { aggregate: A::NAME }),
+    match state.row_status(scope) {
+        Some(RowStatus::New) => Ok(Write::Insert),
+        Some(RowStatus::Stored) => Ok(Write::Update),
+        Some(RowStatus::Deleted) => Err(SaveError::Deleted { aggregate: A::NAME }),
+        None => Err(SaveError::Spent { aggregate: A::NAME }),
     }
 }
 
-/// Writes all rows in the order of their keys, then all events in one go.
+/// Writes all rows in key order, then appends all events. Returns the results in the order of `roots`.
 async fn write_all<A: Aggregate>(
     roots: &[A],
     writes: &[Write],
     tx: &DatabaseTransaction,
-) -> Result<Vec<(A::Row, Saved<A::Model>)>, Failure> {
+) -> Result<Vec<(A::Row, Saved<A::Model>)>, SaveFailure> {
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
     if roots.len() > 1 {
         in_key_order.sort_by_cached_key(|(_, (root, _))| {
-            // Rows whose key the database makes cannot meet: they come last.
+            // Rows with database-generated keys cannot conflict, so they go last.
             let key = root.__parts().0.get_primary_key_value().map(|key| format!("{key:?}"));
             (key.is_none(), key)
         });
     }
     let mut written = Vec::with_capacity(roots.len());
-    for (nth, (root, write)) in in_key_order {
+    for (index, (root, write)) in in_key_order {
         let row = root.__parts().0.clone();
-        let (row, model) =
-            A::__write(row, *write, tx).await.map_err(|error| Failure::row::<A>(error, !written.is_empty()))?;
+        let (row, model) = A::__write(row, *write, tx)
+            .await
+            .map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
         let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
-        written.push((nth, row, Saved { model, aggregate_id, events: Vec::new() }));
+        written.push((index, row, Saved { model, aggregate_id, events: Vec::new() }));
     }
-    written.sort_by_key(|(nth, ..)| *nth);
+    written.sort_by_key(|(index, ..)| *index);
 
-    let mut staged = Vec::new();
+    let mut new_events = Vec::new();
     for (root, (.., saved)) in roots.iter().zip(&written) {
-        staged.extend(stage::<A>(root.__parts().1.pending(), &saved.aggregate_id, Some(&saved.model))?);
+        new_events.extend(build_events::<A>(root.__parts().1.pending(), &saved.aggregate_id, Some(&saved.model))?);
     }
-    let mut stored = store::<A>(tx, &staged).await?.into_iter();
-    let answers = roots.iter().zip(written).map(|(root, (_, row, mut saved))| {
-        saved.events = stored.by_ref().take(root.__parts().1.pending.len()).collect();
+    let mut stored = append_events::<A>(tx, &new_events).await?.into_iter();
+    let results = roots.iter().zip(written).map(|(root, (_, row, mut saved))| {
+        saved.events = stored.by_ref().take(root.__parts().1.pending().len()).collect();
         (row, saved)
     });
-    Ok(answers.collect())
+    Ok(results.collect())
 }
 
-fn stage<A: Aggregate>(
+fn build_events<A: Aggregate>(
     pending: &[PendingEvent<A::Model>],
     aggregate_id: &str,
     model: Option<&A::Model>,
@@ -269,12 +247,15 @@ fn stage<A: Aggregate>(
         .collect()
 }
 
-async fn store<A: Aggregate>(tx: &DatabaseTransaction, staged: &[NewEvent]) -> Result<Vec<StoredEvent>, Failure> {
-    let sequences = append(tx, staged).await.map_err(|source| {
-        let twice = is_duplicate_event(tx.get_database_backend(), &source);
-        let stored_already = staged.first().filter(|_| twice).map(|event| event.event_id);
-        Failure { stored_already, ..SaveError::Db { aggregate: A::NAME, source }.into() }
+async fn append_events<A: Aggregate>(
+    tx: &DatabaseTransaction,
+    new_events: &[NewEvent],
+) -> Result<Vec<StoredEvent>, SaveFailure> {
+    let sequences = append(tx, new_events).await.map_err(|source| {
+        let is_duplicate = is_duplicate_event(tx.get_database_backend(), &source);
+        let duplicate = new_events.first().filter(|_| is_duplicate).map(|event| event.event_id);
+        SaveFailure::from_append::<A>(source, duplicate)
     })?;
-    let stored = staged.iter().zip(sequences);
+    let stored = new_events.iter().zip(sequences);
     Ok(stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect())
 }

@@ -1,4 +1,4 @@
-//! A transaction that reruns when the database asks for it.
+//! Transactions that are retried after transient failures.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{
     fault::{FaultPoint, reach},
 };
 
-/// How [`transact`] opens its transaction and how often it reruns it.
+/// Transaction and retry options for [`transact`].
 ///
 /// ```
 /// use outbox_runtime::TxPolicy;
@@ -22,61 +22,66 @@ use crate::{
 pub struct TxPolicy {
     options: TransactionOptions,
     max_attempts: u32,
-    first_delay: Duration,
+    initial_delay: Duration,
     max_delay: Duration,
 }
 
 impl Default for TxPolicy {
-    /// The database's own isolation level, 8 attempts, 5 ms to 500 ms between them.
+    /// Uses the database's default isolation level and up to 8 attempts, with a backoff of 5 ms to 500 ms.
     fn default() -> Self {
         Self {
             options: TransactionOptions::default(),
             max_attempts: 8,
-            first_delay: Duration::from_millis(5),
+            initial_delay: Duration::from_millis(5),
             max_delay: Duration::from_millis(500),
         }
     }
 }
 
 impl TxPolicy {
-    /// Asks for an isolation level. `SQLite` has only one and takes no notice.
+    /// Sets the isolation level. Defaults to the database's setting. SQLite ignores this option.
     pub fn isolation(mut self, level: IsolationLevel) -> Self {
         self.options.isolation_level = Some(level);
         self
     }
 
-    /// Asks for a read-only or read-write transaction.
+    /// Makes the transaction read-only or read-write. Defaults to the database's setting.
     pub fn access(mut self, mode: AccessMode) -> Self {
         self.options.access_mode = Some(mode);
         self
     }
 
-    /// How often the closure runs at most, the first time included; at least once.
+    /// Sets the maximum number of attempts, including the first. Defaults to 8; 0 is treated as 1.
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.max_attempts = attempts.max(1);
         self
     }
 
-    /// The wait before the second attempt, and the longest wait; it doubles in between, with jitter.
-    pub fn delays(mut self, first: Duration, longest: Duration) -> Self {
-        self.first_delay = first;
-        self.max_delay = longest.max(first);
+    /// Sets the initial and maximum delay between attempts. The delay doubles after each attempt, with jitter. Defaults
+    /// to 5 ms and 500 ms.
+    pub fn delays(mut self, initial: Duration, max: Duration) -> Self {
+        self.initial_delay = initial;
+        self.max_delay = max.max(initial);
         self
     }
 }
 
-/// Runs `work` in one transaction and commits it when it returns `Ok`.
+/// Runs `work` in a transaction and commits if it returns `Ok`.
 ///
-/// The whole closure runs again, with a new transaction, when a statement or COMMIT failed with a
-/// serialization failure, a deadlock, a lock time-out or a busy database (judged by SQLSTATE or result code,
-/// never by text), or when a save met [`SaveError::Conflict`](crate::SaveError::Conflict). So it must build
-/// its roots itself, and do nothing outside the transaction that may not be done twice.
+/// The closure is retried in a new transaction after a serialization failure, a deadlock, a lock timeout, a busy
+/// database or a [`SaveError::Conflict`](crate::SaveError::Conflict). Create or load roots inside the closure, and make
+/// sure that any side effect outside the transaction is safe to repeat.
 ///
-/// On `MariaDB` it may not be dropped before it ends: see [`OutboxConnection`](crate::OutboxConnection).
+/// # Cancel safety
+///
+/// Do not cancel this future on MySQL or MariaDB. See [`OutboxConnection`](crate::OutboxConnection).
 ///
 /// # Errors
-/// What `work` returned; or a [`TxError`] if the transaction could not be opened or committed, or must not be
-/// (see [`Tx`]). Nothing was committed then, except after [`TxError::Commit`], whose outcome is unknown.
+///
+/// Returns the error from `work`, or a [`TxError`] if the transaction could not begin or commit (see [`Tx`]). After
+/// [`TxError::Commit`] the outcome is unknown. After any other error, nothing was committed.
+///
+/// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -100,47 +105,48 @@ impl TxPolicy {
 /// ```
 pub async fn transact<T, E, F>(db: &DatabaseConnection, policy: TxPolicy, work: F) -> Result<T, E>
 where
-    // `AsyncFnOnce + Clone` and not `AsyncFn`: the future of an `AsyncFn` closure that borrows cannot be shown
-    // to be `Send`, so it could not be spawned.
+    // With `AsyncFn`, the compiler cannot prove that the future of a borrowing closure is `Send`, so callers could not
+    // spawn it.
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
     E: From<TxError>,
 {
-    let mut waits = Backoff::new(policy.first_delay, policy.max_delay);
+    let mut backoff = Backoff::new(policy.initial_delay, policy.max_delay);
     let mut attempt = 1;
     loop {
-        let (error, rerun) = match Tx::open(db, policy.options).await {
+        let (error, retry) = match Tx::open(db, policy.options).await {
             Err(error) => {
-                let rerun = error.is_transient(db);
-                (E::from(error), rerun)
+                let retry = error.is_transient(db);
+                (E::from(error), retry)
             }
             Ok(tx) => match work.clone()(&tx).await {
                 Ok(value) => {
-                    let met = tx.saw_transient_failure();
+                    let transient = tx.saw_transient_failure();
                     match commit(tx).await {
                         Ok(()) => return Ok(value),
                         Err(error) => {
-                            let rerun = error.is_transient(db) || (met && !matches!(error, TxError::Commit(_)));
-                            (E::from(error), rerun)
+                            let retry = error.is_transient(db) || (transient && !matches!(error, TxError::Commit(_)));
+                            (E::from(error), retry)
                         }
                     }
                 }
                 Err(error) => {
-                    let rerun = tx.saw_transient_failure();
-                    tx.abandon().await;
-                    (error, rerun)
+                    let retry = tx.saw_transient_failure();
+                    tx.abort().await;
+                    (error, retry)
                 }
             },
         };
-        if !rerun || attempt >= policy.max_attempts {
+        if !retry || attempt >= policy.max_attempts {
             return Err(error);
         }
         attempt += 1;
-        tokio::time::sleep(waits.next()).await;
+        tokio::time::sleep(backoff.next()).await;
     }
 }
 
 async fn commit(tx: Tx) -> Result<(), TxError> {
-    if !tx.has_appended() {
+    // The fault points apply only to transactions that appended events. Only those have a commit callback.
+    if !tx.has_commit_callback() {
         return tx.finish().await;
     }
     reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;

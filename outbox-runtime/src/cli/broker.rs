@@ -2,9 +2,9 @@
 
 #[cfg(feature = "rabbitmq")]
 use crate::broker::RabbitBroker;
-use crate::{event::BoxError, transport::BoxPublisher};
 #[cfg(feature = "_broker")]
-use crate::{transport, transport::Publisher as _};
+use crate::transport::Publisher as _;
+use crate::{event::BoxError, transport::BoxPublisher};
 
 /// The publisher that this program calls so, or one for the URL.
 #[cfg_attr(not(feature = "nats"), allow(clippy::unused_async, reason = "only this client connects first"))]
@@ -19,20 +19,20 @@ pub(super) async fn publisher(to: &str, known: &[(String, BoxPublisher)]) -> Res
             // These bring a second crypto library, and with two this client panics unless one is chosen. An error: one was.
             #[cfg(any(feature = "http", feature = "rabbitmq"))]
             let _ = async_nats::rustls::crypto::aws_lc_rs::default_provider().install_default();
-            Ok(transport::NatsPublisher::new(async_nats::connect(to).await?).boxed())
+            Ok(crate::NatsPublisher::new(async_nats::connect(to).await?).boxed())
         }
         #[cfg(feature = "redis")]
-        "redis" | "rediss" => Ok(transport::RedisPublisher::new(redis::Client::open(to)?)?.boxed()),
+        "redis" | "rediss" => Ok(crate::RedisPublisher::new(redis::Client::open(to)?)?.boxed()),
         #[cfg(feature = "rabbitmq")]
-        "amqp" | "amqps" => Ok(transport::RabbitPublisher::new(RabbitBroker::at(to)).boxed()),
+        "amqp" | "amqps" => Ok(crate::RabbitPublisher::new(RabbitBroker::at(to)).boxed()),
         #[cfg(feature = "kafka")]
         "kafka" => {
             let mut config = rdkafka::ClientConfig::new();
             config.set("bootstrap.servers", to.trim_start_matches("kafka://").trim_end_matches('/'));
-            Ok(transport::KafkaPublisher::new(config)?.boxed())
+            Ok(crate::KafkaPublisher::new(config)?.boxed())
         }
         #[cfg(feature = "http")]
-        "http" | "https" => Ok(transport::HttpPublisher::new(to)?.boxed()),
+        "http" | "https" => Ok(crate::HttpPublisher::new(to)?.boxed()),
         _ => {
             let names: Vec<_> = known.iter().map(|(name, _)| name.as_str()).chain(SCHEMES.iter().copied()).collect();
             let names = if names.is_empty() {

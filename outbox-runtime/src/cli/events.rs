@@ -114,11 +114,11 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Answer {
         line("error", error);
     }
     let repair = stored.repair.as_ref().map(|repair| {
-        line("repaired", &format_args!("{} by {}, {}: {}", repair.kind, repair.who, instant(repair.at), repair.why));
+        line("repaired", &format_args!("{} by {}, {}: {}", repair.kind, repair.actor, instant(repair.repaired_at), repair.reason));
         let version = repair.schema_version.and_then(|version| u16::try_from(version).ok()).unwrap_or(0);
         let payload = repair.payload.as_ref().filter(|_| repair.kind == "replace");
         let payload = payload.map(|payload| shown(&event.event_type, version, payload, reveal));
-        json!({ "kind": repair.kind, "who": repair.who, "why": repair.why, "at": instant(repair.at), "payload": payload })
+        json!({ "kind": repair.kind, "who": repair.actor, "why": repair.reason, "at": instant(repair.repaired_at), "payload": payload })
     });
     line("headers", &stored.headers);
     let _ = write!(text, "payload\n{payload:#}");

@@ -11,10 +11,14 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::{
     answer::{Answer, Failure, plain},
-    args::{Cli, Command},
+    args::{Cli, Command, Quarantine},
     cleanup, doctor, events, migrate, quarantine, release, replay, status, top,
 };
-use crate::telemetry;
+use crate::{
+    db::StoreError,
+    store::{migrations::Schema, stats::overview},
+    telemetry,
+};
 
 /// Does what the arguments say, prints to standard output, and complaints to standard error.
 ///
@@ -112,6 +116,7 @@ async fn obey(cli: Cli, out: &mut (dyn Write + Send)) -> Result<Option<Answer>, 
 }
 
 async fn with(db: &DatabaseConnection, cli: Cli, out: &mut (dyn Write + Send)) -> Result<Option<Answer>, Failure> {
+    check_schemas(db, &cli.command).await?;
     Ok(Some(match cli.command {
         Command::Migrate { part, lanes, dry } => migrate::migrate(db, part, lanes, dry.dry_run).await?,
         Command::Status => status::status(db).await?,
@@ -132,6 +137,39 @@ async fn with(db: &DatabaseConnection, cli: Cli, out: &mut (dyn Write + Send)) -
         Command::Schema(_) => return Ok(None),
         Command::Completions { .. } | Command::Man { .. } => return Ok(None),
     }))
+}
+
+/// Checks the version of each schema that `command` uses.
+async fn check_schemas(db: &DatabaseConnection, command: &Command) -> Result<(), StoreError> {
+    let uses_inbox = match command {
+        Command::Events(_) | Command::Replay(_) | Command::Cleanup { .. } => false,
+        Command::Release { consumer, .. } | Command::Quarantine(Quarantine::List { consumer, .. }) => {
+            consumer.is_some()
+        }
+        Command::Quarantine(
+            Quarantine::Show { which, .. }
+            | Quarantine::Retry { which, .. }
+            | Quarantine::Replace { which, .. }
+            | Quarantine::Skip { which, .. },
+        ) => which.consumer.is_some(),
+        Command::Quarantine(Quarantine::AcceptGap { .. }) => true,
+        // These report on every schema that exists and that the role can access.
+        Command::Status | Command::Top { .. } => {
+            let tables = overview::tables(db).await?;
+            for schema in Schema::ALL {
+                if tables.iter().any(|table| table.name == schema.main_table()) {
+                    schema.check(db).await?;
+                }
+            }
+            return Ok(());
+        }
+        // `migrate` and `doctor` handle a mismatch themselves, and the others use no tables.
+        Command::Migrate { .. } | Command::Doctor | Command::Completions { .. } | Command::Man { .. } => return Ok(()),
+        #[cfg(feature = "testing")]
+        Command::Schema(_) => return Ok(()),
+    };
+    let schema = if uses_inbox { Schema::Inbox } else { Schema::Outbox };
+    schema.check(db).await
 }
 
 async fn connect(url: Option<&str>) -> Result<DatabaseConnection, Failure> {

@@ -21,14 +21,14 @@ impl<H: Dispatch> Deliver<H> {
         let context = &event.context;
         let (aggregate, sequence) = ((&*context.aggregate_type, &*context.aggregate_id), context.aggregate_sequence);
         // The lock keeps two runs with the same event apart.
-        let mark = self.inbox.lock_position(tx, aggregate, sequence.saturating_sub(1)).await?;
-        if self.inbox.parked_event(tx, context.event_id).await?.is_some() {
+        let mark = self.inbox.positions.lock(tx, aggregate, sequence.saturating_sub(1)).await?;
+        if self.inbox.parked.get(tx, context.event_id).await?.is_some() {
             return Ok(Settled::Duplicate { more: false });
         }
         // Another run may have applied it while this one failed at it. Of what the inbox has forgotten a redelivery cannot tell.
         let is_forgotten = matches!(through, Through::Redelivery { .. }) && sequence <= mark;
         if known.failed().is_some() || is_forgotten {
-            if self.inbox.is_processed(tx, context.event_id).await? {
+            if self.inbox.processed.contains(tx, context.event_id).await? {
                 return Ok(Settled::Duplicate { more: false });
             }
             if is_forgotten {
@@ -43,13 +43,13 @@ impl<H: Dispatch> Deliver<H> {
     pub(super) async fn parked_in_any_order(&self, tx: &Tx, key: &Key, known: &Known) -> Result<Settled, Cause> {
         let aggregate = (&*key.0, &*key.1);
         let find = async || match known.failed() {
-            Some(failed) => self.inbox.parked_event(tx, failed.subject.event_id).await,
-            None => self.inbox.first_due(tx, aggregate).await,
+            Some(failed) => self.inbox.parked.get(tx, failed.subject.event_id).await,
+            None => self.inbox.parked.earliest_due(tx, aggregate).await,
         };
         // Once more under the lock.
         let Some(found) = find().await? else { return Ok(Settled::Stays) };
         self.alone_with(tx, aggregate, known).await?;
-        let mark = self.inbox.lock_position(tx, aggregate, found.sequence.saturating_sub(1)).await?;
+        let mark = self.inbox.positions.lock(tx, aggregate, found.sequence.saturating_sub(1)).await?;
         let Some(found) = find().await? else { return Ok(Settled::Stays) };
         let is_next = found.sequence == mark.saturating_add(1);
         let settled = self.take_up(tx, key, found, Waiting { this: true, others: false, mark }, known, true).await?;

@@ -14,10 +14,10 @@ use super::{
     settled::Settled,
 };
 use crate::{
-    db::{Tx, latest},
+    db::{Tx, default_options},
     event::{RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT},
     fault::{FaultPoint, reach},
-    store::inbox::batch::Place,
+    store::inbox::batch::AggregatePosition,
     telemetry::{span, span::Instrument as _},
 };
 
@@ -79,7 +79,7 @@ impl<H: Dispatch> Deliver<H> {
     }
 
     async fn try_together(&self, lots: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Settled>>, Undone> {
-        let tx = Tx::open(&self.db, latest(&self.db)).await?;
+        let tx = Tx::open(&self.db, default_options(&self.db)).await?;
         let applied = self.apply_together(&tx, lots).await;
         let is_transient = tx.saw_transient_failure();
         let undone = match applied {
@@ -89,7 +89,7 @@ impl<H: Dispatch> Deliver<H> {
                 Err(refusal) => refusal.into(),
             },
             Err(undone) => {
-                tx.abandon().await;
+                tx.abort().await;
                 undone
             }
         };
@@ -97,34 +97,34 @@ impl<H: Dispatch> Deliver<H> {
     }
 
     async fn apply_together(&self, tx: &Tx, lots: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Settled>>, Undone> {
-        let rebuild = self.inbox.gate.shut_by(tx).await?;
+        let rebuild = self.inbox.rebuild_lock.try_share(tx).await?;
         self.counter.kept_out(rebuild.as_deref());
         if rebuild.is_some() {
             return Err(Undone::Other);
         }
-        let starts: Vec<Place<'_>> = lots.iter().filter_map(|events| place(events.first()?, -1)).collect();
-        let standing = self.inbox.lock_all(tx, &starts).await?;
+        let starts: Vec<AggregatePosition<'_>> = lots.iter().filter_map(|events| place(events.first()?, -1)).collect();
+        let progress = self.inbox.batches.lock(tx, &starts).await?;
         // Of each lot the events that follow each other from the mark on.
         let next: Vec<&[Arc<RawEvent>]> = lots
             .iter()
-            .zip(standing)
-            .map(|(events, standing)| {
-                let wanted = standing.mark.saturating_add(1)..;
+            .zip(progress)
+            .map(|(events, progress)| {
+                let wanted = progress.position.saturating_add(1)..;
                 let fits = |(event, wanted): &(&Arc<RawEvent>, i64)| {
                     event.context.aggregate_sequence == *wanted
                         && event.ty != UNREADABLE_EVENT
                         && matches!(self.needs(event), Ok(Needs::Nothing))
                 };
-                let count = if standing.has_parked { 0 } else { events.iter().zip(wanted).take_while(fits).count() };
+                let count = if progress.has_parked { 0 } else { events.iter().zip(wanted).take_while(fits).count() };
                 events.get(..count).unwrap_or_default()
             })
             .collect();
-        let ends: Vec<Place<'_>> = next.iter().filter_map(|events| place(events.last()?, 0)).collect();
+        let ends: Vec<AggregatePosition<'_>> = next.iter().filter_map(|events| place(events.last()?, 0)).collect();
         if ends.is_empty() {
             return Err(Undone::Other);
         }
         let ids = next.iter().flat_map(|events| events.iter()).map(|event| event.context.event_id);
-        self.inbox.pass_all(tx, ids.collect(), &ends).await?;
+        self.inbox.batches.record(tx, ids.collect(), &ends).await?;
         let mut settled = Vec::with_capacity(next.len());
         for events in next {
             let mut of_lot = Vec::with_capacity(events.len());
@@ -152,7 +152,7 @@ impl<H: Dispatch> Deliver<H> {
 }
 
 #[allow(clippy::unnecessary_wraps, reason = "for `filter_map`")]
-fn place(event: &RawEvent, shift: i64) -> Option<Place<'_>> {
+fn place(event: &RawEvent, shift: i64) -> Option<AggregatePosition<'_>> {
     let context = &event.context;
     Some(((&context.aggregate_type, &context.aggregate_id), context.aggregate_sequence.saturating_add(shift)))
 }

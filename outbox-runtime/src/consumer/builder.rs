@@ -7,10 +7,15 @@ use tokio::sync::watch;
 
 use super::{
     ConsumeError, ConsumerStatus, Delivery, HandlerError, Handlers, NoHandlers, On, OrderPolicy, Replayed,
-    UnknownTypes, deliver::Deliver, handlers::Dispatch, keeping::Keeping, run, run::Ending, status::Counter,
+    UnknownTypes, deliver::Deliver, handlers::Dispatch, retention::InboxRetention, run, run::Ending, status::Counter,
 };
 use crate::{
-    backoff::RetryPolicy, db::Tx, event::EventSet, retention::CleanupConfig, store::inbox::Inbox, transport::Source,
+    backoff::RetryPolicy,
+    db::Tx,
+    event::EventSet,
+    retention::CleanupConfig,
+    store::inbox::{Inbox, RetryOrder},
+    transport::Source,
 };
 
 /// Applies events to a database of its own: each exactly once in effect, and in order within an aggregate.
@@ -72,7 +77,7 @@ pub struct Consumer<H = NoHandlers> {
     order: OrderPolicy,
     concurrency: usize,
     batch: usize,
-    keeping: Keeping,
+    retention: InboxRetention,
     handlers: H,
     counter: Counter,
 }
@@ -101,7 +106,7 @@ impl Consumer {
             order: OrderPolicy::default(),
             concurrency: 16,
             batch: 1,
-            keeping: Keeping::default(),
+            retention: InboxRetention::default(),
             handlers: NoHandlers,
             counter: Counter::new(Arc::clone(&name)),
             name,
@@ -178,7 +183,7 @@ impl<H> Consumer<H> {
     /// How late a duplicate of an event may still come: as long as the broker may redeliver, or somebody replay to it.
     /// What it means is that [`inbox_retention`](Self::inbox_retention) may not be shorter.
     pub fn redelivery_window(mut self, window: Duration) -> Self {
-        self.keeping.window = Some(window);
+        self.retention.redelivery_window = Some(window);
         self
     }
 
@@ -203,14 +208,14 @@ impl<H> Consumer<H> {
     /// # drop(consumer);
     /// # }
     /// ```
-    pub fn inbox_retention(mut self, horizon: Duration) -> Self {
-        self.keeping.horizon = Some(horizon);
+    pub fn inbox_retention(mut self, retention: Duration) -> Self {
+        self.retention.duration = Some(retention);
         self
     }
 
     /// How fast old inbox rows are deleted.
-    pub fn cleanup_config(mut self, pace: CleanupConfig) -> Self {
-        self.keeping.pace = pace;
+    pub fn cleanup_config(mut self, config: CleanupConfig) -> Self {
+        self.retention.cleanup = config;
         self
     }
 
@@ -275,7 +280,7 @@ impl<H: Dispatch> Consumer<H> {
             order: self.order,
             concurrency: self.concurrency,
             batch: self.batch,
-            keeping: self.keeping,
+            retention: self.retention,
             handlers: handlers(self.handlers),
             counter: self.counter,
         }
@@ -341,9 +346,9 @@ impl<H: Handlers> Consumer<H> {
     pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
         let ending = Ending::new(&self.name, self.counter.clone());
         let at_once = (self.concurrency, if self.order == OrderPolicy::Ignore { 1 } else { self.batch });
-        let keeping = self.keeping;
+        let retention = self.retention;
         let ended = match self.checked() {
-            Ok(deliver) => run::run(deliver, at_once, keeping, source, shutdown).await,
+            Ok(deliver) => run::run(deliver, at_once, retention, source, shutdown).await,
             Err(error) => Err(error),
         };
         ending.because_of(ended)
@@ -355,9 +360,9 @@ impl<H: Handlers> Consumer<H> {
     }
 
     fn checked(self) -> Result<Deliver<H>, ConsumeError> {
-        self.keeping.check()?;
-        let mut inbox = Inbox::new(&self.db, self.name.as_ref().to_owned()).map_err(ConsumeError::Tables)?;
-        inbox.keeps_order = self.order != OrderPolicy::Ignore;
+        self.retention.validate()?;
+        let retry_order = if self.order == OrderPolicy::Ignore { RetryOrder::DueTime } else { RetryOrder::Sequence };
+        let inbox = Inbox::new(&self.db, &self.name, retry_order).map_err(ConsumeError::Tables)?;
         Ok(Deliver {
             db: self.db,
             inbox,

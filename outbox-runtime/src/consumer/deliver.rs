@@ -22,13 +22,10 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::{StoreError, Tx, TxError, is_outage, latest},
+    db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
     event::{DecodeError, Envelope, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT},
     fault::{Breakage, FaultPoint, is_broken, reach},
-    store::{
-        dialect::PROBE,
-        inbox::{Inbox, ParkReason, Parking},
-    },
+    store::inbox::{FastPath, Inbox, ParkReason, ParkState},
     telemetry::{propagation::caused_by, span, span::Instrument as _},
 };
 
@@ -51,7 +48,7 @@ impl<H: Dispatch> Deliver<H> {
     /// One transaction. The attempt of an event that is known to have failed is written down instead of made again,
     /// provided that the event is still where it was: another program of the same name may have settled it meanwhile.
     pub(super) async fn settle_once(&self, matter: &Matter, known: &Known) -> Result<Settled, Undone> {
-        let tx = match Tx::open(&self.db, latest(&self.db)).await {
+        let tx = match Tx::open(&self.db, default_options(&self.db)).await {
             Ok(tx) => tx,
             Err(error) => return Err(Undone { is_transient: error.is_transient(&self.db), cause: error.into() }),
         };
@@ -70,7 +67,7 @@ impl<H: Dispatch> Deliver<H> {
             },
             Err(cause) => {
                 let cause = unless_lost(&tx, cause).await;
-                tx.abandon().await;
+                tx.abort().await;
                 Err(Undone { cause, is_transient })
             }
         }
@@ -89,7 +86,7 @@ impl<H: Dispatch> Deliver<H> {
         if let Some(settled) = self.at_once(tx, event, through, known).await? {
             return Ok(settled);
         }
-        let rebuild = self.inbox.gate.shut_by(tx).await?;
+        let rebuild = self.inbox.rebuild_lock.try_share(tx).await?;
         self.counter.kept_out(rebuild.as_deref());
         if rebuild.is_some() {
             return self.park(tx, event, until_rebuilt(), false).await;
@@ -99,20 +96,20 @@ impl<H: Dispatch> Deliver<H> {
         }
         let context = &event.context;
         let (aggregate, sequence) = ((&*context.aggregate_type, &*context.aggregate_id), context.aggregate_sequence);
-        if self.inbox.passes_at_once() {
+        if self.inbox.positions.has_fast_path() {
             // Little comes this way there, and what does may meet a retry in another run.
             self.alone_with(tx, aggregate, known).await?;
         }
         // Of the log the beginning can be asked for; of a source it cannot.
         let start = if through == (Through::Redelivery { over_gaps: false }) { 0 } else { sequence.saturating_sub(1) };
-        let mark = self.inbox.lock_position(tx, aggregate, start).await?;
-        let head = self.inbox.first_parked(tx, aggregate).await?.map(|head| (head.event_id, head.sequence));
+        let mark = self.inbox.positions.lock(tx, aggregate, start).await?;
+        let head = self.inbox.parked.head(tx, aggregate).await?.map(|head| (head.event_id, head.sequence));
         let waiting = Waiting { this: false, others: head.is_some(), mark };
         let reason = match judge(mark, head, context.event_id, sequence) {
             Verdict::Duplicate => return Ok(Settled::Duplicate { more: false }),
             // Perhaps the one of two with the same number that was skipped.
             Verdict::Passed | Verdict::Park(ParkReason::SequenceConflict)
-                if self.inbox.is_processed(tx, context.event_id).await? =>
+                if self.inbox.processed.contains(tx, context.event_id).await? =>
             {
                 return Ok(Settled::Duplicate { more: false });
             }
@@ -128,7 +125,7 @@ impl<H: Dispatch> Deliver<H> {
         };
         // A gap is looked at again to raise the alarm; the missing event itself makes it due at once.
         let retry_after = (reason == ParkReason::Gap).then_some(self.gap_alarm);
-        self.park(tx, event, Parking { reason, attempts: 0, retry_after, error: None }, false).await
+        self.park(tx, event, ParkState { reason, attempts: 0, retry_after, error: None }, false).await
     }
 
     /// Applies what is next and gives no trouble, as nearly all does. `None`: nothing was done.
@@ -145,10 +142,12 @@ impl<H: Dispatch> Deliver<H> {
         }
         let context = &event.context;
         let (aggregate, sequence) = ((&*context.aggregate_type, &*context.aggregate_id), context.aggregate_sequence);
-        let passed = self.inbox.pass_next(tx, aggregate, (sequence, context.event_id)).await?;
-        let Some(is_first) = passed else { return Ok(None) };
+        let outcome = self.inbox.positions.try_fast_path(tx, aggregate, sequence, context.event_id).await?;
+        if outcome == FastPath::NotTaken {
+            return Ok(None);
+        }
         self.counter.kept_out(None);
-        if !is_first {
+        if outcome == FastPath::Duplicate {
             return Ok(Some(Settled::Duplicate { more: false }));
         }
         let span = span::deliver(context, &event.ty, 1, &self.consumer);
@@ -168,7 +167,7 @@ impl<H: Dispatch> Deliver<H> {
         if !waiting.this {
             return self.park(tx, event, parking, true).await;
         }
-        self.inbox.park_again(tx, event.context.event_id, &parking).await?;
+        self.inbox.parked.update(tx, event.context.event_id, &parking).await?;
         let is_failure = parking.reason != ParkReason::NewerVersion;
         let subject = subject(event, 1);
         Ok(Settled::Parked { subject, reason: parking.reason, is_new: false, is_failure, error: parking.error })
@@ -178,16 +177,16 @@ impl<H: Dispatch> Deliver<H> {
         &self,
         tx: &Tx,
         event: &Arc<RawEvent>,
-        parking: Parking,
+        parking: ParkState,
         was_tried: bool,
     ) -> Result<Settled, Cause> {
         let envelope = Envelope::from(RawEvent::clone(event));
-        let parked = self.inbox.park(tx, &envelope, &parking).await;
+        let parked = self.inbox.parked.insert(tx, &envelope, &parking).await;
         if let Err(error) = &parked
             && matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_)))
         {
             // `MariaDB`: another run has parked it at this instant. The next look sees it.
-            tx.note_conflict();
+            tx.mark_transient();
         }
         let is_new = parked?;
         if !is_new {
@@ -247,19 +246,19 @@ impl<H: Dispatch> Deliver<H> {
         let context = &event.context;
         let aggregate = (&*context.aggregate_type, &*context.aggregate_id);
         let is_first = if is_broken(Breakage::InboxApart) {
-            let apart = Tx::open(&self.db, latest(&self.db)).await?;
-            let is_first = self.inbox.claim(&apart, context.event_id).await?;
+            let apart = Tx::open(&self.db, default_options(&self.db)).await?;
+            let is_first = self.inbox.processed.insert(&apart, context.event_id).await?;
             apart.finish().await?;
             is_first
         } else {
-            self.inbox.claim(tx, context.event_id).await?
+            self.inbox.processed.insert(tx, context.event_id).await?
         };
         if waiting.this {
-            self.inbox.unpark(tx, context.event_id).await?;
+            self.inbox.parked.remove(tx, context.event_id).await?;
         }
         // Without order it may be passed already.
-        self.inbox.advance(tx, aggregate, context.aggregate_sequence.max(waiting.mark)).await?;
-        let more = waiting.others && self.inbox.wake_first(tx, aggregate, context.aggregate_sequence).await?;
+        self.inbox.positions.advance(tx, aggregate, context.aggregate_sequence.max(waiting.mark)).await?;
+        let more = waiting.others && self.inbox.parked.unblock_head(tx, aggregate, context.aggregate_sequence).await?;
         if !is_first {
             return Ok(Settled::Duplicate { more });
         }
@@ -287,7 +286,7 @@ impl<H: Dispatch> Deliver<H> {
             Ok(Needs::Calls) if !known.is_called(event) => {
                 return Err(Cause::Calls(Box::new(Upcoming::new(subject, delivery))));
             }
-            Ok(_) => delivery.answer(self.inbox.effects(context.event_id).succeeded(tx).await?),
+            Ok(_) => delivery.answer(self.inbox.effects(context.event_id).responses(tx).await?),
             Err(failure) => return Err(Cause::Event(Failed { subject, failure })),
         }
         reach(FaultPoint::AfterInbox).await?;
@@ -306,9 +305,9 @@ impl<H: Dispatch> Deliver<H> {
 }
 
 /// Due as soon as the gate is open.
-pub(super) fn until_rebuilt() -> Parking {
+pub(super) fn until_rebuilt() -> ParkState {
     let (reason, retry_after) = (ParkReason::BehindParked, Some(Duration::ZERO));
-    Parking { reason, attempts: 0, retry_after, error: None }
+    ParkState { reason, attempts: 0, retry_after, error: None }
 }
 
 /// What is parked of the aggregate of an event that is applied.

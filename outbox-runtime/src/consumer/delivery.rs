@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::effect::{EffectError, read};
 use crate::{
     event::{Headers, REPLAY_HEADER, RawEvent},
-    store::inbox::effects::Stored,
+    store::inbox::effects::StoredResponse,
 };
 
 /// One delivery of one event to one consumer. Owned and cheap to clone.
@@ -33,7 +33,7 @@ pub struct Delivery {
     /// Which of the events that the stored one was read into.
     part: i32,
     /// Of the calls that were made for it, by part and step.
-    responses: Arc<[(i32, String, Stored)]>,
+    responses: Arc<[(i32, String, StoredResponse)]>,
 }
 
 impl Delivery {
@@ -42,7 +42,7 @@ impl Delivery {
     }
 
     /// Gives it the responses of calls.
-    pub(super) fn answer(&mut self, responses: Vec<(i32, String, Stored)>) {
+    pub(super) fn answer(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
         self.responses = responses.into();
     }
 
@@ -72,7 +72,7 @@ impl Delivery {
     /// }
     /// ```
     pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
-        let of_step = |(part, name, _): &&(i32, String, Stored)| *part == self.part && name == step;
+        let of_step = |(part, name, _): &&(i32, String, StoredResponse)| *part == self.part && name == step;
         self.responses.iter().find(of_step).map(|(_, _, stored)| read(step, stored)).transpose()
     }
 

@@ -19,7 +19,7 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeError {
-    /// The consumer's tables cannot be read or written at start.
+    /// The consumer's tables cannot be read or written at startup, or have another schema version.
     #[error("the consumer's tables cannot be used{}", remedy(.0))]
     Tables(#[source] StoreError),
     /// The connection pool was closed. Nothing that was in work has been acknowledged.
@@ -33,9 +33,9 @@ pub enum ConsumeError {
     Source(#[from] SourceError),
 }
 
-/// The cause says it of rights.
+/// Suggests adding the migrations unless the cause names its own remedy.
 fn remedy(error: &StoreError) -> &'static str {
-    if error.database_error().is_some_and(is_permission_denied) {
+    if matches!(error, StoreError::SchemaVersion { .. }) || error.database_error().is_some_and(is_permission_denied) {
         ""
     } else {
         ": add `outbox_runtime::inbox_migrations()` (or `migrations()`) to your `Migrator` and run it"

@@ -5,7 +5,7 @@ use std::{any::Any, time::Duration};
 use crate::{
     backoff::RetryPolicy,
     event::{BoxError, DecodeError},
-    store::inbox::{ParkReason, Parking},
+    store::inbox::{ParkReason, ParkState},
     telemetry::chain,
 };
 
@@ -28,7 +28,7 @@ impl Failure {
     }
 
     /// What to write beside the event after this attempt.
-    pub(super) fn parking(&self, attempt: u32, policy: &RetryPolicy, upgrade_wait: Duration) -> Parking {
+    pub(super) fn parking(&self, attempt: u32, policy: &RetryPolicy, upgrade_wait: Duration) -> ParkState {
         let (reason, attempts, retry_after) = match self {
             // No attempt is burnt: nothing was tried. Another run may know it already, or soon.
             _ if self.wants_upgrade() => (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(upgrade_wait)),
@@ -39,7 +39,7 @@ impl Failure {
                 None => (ParkReason::Quarantined, attempt, None),
             },
         };
-        Parking { reason, attempts, retry_after, error: Some(self.text()) }
+        ParkState { reason, attempts, retry_after, error: Some(self.text()) }
     }
 
     /// A newer program reads it.

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     db::{Tx, is_outage},
-    store::inbox::{ParkReason, Parking},
+    store::inbox::{ParkReason, ParkState},
 };
 
 /// What becomes of an event behind a gap.
@@ -24,7 +24,7 @@ pub(super) enum Decision {
     /// It is treated as the next.
     Continue,
     /// It waits for a repair.
-    Reject(Parking),
+    Reject(ParkState),
 }
 
 impl<H> Deliver<H> {
@@ -52,10 +52,10 @@ impl<H> Deliver<H> {
             found: subject.sequence,
         };
         // What it writes is kept only if the event goes on.
-        let attempt = tx.attempt().await?;
+        let attempt = tx.savepoint().await?;
         let failure = match AssertUnwindSafe(async { (code.0)(gap, &attempt).await }).catch_unwind().await {
             // Our own statements follow, and must not be met by a failure that was swallowed.
-            Ok(Ok(decision)) => match attempt.verdict().await {
+            Ok(Ok(decision)) => match attempt.check_committable().await {
                 Ok(()) => {
                     let (decision, ended) = match decision {
                         Missing::MadeUpFor => (Decision::Continue, attempt.commit().await),
@@ -85,5 +85,5 @@ fn unended(subject: &Subject, error: DbErr) -> Cause {
 fn reject(subject: &Subject, mark: i64) -> Decision {
     let (wanted, found) = (mark.saturating_add(1), subject.sequence);
     let error = Some(format!("number {found} has come, and number {wanted} is missing"));
-    Decision::Reject(Parking { reason: ParkReason::Quarantined, attempts: 0, retry_after: None, error })
+    Decision::Reject(ParkState { reason: ParkReason::Quarantined, attempts: 0, retry_after: None, error })
 }

@@ -8,7 +8,6 @@ use std::{
 use super::{batch::Lot, settled::Settled, status::Counter};
 use crate::{
     event::RawEvent,
-    telemetry,
     telemetry::chain,
     transport::{Acknowledge, Incoming},
 };
@@ -52,7 +51,7 @@ async fn acknowledge(acknowledger: Box<dyn Acknowledge>) {
     if let Err(error) = acknowledger.acknowledge().await {
         // It is delivered again and found to be a duplicate.
         let cause = chain(&error);
-        telemetry::warning!(cause, "a settled delivery could not be acknowledged");
+        tracing::warn!(cause, "a settled delivery could not be acknowledged");
         drop(cause);
     }
 }

@@ -15,14 +15,14 @@ use super::{
 use crate::{
     db::{StoreError, Tx, TxError},
     event::{REPLAY_HEADER, RawEvent},
-    store::inbox::{Aggregate, ParkReason, ParkedHead, Parking},
+    store::inbox::{AggregateRef, ParkReason, ParkState, ParkedEntry, PositionLock},
     telemetry::chain,
 };
 
 impl<H: Dispatch> Deliver<H> {
     /// Takes up the lowest parked event of an aggregate.
     pub(super) async fn parked(&self, tx: &Tx, key: &Key, known: &Known) -> Result<Settled, Cause> {
-        let rebuild = self.inbox.gate.shut_by(tx).await?;
+        let rebuild = self.inbox.rebuild_lock.try_share(tx).await?;
         self.counter.kept_out(rebuild.as_deref());
         if rebuild.is_some() {
             return Ok(Settled::Stays);
@@ -32,13 +32,13 @@ impl<H: Dispatch> Deliver<H> {
         }
         let aggregate = (&*key.0, &*key.1);
         // Read first to know where a position that was deleted starts, and again under its lock.
-        let Some(head) = self.inbox.first_parked(tx, aggregate).await? else { return Ok(Settled::Stays) };
+        let Some(head) = self.inbox.parked.head(tx, aggregate).await? else { return Ok(Settled::Stays) };
         self.alone_with(tx, aggregate, known).await?;
-        let mark = self.inbox.lock_position(tx, aggregate, head.sequence.saturating_sub(1)).await?;
-        let Some(head) = self.inbox.first_parked(tx, aggregate).await? else { return Ok(Settled::Stays) };
-        if head.sequence <= mark && self.inbox.is_processed(tx, head.event_id).await? {
-            self.inbox.unpark(tx, head.event_id).await?;
-            let more = self.inbox.wake_first(tx, aggregate, mark).await?;
+        let mark = self.inbox.positions.lock(tx, aggregate, head.sequence.saturating_sub(1)).await?;
+        let Some(head) = self.inbox.parked.head(tx, aggregate).await? else { return Ok(Settled::Stays) };
+        if head.sequence <= mark && self.inbox.processed.contains(tx, head.event_id).await? {
+            self.inbox.parked.remove(tx, head.event_id).await?;
+            let more = self.inbox.parked.unblock_head(tx, aggregate, mark).await?;
             return Ok(Settled::Duplicate { more });
         }
         let waiting = Waiting { this: true, others: true, mark };
@@ -69,7 +69,7 @@ impl<H: Dispatch> Deliver<H> {
                 }
                 Decision::Reject(mut parking) => {
                     parking.attempts = head.attempts;
-                    self.inbox.park_again(tx, head.event_id, &parking).await?;
+                    self.inbox.parked.update(tx, head.event_id, &parking).await?;
                     let subject = subject(key, &head, head.attempts);
                     return Ok(Settled::Rejected { subject, is_new: false, error: parking.error });
                 }
@@ -80,22 +80,23 @@ impl<H: Dispatch> Deliver<H> {
 
     /// All runs hear of a parked event at the same time. Those that come second do not wait for the lock: a handler may take long, and
     /// they have others to look after.
-    pub(super) async fn alone_with(&self, tx: &Tx, aggregate: Aggregate<'_>, known: &Known) -> Result<(), Cause> {
+    pub(super) async fn alone_with(&self, tx: &Tx, aggregate: AggregateRef<'_>, known: &Known) -> Result<(), Cause> {
         const LOOK_AGAIN: Duration = Duration::from_millis(100);
         // A failure is written down however long that takes.
-        let is_elsewhere = known.failed().is_none() && self.inbox.is_taken(tx, aggregate).await?;
+        let is_elsewhere =
+            known.failed().is_none() && self.inbox.positions.try_lock(tx, aggregate).await? == PositionLock::Contended;
         if is_elsewhere { Err(Cause::Elsewhere(LOOK_AGAIN)) } else { Ok(()) }
     }
 
     /// It is due, and still not the next.
-    async fn wait_on(&self, tx: &Tx, key: &Key, head: &ParkedHead, mark: i64) -> Result<Settled, Cause> {
+    async fn wait_on(&self, tx: &Tx, key: &Key, head: &ParkedEntry, mark: i64) -> Result<Settled, Cause> {
         let reason = if head.sequence <= mark { ParkReason::SequenceConflict } else { ParkReason::Gap };
         // It was behind another, or came while the consumer's state was built anew. Otherwise somebody asked for a
         // retry that cannot be; without a time it is not asked for again and again.
         let is_found_now = head.reason != Some(reason);
         let retry_after = (is_found_now && reason == ParkReason::Gap).then_some(self.gap_alarm);
-        let parking = Parking { reason, attempts: head.attempts, retry_after, error: None };
-        self.inbox.park_again(tx, head.event_id, &parking).await?;
+        let parking = ParkState { reason, attempts: head.attempts, retry_after, error: None };
+        self.inbox.parked.update(tx, head.event_id, &parking).await?;
         let subject = subject(key, head, head.attempts);
         Ok(match reason {
             _ if is_found_now => Settled::Parked { subject, reason, is_new: false, is_failure: false, error: None },
@@ -110,7 +111,7 @@ impl<H: Dispatch> Deliver<H> {
         &self,
         tx: &Tx,
         key: &Key,
-        head: ParkedHead,
+        head: ParkedEntry,
         waiting: Waiting,
         known: &Known,
         at_once: bool,
@@ -135,7 +136,7 @@ impl<H: Dispatch> Deliver<H> {
             },
         };
         let parking = failed.failure.parking(attempt, &self.retries, self.upgrade_wait);
-        self.inbox.park_again(tx, head.event_id, &parking).await?;
+        self.inbox.parked.update(tx, head.event_id, &parking).await?;
         if parking.reason == ParkReason::NewerVersion && head.reason == Some(ParkReason::NewerVersion) {
             return Ok(Settled::Stays);
         }
@@ -153,9 +154,9 @@ impl<H: Dispatch> Deliver<H> {
         waiting: Waiting,
         known: &Known,
     ) -> Result<Result<Settled, Failed>, Cause> {
-        let savepoint = tx.attempt().await?;
+        let savepoint = tx.savepoint().await?;
         let cause = match self.apply(&savepoint, event, attempt, waiting, known).await {
-            Ok(settled) => match savepoint.verdict().await {
+            Ok(settled) => match savepoint.check_committable().await {
                 Ok(()) => match savepoint.commit().await {
                     Ok(()) => return Ok(Ok(settled)),
                     // The server ends a transaction in which a handler is silent for too long.
@@ -179,17 +180,17 @@ impl<H: Dispatch> Deliver<H> {
     async fn quarantine_unreadable(&self, tx: &Tx, subject: Subject, problem: String) -> Result<Settled, Cause> {
         let found = StoreError::Corrupt { table: "consumer_parked", found: problem };
         let (reason, attempts, error) = (ParkReason::Quarantined, subject.attempt.saturating_sub(1), chain(&found));
-        let parking = Parking { reason, attempts, retry_after: None, error: Some(error.clone()) };
-        self.inbox.park_again(tx, subject.event_id, &parking).await?;
+        let parking = ParkState { reason, attempts, retry_after: None, error: Some(error.clone()) };
+        self.inbox.parked.update(tx, subject.event_id, &parking).await?;
         Ok(Settled::Parked { subject, reason, is_new: false, is_failure: false, error: Some(error) })
     }
 }
 
-fn waits_for_others(head: &ParkedHead) -> bool {
+fn waits_for_others(head: &ParkedEntry) -> bool {
     matches!(head.reason, Some(ParkReason::Gap | ParkReason::BehindParked))
 }
 
-fn subject((aggregate_type, aggregate_id): &Key, head: &ParkedHead, attempt: u32) -> Subject {
+fn subject((aggregate_type, aggregate_id): &Key, head: &ParkedEntry, attempt: u32) -> Subject {
     let (aggregate_type, aggregate_id) = (aggregate_type.clone(), aggregate_id.clone());
     let context = head.envelope.as_ref().ok().map(|envelope| &envelope.context);
     let occurred_at =

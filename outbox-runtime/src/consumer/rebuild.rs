@@ -14,13 +14,9 @@ use super::{
     settled::{Cause, Known, LOSSES, Settled},
 };
 use crate::{
-    db::{StoreError, Tx, TxError, is_outage, is_transient},
+    db::{StoreError, Tx, TxError, is_outage, is_transient, read_committed},
     event::{Envelope, REPLAY_HEADER, RawEvent},
-    store::{
-        dialect::Dialect,
-        inbox::{ParkReason, rebuild::Found},
-        outbox::holds::read_committed,
-    },
+    store::inbox::{ParkReason, rebuild::RebuildPhase},
 };
 
 /// Why a consumer's state was not cleared. Nothing was changed.
@@ -70,31 +66,31 @@ impl<H: Dispatch> Deliver<H> {
     ) -> Result<Settled, Cause> {
         let context = &event.context;
         let (aggregate, sequence) = ((&*context.aggregate_type, &*context.aggregate_id), context.aggregate_sequence);
-        let Some(history) = self.inbox.gate.hold(tx, rebuild, aggregate, (sequence, context.event_id)).await? else {
-            return Ok(Settled::TakenOver);
-        };
-        let mark = self.inbox.lock_position(tx, aggregate, sequence.saturating_sub(1)).await?;
+        let history =
+            self.inbox.rebuild_lock.share_as_owner(tx, rebuild, aggregate, sequence, context.event_id).await?;
+        let Some(history) = history else { return Ok(Settled::TakenOver) };
+        let mark = self.inbox.positions.lock(tx, aggregate, sequence.saturating_sub(1)).await?;
         if sequence <= mark {
             return Ok(Settled::Duplicate { more: false });
         }
-        let mut head = self.inbox.first_parked(tx, aggregate).await?;
+        let mut head = self.inbox.parked.head(tx, aggregate).await?;
         // Copies of what is applied by now, parked while it was not.
         while let Some(copy) = head.as_ref().filter(|head| head.sequence <= mark)
-            && self.inbox.is_processed(tx, copy.event_id).await?
+            && self.inbox.processed.contains(tx, copy.event_id).await?
         {
-            self.inbox.unpark(tx, copy.event_id).await?;
-            head = self.inbox.first_parked(tx, aggregate).await?;
+            self.inbox.parked.remove(tx, copy.event_id).await?;
+            head = self.inbox.parked.head(tx, aggregate).await?;
         }
         if head.as_ref().is_some_and(|head| head.sequence < sequence) {
             if history.was_applied == Some(true) || history.replacement.is_some() {
                 // A copy that came meanwhile knows nothing of that.
-                self.inbox.unpark(tx, context.event_id).await?;
+                self.inbox.parked.remove(tx, context.event_id).await?;
             }
             let replay = history.was_applied.unwrap_or(true).then_some(rebuild);
             let event = as_known(event, history.replacement, replay);
             let parked = self.park(tx, &event, until_rebuilt(), false).await?;
             if history.was_applied == Some(false) {
-                self.inbox.gate.still_waits(tx, context.event_id).await?;
+                self.inbox.rebuild_lock.mark_unapplied(tx, context.event_id).await?;
             }
             return Ok(parked);
         }
@@ -102,7 +98,7 @@ impl<H: Dispatch> Deliver<H> {
             if !over_gaps {
                 return Ok(Settled::Hole(mark.saturating_add(1)));
             }
-            self.inbox.advance(tx, aggregate, sequence.saturating_sub(1)).await?;
+            self.inbox.positions.advance(tx, aggregate, sequence.saturating_sub(1)).await?;
         }
         let others = head.is_some();
         let copy = head.filter(|head| head.event_id == context.event_id);
@@ -111,19 +107,19 @@ impl<H: Dispatch> Deliver<H> {
             return Ok(Settled::Duplicate { more: false });
         }
         if copy.is_some() {
-            self.inbox.unpark(tx, context.event_id).await?;
+            self.inbox.parked.remove(tx, context.event_id).await?;
         }
         // What was parked had no effects yet, unless it is a late copy.
         let replay = history.was_applied.unwrap_or(copy.is_none()).then_some(rebuild);
-        if replay.is_none() && history.is_beyond && known.failed().is_none() {
-            self.inbox.gate.remember(tx, aggregate, sequence).await?;
+        if replay.is_none() && history.is_past_former_position && known.failed().is_none() {
+            self.inbox.rebuild_lock.set_former_position(tx, aggregate, sequence).await?;
         }
         // As it came, if it did.
         let event = as_known(event, history.replacement.or(copy.and_then(|copy| copy.envelope.ok())), replay);
         let settled =
             self.next(tx, &event, known, Waiting { this: false, others, mark: sequence.saturating_sub(1) }).await?;
         if replay.is_none() && matches!(settled, Settled::Parked { .. }) {
-            self.inbox.gate.still_waits(tx, context.event_id).await?;
+            self.inbox.rebuild_lock.mark_unapplied(tx, context.event_id).await?;
         }
         Ok(settled)
     }
@@ -151,17 +147,17 @@ impl<H: Dispatch> Replayed<H> {
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        let (db, gate) = (&self.deliver.db, &self.deliver.inbox.gate);
+        let (db, lock) = (&self.deliver.db, &self.deliver.inbox.rebuild_lock);
         if let Some(former) = instead_of {
-            self.deliver.surely(&self.bell, || gate.want_instead(db, rebuild, former)).await?;
+            self.deliver.surely(&self.bell, || lock.take_over(db, rebuild, former)).await?;
         }
-        if let Some(other) = self.deliver.surely(&self.bell, || gate.want(db, rebuild)).await? {
+        if let Some(other) = self.deliver.surely(&self.bell, || lock.request(db, rebuild)).await? {
             return Err(NotCleared::Wanted(other));
         }
         let cleared = self.clear_surely(rebuild, covers, reset).await;
         if !matches!(cleared, Ok(true) | Err(NotCleared::Wanted(_) | NotCleared::Lost)) {
             // Live events need not wait for a rebuild that has not begun, or that is over.
-            self.deliver.surely(&self.bell, || gate.give_back(db, rebuild)).await?;
+            self.deliver.surely(&self.bell, || lock.cancel_request(db, rebuild)).await?;
         }
         cleared
     }
@@ -203,22 +199,22 @@ impl<H: Dispatch> Replayed<H> {
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        let gate = &self.deliver.inbox.gate;
-        let tx = Tx::open(&self.deliver.db, read_committed(Dialect::of(&self.deliver.db)?)).await?;
+        let lock = &self.deliver.inbox.rebuild_lock;
+        let tx = Tx::open(&self.deliver.db, read_committed(&self.deliver.db)).await?;
         let cleared = async {
-            match gate.lock(&tx, rebuild).await? {
-                Found::Cleared => return Ok(Cleared::Before),
-                Found::Finished => return Ok(Cleared::Finished),
-                Found::Lost => return Ok(Cleared::Lost),
-                Found::Uncleared => {}
+            match lock.lock_exclusive(&tx, rebuild).await? {
+                RebuildPhase::Cleared => return Ok(Cleared::Before),
+                RebuildPhase::Finished => return Ok(Cleared::Finished),
+                RebuildPhase::Superseded => return Ok(Cleared::Lost),
+                RebuildPhase::Requested => {}
             }
             if let Some(error) = given_up {
                 return Ok(Cleared::Reset { error: error.clone().into(), is_transient: false });
             }
-            if let Some(other) = gate.known_types(&tx).await?.into_iter().find(|ty| !covers(ty)) {
+            if let Some(other) = lock.aggregate_types(&tx).await?.into_iter().find(|ty| !covers(ty)) {
                 return Ok(Cleared::NotCovered(other));
             }
-            gate.close(&tx, rebuild).await?;
+            lock.acquire_and_clear(&tx, rebuild).await?;
             Ok(match reset.clone()(&tx).await {
                 Ok(()) => Cleared::Now,
                 Err(error) => Cleared::Reset { error, is_transient: tx.saw_transient_failure() },
@@ -238,7 +234,7 @@ impl<H: Dispatch> Replayed<H> {
                 }
             }
             other => {
-                tx.abandon().await;
+                tx.abort().await;
                 other
             }
         }
@@ -250,14 +246,14 @@ impl<H: Dispatch> Replayed<H> {
     }
 
     async fn try_finish(&self, rebuild: Uuid) -> Result<bool, StoreError> {
-        let gate = &self.deliver.inbox.gate;
-        let tx = Tx::open(&self.deliver.db, read_committed(Dialect::of(&self.deliver.db)?)).await?;
+        let lock = &self.deliver.inbox.rebuild_lock;
+        let tx = Tx::open(&self.deliver.db, read_committed(&self.deliver.db)).await?;
         let opened = async {
-            let found = gate.lock(&tx, rebuild).await?;
-            if found == Found::Cleared {
-                gate.open(&tx, rebuild).await?;
+            let found = lock.lock_exclusive(&tx, rebuild).await?;
+            if found == RebuildPhase::Cleared {
+                lock.release(&tx, rebuild).await?;
             }
-            Ok(matches!(found, Found::Cleared | Found::Finished))
+            Ok(matches!(found, RebuildPhase::Cleared | RebuildPhase::Finished))
         };
         match opened.await {
             Ok(is_ours) => {
@@ -265,7 +261,7 @@ impl<H: Dispatch> Replayed<H> {
                 Ok(is_ours)
             }
             Err(error) => {
-                tx.abandon().await;
+                tx.abort().await;
                 Err(error)
             }
         }
@@ -273,13 +269,13 @@ impl<H: Dispatch> Replayed<H> {
 
     /// The rebuild that has the consumer.
     pub(crate) async fn wanted_by(&self) -> Result<Option<Uuid>, Halt> {
-        self.deliver.surely(&self.bell, || self.deliver.inbox.gate.wanted_by(&self.deliver.db)).await
+        self.deliver.surely(&self.bell, || self.deliver.inbox.rebuild_lock.requested_by(&self.deliver.db)).await
     }
 
     /// This rebuild was the last to come to its end.
     pub(crate) async fn was_last(&self, rebuild: Uuid) -> Result<bool, Halt> {
-        let gate = &self.deliver.inbox.gate;
-        self.deliver.surely(&self.bell, || gate.was_last(&self.deliver.db, rebuild)).await
+        let lock = &self.deliver.inbox.rebuild_lock;
+        self.deliver.surely(&self.bell, || lock.is_last_finished(&self.deliver.db, rebuild)).await
     }
 }
 

@@ -10,6 +10,7 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout_at},
 };
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 pub(super) use self::reader::Reader;
@@ -26,10 +27,8 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, is_connection_lost, is_outage, is_transient},
-    retention::cleanup::Rest,
-    store::{dialect::PROBE, inbox::ParkReason},
-    telemetry,
+    db::{PROBE, StoreError, is_connection_lost, is_outage, is_transient},
+    store::{inbox::ParkReason, migrations::check_inbox},
     telemetry::chain,
 };
 
@@ -147,14 +146,15 @@ pub(super) async fn in_time<T>(until: Instant, call: impl Future<Output = T>) ->
 }
 
 impl<H: Dispatch> Deliver<H> {
-    /// Looks whether the tables are there, and lets events of newer versions have another try.
+    /// Checks the schema version and the tables, and retries events that were parked for their newer version.
     pub(super) async fn open(&self, bell: &Bell) -> Result<(), Halt> {
-        self.surely(bell, || self.inbox.gate.ensure(&self.db)).await?;
+        self.surely(bell, || check_inbox(&self.db)).await?;
+        self.surely(bell, || self.inbox.rebuild_lock.ensure_exists(&self.db)).await?;
         if H::CALLS {
             let effects = self.inbox.effects(Uuid::nil());
-            self.surely(bell, || effects.look(&self.db, (0, ""))).await?;
+            self.surely(bell, || effects.get(&self.db, (0, ""))).await?;
         }
-        self.surely(bell, || self.inbox.resume(&self.db)).await
+        self.surely(bell, || self.inbox.parked.reschedule_on_startup(&self.db)).await
     }
 
     /// Does work of the consumer's own, however long the database takes to come back.
@@ -280,7 +280,7 @@ impl<H: Dispatch> Deliver<H> {
     /// Waits until aggregates have a parked event whose time has come. `all_busy`: those found last time are in
     /// work already, so there is no hurry. `in_work`: so many may be found that are in work. Ends with none once `end` says so,
     /// after the statement under way: one that is cut off may leave its connection out of step, on `MariaDB`.
-    pub(super) async fn due(&self, bell: &Bell, mut end: Pauses, all_busy: bool, in_work: usize) -> Vec<Key> {
+    pub(super) async fn due(&self, bell: &Bell, end: &CancellationToken, all_busy: bool, in_work: usize) -> Vec<Key> {
         let most = TAKE.saturating_add(u32::try_from(in_work).unwrap_or(u32::MAX));
 
         let mut wait = if all_busy { POLL } else { Duration::ZERO };
@@ -289,7 +289,8 @@ impl<H: Dispatch> Deliver<H> {
         loop {
             let is_over = tokio::select! {
                 biased;
-                is_over = end.rest(wait) => is_over,
+                () = end.cancelled() => true,
+                () = sleep(wait) => false,
                 () = bell.parked.notified() => false,
             };
             if is_over {
@@ -302,7 +303,7 @@ impl<H: Dispatch> Deliver<H> {
                 self.counter.cut_off(true);
                 tokio::select! {
                     looked = looking => looked,
-                    () = end.over() => return Vec::new(),
+                    () = end.cancelled() => return Vec::new(),
                 }
             };
             self.counter.cut_off(looked.is_err());
@@ -311,7 +312,7 @@ impl<H: Dispatch> Deliver<H> {
                 Ok(Look::Wait(wait)) => wait.min(POLL),
                 Err(error) => {
                     let cause = chain(&error);
-                    telemetry::warning!(cause, "parked events could not be read, trying again");
+                    tracing::warn!(cause, "parked events could not be read, trying again");
                     drop(cause);
                     POLL
                 }
@@ -320,21 +321,21 @@ impl<H: Dispatch> Deliver<H> {
     }
 
     async fn look(&self, least: Duration, most: u32, is_likely: bool) -> Result<Look, StoreError> {
-        if self.counter.is_kept_out() && self.inbox.gate.wanted_by(&self.db).await?.is_none() {
+        if self.counter.is_kept_out() && self.inbox.rebuild_lock.requested_by(&self.db).await?.is_none() {
             self.counter.kept_out(None);
         }
         if is_likely {
-            let keys = self.inbox.due(&self.db, most).await?;
+            let keys = self.inbox.parked.due_aggregates(&self.db, most).await?;
             if !keys.is_empty() {
                 return Ok(Look::Due(keys));
             }
         }
-        let wait = match self.inbox.next_due(&self.db).await? {
+        let wait = match self.inbox.parked.next_due(&self.db).await? {
             Some(wait) if wait.is_zero() => Duration::ZERO,
             Some(wait) => return Ok(Look::Wait(wait)),
             None => return Ok(Look::Wait(POLL)),
         };
-        let keys = self.inbox.due(&self.db, most).await?;
+        let keys = self.inbox.parked.due_aggregates(&self.db, most).await?;
         Ok(if keys.is_empty() { Look::Wait(wait.max(least)) } else { Look::Due(keys) })
     }
 }
@@ -354,25 +355,7 @@ async fn wait_out(bell: &Bell, delays: &mut Backoff, error: StoreError) -> Resul
         return Err(Halt::Broken(ConsumeError::Closed(error)));
     }
     let cause = chain(&error);
-    telemetry::failure!(cause, "the database refuses the consumer's work: nothing is acknowledged until it takes it");
+    tracing::error!(cause, "the database refuses the consumer's work: nothing is acknowledged until it takes it");
     drop(cause);
     bell.pause(delays.next()).await
-}
-
-/// Pauses between looks at the inbox.
-#[derive(Debug)]
-pub(super) struct Pauses(pub(super) watch::Receiver<bool>);
-
-impl Pauses {
-    /// Returns when there are to be no more.
-    async fn over(&mut self) {
-        // An error means that the run is gone.
-        let _ = self.0.wait_for(|stop| *stop).await;
-    }
-}
-
-impl Rest for Pauses {
-    async fn rest(&mut self, at_most: Duration) -> bool {
-        tokio::time::timeout(at_most, self.over()).await.is_ok()
-    }
 }

@@ -1,29 +1,29 @@
 //! The loop of a running consumer: takes deliveries, keeps each aggregate in line, ends gracefully.
 
-use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+use std::{future::Future, pin::pin, sync::Arc};
 
 use futures_util::{
     FutureExt as _,
     future::OptionFuture,
     stream::{FuturesUnordered, StreamExt as _},
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     ConsumeError,
     batch::Lot,
     deliver::Deliver,
     handlers::Dispatch,
-    keeping::{Cleaner, Keeping},
     line::{Key, Lines, Parcel, Started, Work},
-    retry::{Bell, HANGS, Halt, Pauses, Reader, in_time},
+    retention::InboxRetention,
+    retry::{Bell, HANGS, Halt, Reader, in_time},
     settled::{Matter, Through},
     slot::{Slot, Slots},
     status::Counter,
 };
 use crate::{
     fault::{FaultPoint, reach},
-    telemetry,
     telemetry::chain,
     transport::{Incoming, Source, SourceError},
 };
@@ -50,7 +50,7 @@ enum Turn {
 pub(super) async fn run<H: Dispatch, S: Source>(
     deliver: Deliver<H>,
     (concurrency, batch): (usize, usize),
-    keeping: Keeping,
+    retention: InboxRetention,
     source: S,
     shutdown: impl Future,
 ) -> Result<(), ConsumeError> {
@@ -74,9 +74,10 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let mut reader = Reader::new(source, deliver.counter.clone());
     let mut lines = Lines::default();
     let mut in_work = FuturesUnordered::new();
-    let end = watch::Sender::new(false);
-    let mut due = Some(Box::pin(deliver.due(&bell, Pauses(end.subscribe()), false, 0)));
-    let mut cleaning = keeping.horizon.map(|horizon| Box::pin(cleaner(&deliver, horizon, keeping, &end).run()));
+    let end = CancellationToken::new();
+    let mut due = Some(Box::pin(deliver.due(&bell, &end, false, 0)));
+    let mut cleaning =
+        retention.cleanup_future(&deliver.db, &deliver.consumer, deliver.counter.clone(), end.clone())?;
     let mut is_closed = false;
     let mut broken = None;
     loop {
@@ -108,7 +109,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         }
         let takes = !is_closed && !is_stopping;
         if !takes {
-            end.send_replace(true);
+            end.cancel();
             if in_work.is_empty() && cleaning.is_none() && due.is_none() {
                 break;
             }
@@ -137,7 +138,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
             Turn::Due(_) if !takes => due = None,
             Turn::Due(keys) => {
                 let all_busy = keys.iter().all(|key| lines.is_busy(key));
-                due = Some(Box::pin(deliver.due(&bell, Pauses(end.subscribe()), all_busy, in_work.len())));
+                due = Some(Box::pin(deliver.due(&bell, &end, all_busy, in_work.len())));
                 for key in keys {
                     lines.due(key);
                 }
@@ -149,17 +150,6 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         }
     }
     broken.map_or(Ok(()), Err)
-}
-
-fn cleaner<H>(deliver: &Deliver<H>, horizon: Duration, keeping: Keeping, end: &watch::Sender<bool>) -> Cleaner {
-    Cleaner {
-        db: deliver.db.clone(),
-        consumer: Arc::clone(&deliver.consumer),
-        horizon,
-        pace: keeping.pace,
-        counter: deliver.counter.clone(),
-        pauses: Pauses(end.subscribe()),
-    }
 }
 
 /// `false`: nothing more comes.
@@ -223,7 +213,7 @@ impl Ending {
     pub(super) fn because_of(self, ended: Result<(), ConsumeError>) -> Result<(), ConsumeError> {
         if let Err(error) = &ended {
             let (consumer, cause) = (&*self.consumer, chain(error));
-            telemetry::failure!(consumer, cause, "the consumer has ended, and takes nothing more");
+            tracing::error!(consumer, cause, "the consumer has ended, and takes nothing more");
             drop((consumer, cause));
         }
         ended

@@ -9,7 +9,6 @@ use super::settled::{Matter, Settled, Subject};
 use crate::{
     db::StoreError,
     store::inbox::ParkReason,
-    telemetry,
     telemetry::{Health, chain, metrics},
 };
 
@@ -120,7 +119,7 @@ impl Counter {
 
     pub(super) fn running(&self, running: bool) {
         self.status.send_modify(|status| status.running = running);
-        telemetry::notice!(consumer = &*self.consumer, running, "consumer");
+        tracing::info!(consumer = &*self.consumer, running, "consumer");
     }
 
     pub(super) fn ended(&self) {
@@ -155,7 +154,7 @@ impl Counter {
             is_time
         });
         if is_time {
-            telemetry::warning!(
+            tracing::warn!(
                 consumer = &*self.consumer,
                 rebuild,
                 "events are parked until this rebuild is done: if it does not run any more, resume it or take its place"
@@ -202,12 +201,12 @@ impl Counter {
             Settled::Parked { reason, subject, error, .. } => self.tell(*reason, subject, error.as_deref()),
             Settled::Rejected { subject, error, .. } => self.tell(ParkReason::Quarantined, subject, error.as_deref()),
             Settled::Ignored { subject: Subject { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
-                telemetry::detail!(
+                tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "no handler knows this type of event: it is skipped"
                 );
             }
-            Settled::Overdue(Subject { event_id, aggregate_type, aggregate_id, sequence, .. }) => telemetry::failure!(
+            Settled::Overdue(Subject { event_id, aggregate_type, aggregate_id, sequence, .. }) => tracing::error!(
                 consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                 "the event before this one is still missing: look for it at the producer's side"
             ),
@@ -254,15 +253,13 @@ impl Counter {
         metrics::count_of(metrics::CONSUMER_REFUSED, "consumer", &self.consumer);
         let (aggregate_type, aggregate_id) = matter.aggregate();
         let cause = chain(error);
-        telemetry::failure!(
+        tracing::error!(
             consumer = &*self.consumer,
             aggregate_type,
             aggregate_id,
             cause,
             "the database refuses this event: it is not acknowledged and tried again, its aggregate waits"
         );
-        // Without the feature `tracing` nobody listens.
-        let _ = (aggregate_type, aggregate_id, cause);
     }
 
     fn tell(&self, reason: ParkReason, subject: &Subject, error: Option<&str>) {
@@ -270,31 +267,29 @@ impl Counter {
         let Subject { event_id, aggregate_type, aggregate_id, sequence, attempt, .. } = subject;
         let error = error.unwrap_or_default();
         match reason {
-            ParkReason::Quarantined => telemetry::failure!(
+            ParkReason::Quarantined => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
                 "event quarantined: later events of this aggregate wait until it is repaired"
             ),
-            ParkReason::SequenceConflict => telemetry::failure!(
+            ParkReason::SequenceConflict => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,
                 "event has a number that was passed, but was never seen: was a producer restored from a backup?"
             ),
-            ParkReason::NewerVersion => telemetry::warning!(
+            ParkReason::NewerVersion => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
                 "event parked until a newer version of this consumer is deployed"
             ),
-            ParkReason::Failing => telemetry::warning!(
+            ParkReason::Failing => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
                 "handler failed, it will be tried again"
             ),
-            ParkReason::Gap => telemetry::warning!(
+            ParkReason::Gap => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,
                 "event parked until the one before it arrives"
             ),
-            ParkReason::BehindParked => telemetry::detail!(
+            ParkReason::BehindParked => tracing::debug!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, "event parked behind a parked one"
             ),
         }
-        // Without the feature `tracing` nobody listens.
-        let _ = (consumer, event_id, aggregate_type, aggregate_id, sequence, attempt, error);
     }
 }

@@ -1,41 +1,44 @@
-//! A statement by itself, outside any transaction of the program's.
+//! Runs single statements outside application transactions, retrying after conflicts and lost connections.
+//!
+//! Statements must be safe to run twice. Behind a pooler and after a conflict, each runs in its own transaction.
 
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
-use sea_orm::{
-    ConnectionTrait, DatabaseConnection, DbBackend, DbErr, IsolationLevel, QueryResult, Statement, StreamTrait,
-    TransactionOptions,
-};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr, QueryResult, Statement, StreamTrait};
 
 use super::{
-    StoreError, TxError, begin,
     classify::{is_connection_lost, is_immediately_retryable},
+    error::{StoreError, TxError},
     plans,
+    pooler::is_behind_pooler,
+    transaction::guard::{begin, read_committed},
 };
-use crate::store::dialect::PATIENCE;
 
-/// For deadlocks, and connections that have ended: a relay has three.
-const TRIES: usize = 5;
+/// Makes PostgreSQL end the transaction of a frozen process, which would otherwise keep its locks indefinitely.
+const SET_IDLE_TIMEOUT: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'";
 
-/// The rows of what `statement` builds, which is built again for each try: a copy of a long list costs as much.
+/// Must exceed the size of a relay's pool, because all of its connections may have been closed.
+const MAX_ATTEMPTS: usize = 5;
+
+/// Returns all rows. Calls `statement` for each attempt, which avoids cloning large parameter lists.
 pub(crate) async fn query_all(
     db: &DatabaseConnection,
     statement: impl Fn() -> Statement + Send,
 ) -> Result<Vec<QueryResult>, StoreError> {
-    surely(db, statement, &Rows).await
+    run_with_retry(db, statement, &QueryAll).await
 }
 
-/// What `decode` makes of the rows, while the server still looks for the next ones.
+/// Decodes rows as they arrive, so that decoding overlaps with the query.
 pub(crate) async fn query_map<T: Send>(
     db: &DatabaseConnection,
     statement: impl Fn() -> Statement + Send,
     decode: impl Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync,
 ) -> Result<Vec<T>, StoreError> {
-    surely(db, statement, &Decoded(decode)).await
+    run_with_retry(db, statement, &QueryMap(decode)).await
 }
 
-/// Its first row.
+/// Returns the first row, if any.
 pub(crate) async fn query_one(
     db: &DatabaseConnection,
     statement: &Statement,
@@ -43,53 +46,54 @@ pub(crate) async fn query_one(
     Ok(query_all(db, || statement.clone()).await?.into_iter().next())
 }
 
-/// How many rows it changed.
+/// Returns the number of affected rows. Does not retry after a lost connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
-    surely(db, || statement.clone(), &Changed).await
+    run_with_retry(db, || statement.clone(), &Execute).await
 }
 
-/// What is wanted of a statement.
-trait Wanted: Sync {
-    type Answer: Send;
-    /// After a lost connection it may be run again: rows are found again, how many were changed is not.
-    const IS_FOUND_AGAIN: bool = true;
+/// Runs a statement on either a pool or a transaction and collects its result.
+trait Operation: Sync {
+    type Output: Send;
+    /// Whether to retry after a lost connection. The first attempt may have committed, in which case a retry would
+    /// report the wrong number of affected rows.
+    const RETRY_ON_DISCONNECT: bool = true;
 
-    fn ask<C: ConnectionTrait + StreamTrait>(
+    fn run<C: ConnectionTrait + StreamTrait>(
         &self,
         db: &C,
         statement: Statement,
-    ) -> impl Future<Output = Result<Self::Answer, StoreError>> + Send;
+    ) -> impl Future<Output = Result<Self::Output, StoreError>> + Send;
 }
 
-struct Rows;
-struct Changed;
-struct Decoded<F>(F);
+struct QueryAll;
+struct Execute;
+struct QueryMap<F>(F);
 
-impl Wanted for Rows {
-    type Answer = Vec<QueryResult>;
+impl Operation for QueryAll {
+    type Output = Vec<QueryResult>;
 
-    async fn ask<C: ConnectionTrait + StreamTrait>(
+    async fn run<C: ConnectionTrait + StreamTrait>(
         &self,
         db: &C,
         statement: Statement,
-    ) -> Result<Self::Answer, StoreError> {
+    ) -> Result<Self::Output, StoreError> {
         Ok(db.query_all_raw(statement).await?)
     }
 }
 
-impl Wanted for Changed {
-    type Answer = u64;
-    const IS_FOUND_AGAIN: bool = false;
+impl Operation for Execute {
+    type Output = u64;
+    const RETRY_ON_DISCONNECT: bool = false;
 
-    async fn ask<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<u64, StoreError> {
+    async fn run<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<u64, StoreError> {
         Ok(db.execute_raw(statement).await?.rows_affected())
     }
 }
 
-impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Wanted for Decoded<F> {
-    type Answer = Vec<T>;
+impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operation for QueryMap<F> {
+    type Output = Vec<T>;
 
-    async fn ask<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<Vec<T>, StoreError> {
+    async fn run<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<Vec<T>, StoreError> {
         let (mut rows, mut decoded) = (pin!(db.stream_raw(statement).await?), Vec::new());
         while let Some(row) = rows.try_next().await? {
             decoded.push((self.0)(&row)?);
@@ -98,114 +102,62 @@ impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Wanted
     }
 }
 
-async fn surely<W: Wanted>(
+async fn run_with_retry<O: Operation>(
     db: &DatabaseConnection,
     statement: impl Fn() -> Statement + Send,
-    wanted: &W,
-) -> Result<W::Answer, StoreError> {
-    let mut tries = 1;
+    operation: &O,
+) -> Result<O::Output, StoreError> {
+    let mut attempt = 1;
     while !is_behind_pooler(db) {
         let mut statement = statement();
         let _running = plans::run(&mut statement);
-        match wanted.ask(db, statement).await {
-            // A relay's connections are not asked whether they live before each use.
+        match operation.run(db, statement).await {
+            // A relay's pool does not test connections before every use.
             Err(error)
-                if W::IS_FOUND_AGAIN && tries < TRIES && error.database_error().is_some_and(is_connection_lost) =>
+                if O::RETRY_ON_DISCONNECT
+                    && attempt < MAX_ATTEMPTS
+                    && error.database_error().is_some_and(is_connection_lost) =>
             {
-                tries += 1;
+                attempt += 1;
             }
-            // A database whose default isolation is serializable refuses what met something else; READ COMMITTED waits.
-            Err(error) if may_be_run_again(db, &error) => break,
-            outcome => return outcome,
+            // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for concurrent
+            // writers instead of failing.
+            Err(error) if is_retryable(db, &error) => break,
+            result => return result,
         }
     }
-    tries = 1;
+    attempt = 1;
     loop {
         let mut statement = statement();
         let _running = plans::run(&mut statement);
-        match inside_a_transaction(db, statement, wanted).await {
-            Err(error) if tries < TRIES && may_be_run_again(db, &error) => tries += 1,
-            outcome => return outcome,
+        match run_in_transaction(db, statement, operation).await {
+            Err(error) if attempt < MAX_ATTEMPTS && is_retryable(db, &error) => attempt += 1,
+            result => return result,
         }
     }
 }
 
-async fn inside_a_transaction<W: Wanted>(
+async fn run_in_transaction<O: Operation>(
     db: &DatabaseConnection,
     statement: Statement,
-    wanted: &W,
-) -> Result<W::Answer, StoreError> {
-    let isolation_level = Some(IsolationLevel::ReadCommitted);
-    let tx = begin(db, TransactionOptions { isolation_level, ..Default::default() }).await?;
+    operation: &O,
+) -> Result<O::Output, StoreError> {
+    let tx = begin(db, read_committed(db)).await?;
     if db.get_database_backend() == DbBackend::Postgres {
-        tx.execute_unprepared(PATIENCE).await?;
+        tx.execute_unprepared(SET_IDLE_TIMEOUT).await?;
     }
-    match wanted.ask(&*tx, statement).await {
-        Ok(answer) => {
+    match operation.run(&*tx, statement).await {
+        Ok(output) => {
             tx.commit().await.map_err(TxError::Commit)?;
-            Ok(answer)
+            Ok(output)
         }
         Err(error) => {
-            if let Err(error) = tx.rollback().await {
-                crate::telemetry::detail!(%error, "ROLLBACK failed");
-            }
+            tx.abort().await;
             Err(error)
         }
     }
 }
 
-/// After a failed COMMIT too: these statements may be run twice.
-fn may_be_run_again(db: &DatabaseConnection, error: &StoreError) -> bool {
+fn is_retryable(db: &DatabaseConnection, error: &StoreError) -> bool {
     error.database_error().is_some_and(|error: &DbErr| is_immediately_retryable(db.get_database_backend(), error))
-}
-
-/// Without a statement cache, which is what a pooler in transaction mode needs, the driver prepares each statement in
-/// one step and runs it in the next. Such a pooler may send the second step to another server, where there is no such
-/// statement, or somebody else's; inside a transaction both go to one. The names of statements begin anew in each program,
-/// so those that others left on a server are removed first.
-#[cfg(feature = "postgres")]
-pub(crate) fn is_behind_pooler(db: &DatabaseConnection) -> bool {
-    use std::sync::{PoisonError, RwLock, Weak};
-
-    use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
-
-    /// The last settings that were asked. While they are known here no others have their address.
-    static KNOWN: RwLock<(Weak<PgConnectOptions>, bool)> = RwLock::new((Weak::new(), false));
-
-    if !matches!(db.inner, SqlxPostgresPoolConnection(_)) {
-        return false;
-    }
-    let options = db.get_postgres_connection_pool().connect_options();
-    let known = KNOWN.read().unwrap_or_else(PoisonError::into_inner);
-    if known.0.as_ptr() == std::sync::Arc::as_ptr(&options) {
-        return known.1;
-    }
-    drop(known);
-    let is_behind = has_no_statement_cache(&options);
-    *KNOWN.write().unwrap_or_else(PoisonError::into_inner) = (std::sync::Arc::downgrade(&options), is_behind);
-    is_behind
-}
-
-#[cfg(not(feature = "postgres"))]
-pub(crate) fn is_behind_pooler(_: &DatabaseConnection) -> bool {
-    false
-}
-
-/// The driver has no question for it.
-#[cfg(feature = "postgres")]
-fn has_no_statement_cache(options: &sea_orm::sqlx::postgres::PgConnectOptions) -> bool {
-    format!("{options:?}").contains("statement_cache_capacity: 0,")
-}
-
-#[cfg(all(test, feature = "postgres"))]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_statement_cache_is_seen() {
-        let options = |url: &str| url.parse().map(|options| has_no_statement_cache(&options)).ok();
-        assert_eq!(options("postgres://localhost/db"), Some(false));
-        assert_eq!(options("postgres://localhost/db?statement-cache-capacity=10"), Some(false));
-        assert_eq!(options("postgres://localhost/db?statement-cache-capacity=0"), Some(true));
-    }
 }

@@ -1,48 +1,63 @@
-//! Why the tables could not be read or written.
+//! Errors from database operations and transactions.
 
-use sea_orm::{ConnAcquireErr, DbBackend, DbErr};
+use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
-use super::{PERMISSION_HINT, TxError, is_permission_denied};
+use super::classify::{is_permission_denied, is_transient};
 
-/// Why the outbox or inbox tables could not be read or written.
-///
-/// ```
-/// use outbox_runtime::StoreError;
-///
-/// assert!(StoreError::NotMigrated.to_string().contains("migrations()"));
-/// ```
+/// Suffix for error messages about a missing privilege.
+pub(crate) const PERMISSION_HINT: &str =
+    ": its login lacks a right, and the book's page \"Who may do what in the database\" has those of each role";
+
+/// An error reading or writing the outbox or inbox tables.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The database refused a statement, or could not be reached.
-    #[error("the database refused a statement on the outbox tables{}", if is_permission_denied(.0) { PERMISSION_HINT } else { "" })]
+    /// A statement failed, or the database was unreachable.
+    #[error(
+        "the database refused a statement on the outbox tables{}",
+        if is_permission_denied(.0) { PERMISSION_HINT } else { "" }
+    )]
     Db(#[from] DbErr),
     /// A transaction could not be opened or committed.
     #[error(transparent)]
-    Tx(#[from] super::TxError),
-    /// The tables are missing or empty; or this login has no right on them, and `MariaDB` does not show them to it.
+    Tx(#[from] TxError),
+    /// The tables are missing or uninitialized. MySQL and MariaDB also hide tables on which the role has no privilege.
     #[error(
-        "the outbox tables are not there: add `outbox_runtime::migrations()` to your `Migrator` and run it; if they are, this connection looks in another schema, or its login has no right on them"
+        "the outbox tables are not there: add `outbox_runtime::migrations()` to your `Migrator` and run it; if they \
+         are, this connection looks in another schema, or its login has no right on them"
     )]
     NotMigrated,
-    /// This build has no dialect for the database.
+    /// The tables were migrated for a different version of this library.
+    #[error(
+        "{schema} schema version is {found}, but this build requires version {expected}; {}",
+        schema_remedy(*.found, *.expected)
+    )]
+    SchemaVersion {
+        /// The affected schema: `outbox` or `inbox`.
+        schema: &'static str,
+        /// The version recorded in the database.
+        found: i32,
+        /// The version that this build requires.
+        expected: i32,
+    },
+    /// The Cargo feature for this database is disabled.
     #[error("this build of outbox-runtime cannot talk to {0:?}: switch on its feature")]
     Backend(DbBackend),
-    /// The database did not answer in time.
+    /// The operation did not complete within the given timeout.
     #[error("the database did not answer within {0:?}")]
     TimedOut(std::time::Duration),
-    /// A row holds what this version never writes.
+    /// A row contains a value that is invalid for this version of the library.
     #[error("table `{table}` holds a value that this version never writes: {found}")]
     Corrupt {
-        /// The table.
+        /// The name of the table.
         table: &'static str,
-        /// What was found.
+        /// A description of the invalid value.
         found: String,
     },
 }
 
 impl StoreError {
-    /// The database's part of the error.
+    /// Returns the underlying SeaORM error, if any.
     pub(crate) fn database_error(&self) -> Option<&DbErr> {
         match self {
             Self::Db(error) | Self::Tx(TxError::Begin(error) | TxError::Commit(error)) => Some(error),
@@ -50,17 +65,62 @@ impl StoreError {
         }
     }
 
-    /// `None` where the login may not look.
-    pub(crate) fn unless_denied<T>(looked: Result<T, Self>) -> Result<Option<T>, Self> {
-        match looked {
-            Ok(seen) => Ok(Some(seen)),
+    /// Converts a permission error to `Ok(None)`.
+    pub(crate) fn unless_denied<T>(result: Result<T, Self>) -> Result<Option<T>, Self> {
+        match result {
+            Ok(value) => Ok(Some(value)),
             Err(error) if error.database_error().is_some_and(is_permission_denied) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// The pool was closed by its owner: it will not open again.
+    /// Returns whether the pool was closed, which is permanent.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.database_error(), Some(DbErr::ConnectionAcquire(ConnAcquireErr::ConnectionClosed)))
+    }
+}
+
+fn schema_remedy(found: i32, expected: i32) -> &'static str {
+    if found < expected { "run the pending migrations" } else { "upgrade outbox-runtime" }
+}
+
+/// An error beginning or committing a transaction.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum TxError {
+    /// No connection could be acquired, or `BEGIN` failed.
+    #[error("no transaction could be opened{}", begin_hint(.0))]
+    Begin(#[source] DbErr),
+    /// `COMMIT` returned an error. The transaction may or may not have committed.
+    #[error("COMMIT failed, so it is not known whether it took place")]
+    Commit(#[source] DbErr),
+    /// A statement failed, but the closure returned `Ok`. The transaction was rolled back.
+    #[error(
+        "a statement failed inside the transaction and the closure returned `Ok`: the transaction was rolled back; \
+         return the error, or undo the statement with a savepoint (`tx.begin()`)"
+    )]
+    Aborted,
+    /// A `save` was cancelled, for example by a timeout, or a savepoint was left open. The transaction was rolled back.
+    #[error("a `save` was dropped before it ended and the closure returned `Ok`: the transaction was rolled back")]
+    Unfinished,
+}
+
+impl TxError {
+    /// Returns whether retrying the whole transaction may succeed.
+    pub(crate) fn is_transient(&self, db: &DatabaseConnection) -> bool {
+        match self {
+            Self::Begin(error) | Self::Commit(error) => is_transient(db.get_database_backend(), error),
+            Self::Aborted | Self::Unfinished => false,
+        }
+    }
+}
+
+fn begin_hint(error: &DbErr) -> &'static str {
+    if matches!(error, DbErr::ConnectionAcquire(_)) {
+        ": no connection came free; inside an open transaction pass the transaction, not the connection"
+    } else if is_transient(DbBackend::Sqlite, error) {
+        ": another transaction holds the database; inside an open transaction pass the transaction, not the connection"
+    } else {
+        ""
     }
 }

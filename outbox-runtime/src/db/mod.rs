@@ -1,20 +1,28 @@
 //! Database plumbing that is independent of the library's tables: transactions, pools and error classification.
 
 pub(crate) mod autocommit;
-pub(crate) mod classify;
+mod classify;
+pub(crate) mod dialect;
 mod error;
 #[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only PostgreSQL keeps plans"))]
 pub(crate) mod plans;
 pub(crate) mod pool;
-pub(crate) mod transaction;
+mod pooler;
+mod timeout;
+mod transaction;
 
 pub(crate) use classify::{
-    PERMISSION_HINT, is_connection_lost, is_duplicate_event, is_invalid_data, is_outage, is_permission_denied,
-    is_transient, may_be_missing_table,
+    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_transient,
+    may_be_missing_table, mysql_number,
 };
-pub use error::StoreError;
-pub use transaction::tx::{Tx, TxError};
+pub(crate) use dialect::Dialect;
+pub(crate) use error::PERMISSION_HINT;
+pub use error::{StoreError, TxError};
+pub(crate) use pooler::is_behind_pooler;
+pub(crate) use timeout::with_timeout;
+pub use transaction::tx::Tx;
 pub(crate) use transaction::{
-    guard::{TransactionGuard, begin, is_gone},
-    tx::{Open, Scope, latest},
+    guard::{TransactionGuard, begin, default_options, read_committed},
+    liveness::{Liveness, PROBE, detect_rollback},
+    tx::Scope,
 };

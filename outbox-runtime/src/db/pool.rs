@@ -1,135 +1,121 @@
-//! Connections of a relay's own, beside those that the program works with.
+//! A small connection pool for a relay, so that application load cannot delay its lease renewals.
+#![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code, reason = "SQLite shares its pool"))]
 
-#[cfg(any(feature = "postgres", feature = "mysql"))]
 use std::{sync::Arc, time::Duration};
 
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-use futures_util::future::{BoxFuture, FutureExt as _};
-use sea_orm::DatabaseConnection;
-#[cfg(feature = "mysql")]
-use sea_orm::sqlx::Executor as _;
-#[cfg(any(feature = "postgres", feature = "mysql"))]
+use futures_util::future::BoxFuture;
 use sea_orm::{
-    DatabaseConnectionType,
+    DatabaseConnection,
     sqlx::{self, Connection, Database, Pool},
 };
-use tokio::{sync::watch, task::JoinHandle};
+use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
-#[cfg(feature = "mysql")]
-use crate::store::dialect::MYSQL_SESSION_TIMEOUTS;
-
-/// Enough to read, to mark and to renew at once. In a larger pool more would open and do nothing: the driver gives a connection
-/// back only after a ping.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-const MOST: u32 = 3;
-
-/// After a statement that was given up, the driver would wait for the connection as long as the server does, and nobody could have its
-/// place.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-const SILENCE: Duration = Duration::from_secs(3);
-
-/// Idle time after which a connection is checked before use. Must be below the `wait_timeout` set on `MySQL`.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
+/// Enough for a read, a completion and a renewal at the same time.
+const MAX_CONNECTIONS: u32 = 3;
+/// Without a limit, sqlx would keep a connection's slot until its cancelled statement finishes.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+/// Idle time after which a connection is checked before use. Must be below the `wait_timeout` set on MySQL.
 const CHECK_AFTER_IDLE: Duration = Duration::from_secs(8);
+/// How often to copy the application pool's connect options, which change when credentials rotate.
+const OPTIONS_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How soon new settings of the program's pool are followed: passwords may expire.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
-const FOLLOWS: Duration = Duration::from_secs(1);
+/// Limits how long a session may stay idle in a transaction or wait for a row lock, in seconds.
+///
+/// MySQL has no idle timeout specific to transactions. Its `wait_timeout` also closes idle pooled connections.
+#[cfg(feature = "mysql")]
+const MYSQL_SESSION_TIMEOUTS: &str =
+    "SET /*M! idle_transaction_timeout=10, */ /*!80000 wait_timeout=10, */ innodb_lock_wait_timeout=3";
 
-#[cfg(any(feature = "postgres", feature = "mysql"))]
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
-
-/// Asks whether a connection lives.
-#[cfg(any(feature = "postgres", feature = "mysql"))]
 type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<(), sqlx::Error>>;
 
-/// What a relay works with.
-pub(crate) struct Connections {
+pub(crate) struct RelayPool {
     pub(crate) db: DatabaseConnection,
-    /// Kept by whoever works with them.
+    /// A dedicated pool closes when all clones of this are dropped, or when the application's pool closes.
     pub(crate) in_use: watch::Receiver<()>,
-    /// Ends when they are closed. `None`: they are the program's.
-    pub(crate) closing: Option<JoinHandle<()>>,
+    /// Finishes once the dedicated pool has closed. `None` if the application's pool is used.
+    pub(crate) closed: Option<JoinHandle<()>>,
 }
 
-impl Connections {
-    /// At most three, with the settings of the pool in `db`. They are closed when they are in use no more, and when that pool is.
+impl RelayPool {
+    /// Creates a dedicated pool with the options of `db`.
     ///
-    /// A pool that has no more than three is used itself: it was made for the relay, or the server has none to spare. So is
-    /// `SQLite`'s, where writers wait for each other anyway, and where another one may be another database.
-    pub(crate) fn beside(db: &DatabaseConnection) -> Self {
-        let own = match &db.inner {
+    /// Uses `db` itself if it is no larger, since the server may have no connections to spare. Also uses it on SQLite,
+    /// where another pool could open a different in-memory database.
+    pub(crate) fn new(db: &DatabaseConnection) -> Self {
+        let dedicated = match &db.inner {
             #[cfg(feature = "postgres")]
-            DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::own(
+            sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::dedicated(
                 db.get_postgres_connection_pool(),
                 |options| options.application_name("outbox relay"),
-                |connection| connection.ping().boxed(),
+                |connection| Box::pin(connection.ping()),
                 sea_orm::SqlxPostgresConnector::from_sqlx_postgres_pool,
             ),
             #[cfg(feature = "mysql")]
-            DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::own(
+            sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::dedicated(
                 db.get_mysql_connection_pool(),
                 |options| options,
-                |connection| async move { connection.execute(MYSQL_SESSION_TIMEOUTS).await.map(drop) }.boxed(),
+                |connection| {
+                    Box::pin(async move { sqlx::Executor::execute(connection, MYSQL_SESSION_TIMEOUTS).await.map(drop) })
+                },
                 sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool,
             ),
             _ => None,
         };
-        own.unwrap_or_else(|| Self { db: db.clone(), in_use: watch::channel(()).1, closing: None })
+        dedicated.unwrap_or_else(|| Self { db: db.clone(), in_use: watch::channel(()).1, closed: None })
     }
 
-    #[cfg(any(feature = "postgres", feature = "mysql"))]
-    fn own<DB: Database>(
-        pool: &Pool<DB>,
-        named: fn(Options<DB>) -> Options<DB>,
+    fn dedicated<DB: Database>(
+        parent: &Pool<DB>,
+        customize: fn(Options<DB>) -> Options<DB>,
         ping: Ping<DB>,
-        connection: fn(Pool<DB>) -> DatabaseConnection,
+        wrap: fn(Pool<DB>) -> DatabaseConnection,
     ) -> Option<Self> {
-        let settings = pool.options();
-        if settings.get_max_connections() <= MOST {
+        if parent.options().get_max_connections() <= MAX_CONNECTIONS {
             return None;
         }
-        // Each answers when it is given back. To ask again before its next use would cost each event a round trip.
-        let settings = settings.clone().min_connections(0).max_connections(MOST).test_before_acquire(false);
-        let settings = settings.after_release(move |connection, _| {
-            Box::pin(async move {
-                match tokio::time::timeout(SILENCE, ping(connection)).await {
-                    Ok(answer) => answer.map(|()| true),
-                    // It is closed at once.
-                    Err(_) => Err(sqlx::Error::PoolTimedOut),
-                }
+        let mut options = parent.connect_options();
+        let pool = parent
+            .options()
+            .clone()
+            .min_connections(0)
+            .max_connections(MAX_CONNECTIONS)
+            // Ping on release instead, where the round trip does not add to an event's latency.
+            .test_before_acquire(false)
+            .after_release(move |connection, _| {
+                Box::pin(async move {
+                    timeout(PING_TIMEOUT, ping(connection)).await.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+                    Ok(true)
+                })
             })
-        });
-        let settings = settings.before_acquire(move |connection, metadata| {
-            Box::pin(async move {
-                if metadata.idle_for < CHECK_AFTER_IDLE {
-                    return Ok(true);
-                }
-                let reply = tokio::time::timeout(SILENCE, ping(connection)).await;
-                reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
+            .before_acquire(move |connection, metadata| {
+                Box::pin(async move {
+                    if metadata.idle_for < CHECK_AFTER_IDLE {
+                        return Ok(true);
+                    }
+                    let reply = timeout(PING_TIMEOUT, ping(connection)).await;
+                    reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
+                })
             })
-        });
-        let mut followed = pool.connect_options();
-        let own = settings.connect_lazy_with(named(followed.as_ref().clone()));
-        let (using, in_use) = watch::channel(());
-        let (db, theirs) = (connection(own.clone()), pool.clone());
-        let closing = tokio::spawn(async move {
-            let mut looks = tokio::time::interval(FOLLOWS);
+            .connect_lazy_with(customize(options.as_ref().clone()));
+        let (users, in_use) = watch::channel(());
+        let (db, parent) = (wrap(pool.clone()), parent.clone());
+        let closed = tokio::spawn(async move {
+            let mut refresh = tokio::time::interval(OPTIONS_REFRESH_INTERVAL);
             loop {
                 tokio::select! {
-                    () = theirs.close_event() => break,
-                    () = using.closed() => break,
-                    _ = looks.tick() => {
-                        let options = theirs.connect_options();
-                        if !Arc::ptr_eq(&options, &followed) {
-                            own.set_connect_options(named(options.as_ref().clone()));
-                            followed = options;
+                    () = parent.close_event() => break,
+                    () = users.closed() => break,
+                    _ = refresh.tick() => {
+                        let previous = std::mem::replace(&mut options, parent.connect_options());
+                        if !Arc::ptr_eq(&options, &previous) {
+                            pool.set_connect_options(customize(options.as_ref().clone()));
                         }
                     }
                 }
             }
-            own.close().await;
+            pool.close().await;
         });
-        Some(Self { db, in_use, closing: Some(closing) })
+        Some(Self { db, in_use, closed: Some(closed) })
     }
 }

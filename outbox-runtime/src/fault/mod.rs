@@ -13,8 +13,6 @@ pub(crate) use armed::reach;
 pub use armed::{Armed, Fault, UnknownPoint, arm};
 #[cfg(feature = "testing")]
 pub use breakage::break_promise;
-#[cfg(feature = "testing")]
-pub(crate) use breakage::is_broken;
 
 /// A durable boundary: on its two sides a crash leaves something different behind.
 ///
@@ -54,7 +52,7 @@ pub enum FaultPoint {
     DuringCleanup,
     /// A replay has sent events, and not written down how far it has come.
     DuringReplay,
-    /// A migration has run, and is not recorded.
+    /// A migration has executed one of its statements and is not yet recorded as applied.
     DuringMigration,
     /// A consumer has written that it knows the event, and its handler is next.
     AfterInbox,
@@ -79,10 +77,29 @@ pub enum Breakage {
     OrderByTime,
     /// Old events are deleted, published or not.
     CleanupByAge,
+    /// The relay admits events above its cursor without checking their predecessors.
+    NoPredecessorCheck,
+    /// The relay applies database results that belong to a lost lease.
+    AcceptStaleResults,
+    /// The relay claims a lost lane again while it is still publishing under the old lease.
+    ClaimWhilePublishing,
 }
 
-#[cfg(not(feature = "testing"))]
-pub(crate) const fn is_broken(_: Breakage) -> bool {
+#[cfg(test)]
+thread_local! {
+    pub(crate) static THREAD_MUTATION: std::cell::Cell<Option<Breakage>> = const { std::cell::Cell::new(None) };
+}
+
+pub(crate) fn is_broken(breakage: Breakage) -> bool {
+    #[cfg(test)]
+    if THREAD_MUTATION.get() == Some(breakage) {
+        return true;
+    }
+    #[cfg(feature = "testing")]
+    if breakage::is_broken(breakage) {
+        return true;
+    }
+    let _ = breakage;
     false
 }
 

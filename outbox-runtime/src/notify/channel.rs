@@ -1,91 +1,94 @@
-//! The channel on which one outbox tells of its commits, and the words that are said on it.
+//! An outbox's PostgreSQL notification channel and its payloads.
 
 use std::{fmt, str::FromStr, time::Duration};
 
 use sea_orm::{
-    ConnectionTrait as _, DatabaseConnection, DatabaseConnectionType, DbErr,
+    ConnectionTrait as _, DatabaseConnection, DatabaseConnectionType,
     sqlx::{Connection as _, PgPool, postgres::PgPoolOptions},
 };
 use uuid::Uuid;
 
-use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::{
-        Dialect,
-        notify::{NAMESPACE, notify},
-    },
-};
+use crate::db::{Dialect, StoreError, autocommit};
 
-/// `outbox_` and the number of the schema that holds the tables. Whoever reaches the same tables finds the same name,
-/// whatever its `search_path` looks like; two outboxes in one database have two. A schema may be renamed, and its tables
-/// made anew.
+/// Timeout for connecting, subscribing and sending.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A channel named `outbox_<OID of the schema that contains the tables>`.
+///
+/// The name is distinct for each outbox in a database and the same for every `search_path` that resolves to its tables.
+/// It does not change when the schema is renamed or the tables are recreated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Channel(String);
+pub(super) struct Channel(String);
 
 impl Channel {
-    /// Asks an ordinary connection of the program: a connection made by hand may lack the pool's `search_path`.
-    pub(crate) async fn of(db: &DatabaseConnection) -> Result<Self, StoreError> {
-        let row = autocommit::query_one(db, &Dialect::of(db)?.statement(NAMESPACE, [])).await?;
+    /// Looks up the channel name. Do not pass a [`dedicated_pool`], which may lack the application's `search_path`.
+    pub(super) async fn resolve(db: &DatabaseConnection) -> Result<Self, StoreError> {
+        let sql = "SELECT relnamespace::bigint AS namespace FROM pg_class WHERE oid = to_regclass('outbox_pending')";
+        let row = autocommit::query_one(db, &Dialect::of(db)?.statement(sql, [])).await?;
         let namespace: i64 = row.ok_or(StoreError::NotMigrated)?.try_get("", "namespace")?;
         Ok(Self(format!("outbox_{namespace}")))
     }
 
-    pub(crate) fn as_str(&self) -> &str {
+    pub(super) fn as_str(&self) -> &str {
         &self.0
     }
 
-    pub(crate) async fn say(&self, db: &DatabaseConnection, word: Word) -> Result<(), DbErr> {
-        db.execute_unprepared(&notify(&self.0, &word.to_string())).await.map(drop)
+    pub(super) async fn send(&self, db: &DatabaseConnection, notification: Notification) -> Result<(), StoreError> {
+        // An unprepared query works behind any pooler, and neither interpolated value contains user input. The commit
+        // need not wait for the disk, because notifications do not survive a server crash anyway.
+        let name = &self.0;
+        let sql =
+            format!("SELECT set_config('synchronous_commit', 'off', true), pg_notify('{name}', '{notification}')");
+        db.execute_unprepared(&sql).await?;
+        Ok(())
     }
 }
 
-/// What is said on a channel. Whoever hears something else takes no notice.
+/// The payload of a notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Word {
+pub(super) enum Notification {
     /// Events were committed.
     Committed,
     /// Events may be committed soon.
-    Soon,
-    /// A hold was changed by a repair.
+    Hinted,
+    /// A repair changed a hold.
     Repaired,
-    /// A listener asks whether it hears itself.
+    /// A listener is testing whether notifications reach it.
     Probe(Uuid),
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for Notification {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Committed => f.write_str("committed"),
-            Self::Soon => f.write_str("soon"),
+            Self::Hinted => f.write_str("soon"),
             Self::Repaired => f.write_str("repaired"),
             Self::Probe(id) => write!(f, "probe {id}"),
         }
     }
 }
 
-impl FromStr for Word {
+impl FromStr for Notification {
     type Err = ();
 
-    fn from_str(text: &str) -> Result<Self, ()> {
-        match text.split_once(' ') {
-            None if text == "committed" => Ok(Self::Committed),
-            None if text == "soon" => Ok(Self::Soon),
-            None if text == "repaired" => Ok(Self::Repaired),
-            Some(("probe", id)) => id.parse().map(Self::Probe).map_err(drop),
-            _ => Err(()),
+    fn from_str(payload: &str) -> Result<Self, ()> {
+        match payload {
+            "committed" => Ok(Self::Committed),
+            "soon" => Ok(Self::Hinted),
+            "repaired" => Ok(Self::Repaired),
+            _ => payload.strip_prefix("probe ").ok_or(())?.parse().map(Self::Probe).map_err(drop),
         }
     }
 }
 
-/// One connection beside the pool of `db` and with its settings, opened when it is first needed. `None`: `db` is no
-/// pool of `PostgreSQL` connections.
-pub(crate) fn connection_of_its_own(db: &DatabaseConnection, name: &str, patience: Duration) -> Option<PgPool> {
+/// Creates a lazy pool of one connection with the connect options of `db`, or `None` if `db` is not a PostgreSQL pool.
+pub(super) fn dedicated_pool(db: &DatabaseConnection, application_name: &str) -> Option<PgPool> {
     if !matches!(db.inner, DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
         return None;
     }
-    let options = db.get_postgres_connection_pool().connect_options().as_ref().clone().application_name(name);
-    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(patience).max_lifetime(None).idle_timeout(None);
-    // One that has just answered need not be asked whether it does.
+    let options = db.get_postgres_connection_pool().connect_options().as_ref().clone();
+    let pool = PgPoolOptions::new().max_connections(1).acquire_timeout(TIMEOUT).max_lifetime(None).idle_timeout(None);
+    // Save the round trip of a ping if the connection was used recently.
     let pool = pool.test_before_acquire(false).before_acquire(|connection, metadata| {
         Box::pin(async move {
             if metadata.idle_for >= Duration::from_secs(1) {
@@ -94,7 +97,7 @@ pub(crate) fn connection_of_its_own(db: &DatabaseConnection, name: &str, patienc
             Ok(true)
         })
     });
-    Some(pool.connect_lazy_with(options))
+    Some(pool.connect_lazy_with(options.application_name(application_name)))
 }
 
 #[cfg(test)]
@@ -102,12 +105,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_understood() {
-        for word in [Word::Committed, Word::Soon, Word::Repaired, Word::Probe(Uuid::now_v7())] {
-            assert_eq!(word.to_string().parse(), Ok(word));
+    fn payloads_round_trip_and_unknown_payloads_are_rejected() {
+        let probe = Notification::Probe(Uuid::now_v7());
+        for notification in [Notification::Committed, Notification::Hinted, Notification::Repaired, probe] {
+            assert_eq!(notification.to_string().parse(), Ok(notification));
         }
-        for noise in ["", "probe", "probe 7", "committed twice"] {
-            assert_eq!(noise.parse::<Word>(), Err(()), "{noise}");
+        for payload in ["", "probe", "probe 7", "committed twice"] {
+            assert_eq!(payload.parse::<Notification>(), Err(()), "{payload}");
         }
     }
 }

@@ -1,10 +1,15 @@
 //! Wakes relays and consumers after a commit or repair. Notifications may be lost; polling is the fallback.
 
 #[cfg(feature = "postgres")]
-pub(crate) mod channel;
+mod channel;
+#[cfg(feature = "postgres")]
+pub(crate) mod listener;
 #[cfg(feature = "postgres")]
 mod notifier;
 pub(crate) mod signal;
+mod status;
 
 #[cfg(feature = "postgres")]
 pub use notifier::{Notifier, NotifierError, NotifierStatus};
+pub(crate) use status::ListenerState;
+pub use status::Notifications;

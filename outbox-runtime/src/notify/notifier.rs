@@ -1,4 +1,4 @@
-//! Tells relays in other programs that something was committed here.
+//! Forwards this process's commit and repair signals to other processes with `NOTIFY`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,126 +7,114 @@ use tokio::{
     runtime::Handle,
     sync::watch,
     task::{JoinError, JoinHandle},
-    time::{sleep, timeout},
+    time::timeout,
 };
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    channel::{Channel, Word, connection_of_its_own},
-    signal,
-    signal::SignalCounters,
+    channel::{Channel, Notification, TIMEOUT, dedicated_pool},
+    signal::{self, SignalCounters},
 };
-use crate::{backoff::Backoff, db::StoreError, telemetry};
+use crate::{
+    backoff::Backoff,
+    db::{StoreError, with_timeout},
+    telemetry::chain,
+};
 
-/// Commits that follow each other within this time share one notification.
+/// Minimum time between sends. Commits within this time share one notification.
 const DEBOUNCE: Duration = Duration::from_millis(10);
-/// After this long without an answer the connection is given up.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// As it is listed in `pg_stat_activity`.
-const NAME: &str = "outbox notifier";
+const APPLICATION_NAME: &str = "outbox notifier";
 
-/// Why a notifier did not start, or did not end by itself.
-///
-/// ```
-/// use outbox_runtime::NotifierError;
-///
-/// assert!(NotifierError::NotPostgres.to_string().contains("PostgreSQL"));
-/// ```
+/// An error from starting or stopping a [`Notifier`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotifierError {
-    /// Only `PostgreSQL` knows notifications.
+    /// The connection is not a PostgreSQL pool.
     #[error("a notifier needs a pool of PostgreSQL connections: elsewhere relays find what was committed by polling")]
     NotPostgres,
-    /// It was started outside of a tokio runtime.
+    /// The notifier was started outside a Tokio runtime.
     #[error("a notifier runs in a tokio runtime: start it inside one")]
     NoRuntime,
-    /// Its task was cancelled.
+    /// The background task was cancelled.
     #[error("the notifier's task was cancelled: its async runtime is shutting down")]
     Ended(#[source] JoinError),
 }
 
-/// What a notifier is doing.
-///
-/// ```
-/// # async fn wait_for_one(notifier: &outbox_runtime::Notifier) {
-/// let mut status = notifier.status();
-/// let _ = status.wait_for(|status| status.sent >= 1).await;
-/// # }
-/// ```
+/// A snapshot of a [`Notifier`]'s state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NotifierStatus {
-    /// Its task lives.
+    /// Whether the background task is running.
     pub running: bool,
-    /// Notifications sent since the start; one may stand for all commits of 10 ms.
+    /// Number of notifications sent. One notification can cover many commits.
     pub sent: u64,
-    /// Notifications that failed since the last one that was sent.
+    /// Number of consecutive failed attempts.
     pub failures: u64,
-    /// The last failure. It is kept when things work again.
+    /// The most recent error. Not cleared on recovery.
     pub last_error: Option<Arc<str>>,
 }
 
-/// Tells relays in other programs, by `NOTIFY`, that events were committed in this one: `PostgreSQL` only.
+/// Wakes relays in other processes when this process commits events. Requires PostgreSQL.
 ///
-/// It is a convenience: without it a relay finds the events at its next poll. A relay takes part that was started with
-/// [`RelayBuilder::listen`](crate::RelayBuilder::listen). One notifier serves all saves of the program.
+/// A notifier only reduces latency: without one, relays find new events at their next poll. Relays opt in with
+/// [`RelayBuilder::listen`](crate::RelayBuilder::listen). One notifier covers all saves in the process.
 ///
-/// - It sends on a connection of its own, which it opens at the first commit, beside the pool's. `NOTIFY` inside the
-///   business transactions would make their commits wait for each other (measured: 0.53 of the rate with 8 writers, 0.33
-///   with 32).
-/// - The first commit is told of at once, those of the next 10 ms together. After a save in a transaction that is not ours,
-///   whose commit cannot be seen, relays are told to look several times soon.
-/// - It never delays, fails or repeats a save. When the database is away it tries again after 100 ms to 10 s.
+/// - It sends `NOTIFY` on one additional connection, opened at the first commit. Sending inside the application's
+///   transactions would serialize their commits, which reduced throughput to 53% with 8 writers and 33% with 32.
+/// - The first commit is notified immediately. Commits in the following 10 ms share one notification.
+/// - The library cannot observe the commit of a transaction that it did not begin. After a save in such a
+///   transaction, relays poll several times in quick succession.
+/// - It never delays or fails a save. Failed notifications are retried with a backoff of 100 ms to 10 seconds.
 ///
-/// Dropping it ends it at once; [`Notifier::stop`] tells of the last commits first.
+/// Dropping the notifier aborts its task. Call [`stop`](Self::stop) to send outstanding notifications first.
 ///
 /// ```
 /// use outbox_runtime::Notifier;
 ///
 /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::NotifierError> {
 /// let notifier = Notifier::start(&db)?;
-/// // … saves …
+/// // Save aggregates.
 /// notifier.stop().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping a notifier ends it: keep the handle and call `stop().await`"]
 pub struct Notifier {
-    stop: watch::Sender<bool>,
+    shutdown: CancellationToken,
     status: watch::Receiver<NotifierStatus>,
     task: Option<JoinHandle<()>>,
 }
 
 impl Notifier {
-    /// Starts its task for the outbox that `db` reaches. Nothing is asked of the database before something is committed.
+    /// Starts a notifier for the outbox in `db`. Does not query the database until the first commit.
     ///
-    /// Behind a pooler it works in every mode.
+    /// Works behind a connection pooler in any pooling mode.
     ///
     /// # Errors
-    /// [`NotifierError::NotPostgres`] if `db` is no pool of `PostgreSQL` connections, [`NotifierError::NoRuntime`] outside
-    /// of a tokio runtime.
+    /// Returns [`NotifierError::NotPostgres`] if `db` is not a PostgreSQL pool, or [`NotifierError::NoRuntime`] if
+    /// called outside a Tokio runtime.
     pub fn start(db: &DatabaseConnection) -> Result<Self, NotifierError> {
         let runtime = Handle::try_current().map_err(|_| NotifierError::NoRuntime)?;
-        let (stop, stopped) = watch::channel(false);
-        let (status, watched) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
-        let teller = Teller { db: db.clone(), own: own(db).ok_or(NotifierError::NotPostgres)?, channel: None };
-        // Heard from now on, and not from when the task first runs.
-        let signals = signal::listen();
-        let task = runtime.spawn(run(teller, signals, stopped, status));
-        Ok(Self { stop, status: watched, task: Some(task) })
+        let sender = Sender::new(db).ok_or(NotifierError::NotPostgres)?;
+        let shutdown = CancellationToken::new();
+        let (status_tx, status) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
+        let signals = signal::subscribe();
+        let task = runtime.spawn(run(sender, signals, shutdown.clone(), status_tx));
+        Ok(Self { shutdown, status, task: Some(task) })
     }
 
-    /// Follows what it does.
+    /// Returns a receiver for status updates.
     pub fn status(&self) -> watch::Receiver<NotifierStatus> {
         self.status.clone()
     }
 
-    /// Tells of what was committed last and closes its connection. It takes at most 30 s, if the database is away.
+    /// Sends outstanding notifications and closes the connection. Takes up to 30 seconds if the database is
+    /// unavailable.
     ///
     /// # Errors
-    /// [`NotifierError::Ended`] if its task was cancelled, because the async runtime is shutting down.
+    /// Returns [`NotifierError::Ended`] if the task was cancelled because its runtime is shutting down.
     pub async fn stop(mut self) -> Result<(), NotifierError> {
-        self.stop.send_replace(true);
+        self.shutdown.cancel();
         match self.task.take() {
             Some(task) => task.await.map_err(NotifierError::Ended),
             None => Ok(()),
@@ -142,108 +130,105 @@ impl Drop for Notifier {
     }
 }
 
-struct Teller {
-    /// The program's pool, which knows the `search_path`.
+/// Sends notifications on a dedicated connection.
+struct Sender {
+    /// The application's pool, used only to resolve the channel.
     db: DatabaseConnection,
-    own: DatabaseConnection,
+    connection: DatabaseConnection,
     channel: Option<Channel>,
 }
 
-fn own(db: &DatabaseConnection) -> Option<DatabaseConnection> {
-    connection_of_its_own(db, NAME, PATIENCE).map(SqlxPostgresConnector::from_sqlx_postgres_pool)
-}
-
-impl Teller {
-    /// How many there were.
-    async fn tell(&mut self, words: &[Word]) -> Result<u64, StoreError> {
-        let told = timeout(PATIENCE, self.tell_now(words)).await.unwrap_or(Err(StoreError::TimedOut(PATIENCE)));
-        if told.is_err() {
-            // The schema may be another one by now, and the connection one that will never answer.
-            self.channel = None;
-            self.own = own(&self.db).unwrap_or_else(|| self.own.clone());
-        }
-        told
+impl Sender {
+    fn new(db: &DatabaseConnection) -> Option<Self> {
+        let connection = SqlxPostgresConnector::from_sqlx_postgres_pool(dedicated_pool(db, APPLICATION_NAME)?);
+        Some(Self { db: db.clone(), connection, channel: None })
     }
 
-    async fn tell_now(&mut self, words: &[Word]) -> Result<u64, StoreError> {
+    async fn send(&mut self, notifications: &[Notification]) -> Result<(), StoreError> {
+        let result = with_timeout(TIMEOUT, self.try_send(notifications)).await;
+        // Start over after a failure: the connection may be dead, and the schema may have been recreated.
+        if result.is_err()
+            && let Some(sender) = Self::new(&self.db)
+        {
+            *self = sender;
+        }
+        result
+    }
+
+    async fn try_send(&mut self, notifications: &[Notification]) -> Result<(), StoreError> {
         let channel = match &self.channel {
             Some(channel) => channel,
-            None => self.channel.insert(Channel::of(&self.db).await?),
+            None => self.channel.insert(Channel::resolve(&self.db).await?),
         };
-        let mut sent = 0;
-        for word in words {
-            channel.say(&self.own, *word).await?;
-            sent += 1;
+        for notification in notifications {
+            channel.send(&self.connection, *notification).await?;
         }
-        Ok(sent)
+        Ok(())
     }
 }
 
-/// What to say of it. A commit is said first and makes a hint of the same time needless.
-fn news(told: SignalCounters, said: SignalCounters) -> Vec<Word> {
-    let mut words = Vec::new();
-    if said.commits != told.commits {
-        words.push(Word::Committed);
-    } else if said.hints != told.hints {
-        words.push(Word::Soon);
+/// Returns the notifications for the signals raised between two snapshots. A commit supersedes a hint.
+fn notifications_between(previous: SignalCounters, current: SignalCounters) -> Vec<Notification> {
+    let mut notifications = Vec::new();
+    if current.commits != previous.commits {
+        notifications.push(Notification::Committed);
+    } else if current.hints != previous.hints {
+        notifications.push(Notification::Hinted);
     }
-    if said.repairs != told.repairs {
-        words.push(Word::Repaired);
+    if current.repairs != previous.repairs {
+        notifications.push(Notification::Repaired);
     }
-    words
+    notifications
 }
 
-/// Runs until it is stopped or nobody holds the handle.
 async fn run(
-    mut teller: Teller,
+    mut sender: Sender,
     mut signals: watch::Receiver<SignalCounters>,
-    mut stopped: watch::Receiver<bool>,
+    shutdown: CancellationToken,
     status: watch::Sender<NotifierStatus>,
 ) {
-    let mut told = *signals.borrow_and_update();
-    let mut waits = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+    let mut notified = *signals.borrow_and_update();
+    let mut backoff = retry_backoff();
     loop {
         let stopping = tokio::select! {
-            _ = stopped.wait_for(|stop| *stop) => true,
-            Ok(_) = signals.wait_for(|said| *said != told) => false,
+            () = shutdown.cancelled() => true,
+            Ok(_) = signals.wait_for(|current| *current != notified) => false,
         };
-        let said = *signals.borrow_and_update();
-        if said != told {
-            match teller.tell(&news(told, said)).await {
-                Ok(sent) => {
-                    told = said;
-                    waits = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-                    status.send_modify(|status| (status.sent, status.failures) = (status.sent + sent, 0));
+        let current = *signals.borrow_and_update();
+        let mut delay = DEBOUNCE;
+        if current != notified {
+            let notifications = notifications_between(notified, current);
+            match sender.send(&notifications).await {
+                Ok(()) => {
+                    notified = current;
+                    backoff = retry_backoff();
+                    status.send_modify(|status| {
+                        status.sent += notifications.len() as u64;
+                        status.failures = 0;
+                    });
                 }
                 Err(error) => {
-                    let text = format!("relays could not be told of a commit: {}", telemetry::chain(&error));
+                    let message = format!("relays could not be told of a commit: {}", chain(&error));
                     if status.borrow().failures == 0 {
-                        telemetry::warning!("{text}; they find it by polling");
+                        tracing::warn!("{message}; they find it by polling");
                     }
                     status.send_modify(|status| {
                         status.failures += 1;
-                        status.last_error = Some(text.into());
+                        status.last_error = Some(message.into());
                     });
-                    if !stopping {
-                        pause(&mut stopped, waits.next()).await;
-                    }
+                    delay += backoff.next();
                 }
             }
         }
         if stopping {
             break;
         }
-        pause(&mut stopped, DEBOUNCE).await;
+        let _ = timeout(delay, shutdown.cancelled()).await;
     }
-    // If it does not close in time, it is dropped.
-    let _ = timeout(PATIENCE, teller.own.close()).await;
+    let _ = timeout(TIMEOUT, sender.connection.close()).await;
     status.send_modify(|status| status.running = false);
 }
 
-/// Whether it was asked to stop meanwhile.
-async fn pause(stopped: &mut watch::Receiver<bool>, wait: Duration) -> bool {
-    tokio::select! {
-        _ = stopped.wait_for(|stop| *stop) => true,
-        () = sleep(wait) => false,
-    }
+fn retry_backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(10))
 }

@@ -1,6 +1,6 @@
-//! "Something was committed", "this was published": from those who did it to whoever waits in the same process.
+//! Process-wide signals for commits, repairs and publications.
 //!
-//! It carries no data and may be lost without harm: polling is the truth.
+//! Signals only shorten waits. Receivers also poll the database, so a lost or spurious signal is harmless.
 
 use std::{
     collections::HashMap,
@@ -10,84 +10,84 @@ use std::{
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
-/// How often each was said since the program started.
+/// Wrapping counts of each signal. Receivers detect signals by comparing with an earlier value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SignalCounters {
-    /// A transaction of ours with events in it has committed.
     pub(crate) commits: u64,
-    /// Events were appended in somebody else's transaction, which may commit soon.
     pub(crate) hints: u64,
-    /// A hold was changed by a repair.
     pub(crate) repairs: u64,
 }
 
-static SAID: LazyLock<watch::Sender<SignalCounters>> = LazyLock::new(|| watch::Sender::new(SignalCounters::default()));
+static COUNTERS: LazyLock<watch::Sender<SignalCounters>> =
+    LazyLock::new(|| watch::Sender::new(SignalCounters::default()));
 
+/// Signals that a transaction containing events has committed.
 pub(crate) fn committed() {
-    SAID.send_modify(|said| said.commits = said.commits.wrapping_add(1));
+    COUNTERS.send_modify(|counters| counters.commits = counters.commits.wrapping_add(1));
 }
 
+/// Signals that events were appended in a caller's transaction, whose commit the library cannot observe.
 pub(crate) fn hinted() {
-    SAID.send_modify(|said| said.hints = said.hints.wrapping_add(1));
+    COUNTERS.send_modify(|counters| counters.hints = counters.hints.wrapping_add(1));
 }
 
+/// Signals that a repair has changed a hold.
 pub(crate) fn repaired() {
-    SAID.send_modify(|said| said.repairs = said.repairs.wrapping_add(1));
+    COUNTERS.send_modify(|counters| counters.repairs = counters.repairs.wrapping_add(1));
 }
 
-pub(crate) fn listen() -> watch::Receiver<SignalCounters> {
-    SAID.subscribe()
+pub(crate) fn subscribe() -> watch::Receiver<SignalCounters> {
+    COUNTERS.subscribe()
 }
 
-/// Events whose publication somebody in this process waits for.
-static AWAITED: LazyLock<Mutex<HashMap<Uuid, Vec<Weak<Notify>>>>> = LazyLock::new(Mutex::default);
+static WAITERS: LazyLock<Mutex<HashMap<Uuid, Vec<Weak<Notify>>>>> = LazyLock::new(Mutex::default);
 
-/// Rings when a relay of this process has published the event; until it is dropped.
+/// Waits for a relay in this process to publish an event. Unregisters itself on drop.
 #[derive(Debug)]
-pub(crate) struct Awaited {
+pub(crate) struct PublishWaiter {
     event_id: Uuid,
-    bell: Arc<Notify>,
+    notify: Arc<Notify>,
 }
 
-impl Awaited {
+impl PublishWaiter {
     pub(crate) fn new(event_id: Uuid) -> Self {
-        let bell = Arc::new(Notify::new());
-        awaited().entry(event_id).or_default().push(Arc::downgrade(&bell));
-        Self { event_id, bell }
+        let notify = Arc::new(Notify::new());
+        lock_waiters().entry(event_id).or_default().push(Arc::downgrade(&notify));
+        Self { event_id, notify }
     }
 
-    /// Since the last call. May be dropped and called again.
-    pub(crate) async fn rings(&self) {
-        self.bell.notified().await;
+    /// Waits for a publication signal, or consumes one sent before the call. Cancel safe.
+    pub(crate) async fn wait(&self) {
+        self.notify.notified().await;
     }
 }
 
-impl Drop for Awaited {
+impl Drop for PublishWaiter {
     fn drop(&mut self) {
-        let mut awaited = awaited();
-        if let Some(bells) = awaited.get_mut(&self.event_id) {
-            bells.retain(|bell| bell.as_ptr() != Arc::as_ptr(&self.bell));
-            if bells.is_empty() {
-                awaited.remove(&self.event_id);
+        let mut waiters = lock_waiters();
+        if let Some(entries) = waiters.get_mut(&self.event_id) {
+            entries.retain(|entry| entry.as_ptr() != Arc::as_ptr(&self.notify));
+            if entries.is_empty() {
+                waiters.remove(&self.event_id);
             }
         }
     }
 }
 
-/// A relay has deleted their pending rows.
+/// Wakes the waiters for `event_ids`. Call this after deleting their pending rows.
 pub(crate) fn published(event_ids: impl Iterator<Item = Uuid>) {
-    let awaited = awaited();
-    if awaited.is_empty() {
+    let waiters = lock_waiters();
+    if waiters.is_empty() {
         return;
     }
-    for bell in event_ids.filter_map(|event_id| awaited.get(&event_id)).flatten().filter_map(Weak::upgrade) {
-        bell.notify_one();
+    for notify in event_ids.filter_map(|event_id| waiters.get(&event_id)).flatten().filter_map(Weak::upgrade) {
+        notify.notify_one();
     }
 }
 
-/// Nothing that is done under the lock can panic half-way.
-fn awaited() -> MutexGuard<'static, HashMap<Uuid, Vec<Weak<Notify>>>> {
-    AWAITED.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_waiters() -> MutexGuard<'static, HashMap<Uuid, Vec<Weak<Notify>>>> {
+    // A panic cannot leave the map inconsistent.
+    WAITERS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -97,17 +97,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_waits_for_the_event_hears_of_it() {
+    fn publication_wakes_only_waiters_for_that_event() {
         let [first, other] = [Uuid::now_v7(), Uuid::now_v7()];
-        let (a, b, c) = (Awaited::new(first), Awaited::new(first), Awaited::new(other));
+        let (a, b, c) = (PublishWaiter::new(first), PublishWaiter::new(first), PublishWaiter::new(other));
         published([first].into_iter());
-        // It may be said before somebody waits.
-        assert!(a.rings().now_or_never().is_some() && b.rings().now_or_never().is_some());
-        assert!(c.rings().now_or_never().is_none());
+        // A signal sent before `wait` is not lost.
+        assert!(a.wait().now_or_never().is_some() && b.wait().now_or_never().is_some());
+        assert!(c.wait().now_or_never().is_none());
         drop((a, c));
         published([first].into_iter());
-        assert!(b.rings().now_or_never().is_some());
+        assert!(b.wait().now_or_never().is_some());
         drop(b);
-        assert!(!awaited().contains_key(&first) && !awaited().contains_key(&other));
+        assert!(!lock_waiters().contains_key(&first) && !lock_waiters().contains_key(&other));
     }
 }

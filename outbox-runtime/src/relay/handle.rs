@@ -1,209 +1,122 @@
-//! The handle of a running relay.
+//! The public API for configuring, starting and stopping a relay.
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::{sync::watch, task::JoinHandle};
+use sea_orm::DatabaseConnection;
+use tokio::{
+    sync::watch,
+    task::JoinHandle,
+    time::{Instant, timeout},
+};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
 
-use super::{CleanupStatus, RelayError, wake::within};
-use crate::{db::StoreError, telemetry::Health};
+use super::{
+    config::{RelayConfig, Topology},
+    driver::{Driver, Signals},
+    error::RelayError,
+    executor::Executor,
+    poison::PoisonPolicy,
+    state::RelayState,
+    status::{Quarantined, RelayStatus},
+};
+use crate::{
+    backoff::RetryPolicy,
+    db::{Dialect, StoreError, pool::RelayPool},
+    event::Envelope,
+    retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
+    store::migrations::check_outbox,
+    telemetry::Health,
+    transport::Publisher,
+};
 
-/// How long a server may take to take leave of a connection.
-const GOODBYE: Duration = Duration::from_secs(5);
+/// Maximum time to wait for the relay's own connections to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a relay is doing, as of its last step.
+/// A handle to a background task that publishes committed events at least once, in order per aggregate.
 ///
-/// ```
-/// # use outbox_runtime::Relay;
-/// async fn wait_for_100(relay: &Relay) {
-///     let mut status = relay.status();
-///     let _ = status.wait_for(|status| status.published >= 100).await;
-/// }
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
-pub struct RelayStatus {
-    /// The relay's task lives. Once false, nothing is published any more by this relay.
-    pub running: bool,
-    /// Lanes held.
-    pub lanes: usize,
-    /// Live relays on the same tables, this one included.
-    pub live_relays: u64,
-    /// Events acknowledged by the broker whose pending rows are deleted, since the start.
-    pub published: u64,
-    /// Events in memory: waiting, in flight, or acknowledged and not marked.
-    pub in_memory: usize,
-    /// The last try to renew its leases has failed: the database does not answer, or refuses. Its lanes go to others when the
-    /// leases end.
-    pub cut_off: bool,
-    /// A moment ago the database has refused to give the queue, or to take what became of an event. It is tried again.
-    pub failing: bool,
-    /// Ways out that the publisher has: one, or those of a [`Router`](crate::Router).
-    pub routes: usize,
-    /// Of these, those that are paused because the broker was unavailable.
-    pub paused_routes: usize,
-    /// Attempts that the publisher rejected, since the start. An event that is rejected three times counts three times.
-    pub rejected: u64,
-    /// Events quarantined since the start.
-    pub quarantined: u64,
-    /// Whether commits in other programs wake it.
-    pub notifications: Notifications,
-    /// Lanes lost to another relay since the start.
-    pub lost_lanes: u64,
-    /// What it does about old events.
-    pub cleanup: CleanupStatus,
-    /// The last read found nothing more to publish.
-    pub caught_up: bool,
-    /// It was asked to stop and sends nothing new.
-    pub stopping: bool,
-    /// The last failure of the database or of the publisher. It is kept when things work again.
-    pub last_error: Option<Arc<str>>,
-}
-
-impl RelayStatus {
-    /// What to tell a probe. A relay is not ready while the database does not answer or refuses a statement, while events wait and none of the brokers
-    /// takes them, or once it was asked to stop.
-    ///
-    /// ```
-    /// # use outbox_runtime::Relay;
-    /// fn probe(relay: &Relay) -> impl Fn() -> bool + use<> {
-    ///     let status = relay.status(); // outlives the borrow: goes into the web server's state
-    ///     move || status.borrow().health().live
-    /// }
-    /// ```
-    pub fn health(&self) -> Health {
-        let error = self.last_error.as_deref();
-        if !self.running {
-            Health::ended("the relay has ended", if self.stopping { None } else { error })
-        } else if self.stopping {
-            Health::waiting("the relay was asked to stop", None)
-        } else if self.cut_off {
-            Health::waiting("the database does not answer", error)
-        } else if self.failing {
-            Health::waiting("the database refuses what the relay asks", error)
-        } else if self.paused_routes > 0 && self.paused_routes == self.routes && self.in_memory > 0 {
-            Health::waiting("the broker is unavailable", error)
-        } else {
-            Health::good()
-        }
-    }
-}
-
-/// Whether a relay hears of commits in other programs ([`RelayBuilder::listen`](crate::RelayBuilder)). Polling goes on in
-/// any case.
+/// Any number of relays can serve one outbox. They divide its lanes among themselves.
 ///
-/// ```
-/// use outbox_runtime::{Notifications, RelayStatus};
-///
-/// fn alarm(status: &RelayStatus) -> Option<String> {
-///     match &status.notifications {
-///         Notifications::NotArriving(reason) => Some(reason.to_string()),
-///         _ => None,
-///     }
-/// }
-/// ```
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Notifications {
-    /// It was not asked to listen.
-    #[default]
-    Off,
-    /// It connects, and tries whether it hears itself.
-    Starting,
-    /// It has heard the notification that it sent itself, and its connection answers.
-    Working,
-    /// Why they do not arrive. It tries again: soon after a lost connection, after five minutes behind a pooler that
-    /// swallows them.
-    NotArriving(Arc<str>),
-}
-
-/// A running relay: moves events from the outbox to a publisher until it is stopped.
-///
-/// Dropping it ends it at once: events in flight are published again by whoever claims its lanes, which
-/// happens when their leases end. [`Relay::stop`] loses no time. On `MariaDB` always end it so, for the reason
-/// given at [`OutboxConnection`](crate::OutboxConnection).
+/// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task: its lanes stay idle until
+/// their leases expire, and events in flight are published again. On MySQL and MariaDB, an aborted statement can also
+/// corrupt a pooled connection; see [`OutboxConnection`](crate::OutboxConnection).
 ///
 /// ```
 /// use outbox_runtime::{LocalBus, Relay};
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), Box<dyn std::error::Error>> {
-/// let bus = LocalBus::new(["billing"])?;
-/// let relay = Relay::builder(db, bus).start().await?;
-/// // …
+/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::BoxError> {
+/// let relay = Relay::builder(db, LocalBus::new(["billing"])?).start().await?;
+/// relay.status().wait_for(|status| status.caught_up).await?;
 /// relay.stop().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "dropping a relay ends it: keep the handle and call `stop().await`"]
+#[must_use = "dropping a relay aborts it: keep the handle and call `stop().await`"]
 pub struct Relay {
     id: String,
-    stop: watch::Sender<bool>,
+    lease: Duration,
+    shutdown: CancellationToken,
     status: watch::Receiver<RelayStatus>,
     task: Option<JoinHandle<Result<(), StoreError>>>,
-    cleaner: Option<Cleaning>,
-    /// Closes the connections when both are done.
-    closing: Option<JoinHandle<()>>,
-}
-
-/// The task that cleans, and how long to wait for it at the end.
-#[derive(Debug)]
-pub(super) struct Cleaning {
-    pub(super) task: JoinHandle<()>,
-    pub(super) patience: Duration,
+    cleanup: Option<JoinHandle<()>>,
+    pool_closed: Option<JoinHandle<()>>,
 }
 
 impl Relay {
-    pub(super) fn new(
-        relay_id: String,
-        stop: watch::Sender<bool>,
-        status: watch::Receiver<RelayStatus>,
-        task: JoinHandle<Result<(), StoreError>>,
-        cleaner: Option<Cleaning>,
-        closing: Option<JoinHandle<()>>,
-    ) -> Self {
-        Self { id: relay_id, stop, status, task: Some(task), cleaner, closing }
+    /// Returns a builder for a relay that publishes the outbox in `db` through `publisher`.
+    ///
+    /// On PostgreSQL and MySQL, the relay uses at most three connections. If `db` allows more than three, the relay
+    /// opens its own with the same options, so that application load cannot delay its lease renewals. SeaORM's metric
+    /// callback does not see statements on those connections.
+    pub fn builder<P: Publisher>(db: DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+        RelayBuilder {
+            db,
+            publisher,
+            config: RelayConfig::default(),
+            #[cfg(feature = "postgres")]
+            listen: None,
+        }
     }
 
-    /// The name under which it holds lanes.
+    /// Returns the ID under which the relay owns lanes.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Follows what it does.
+    /// Subscribes to the relay's status. The receiver can outlive the handle.
     pub fn status(&self) -> watch::Receiver<RelayStatus> {
         self.status.clone()
     }
 
-    /// What to tell a probe: see [`RelayStatus::health`].
+    /// Returns the current [`RelayStatus::health`].
     pub fn health(&self) -> Health {
         self.status.borrow().health()
     }
 
-    /// Ends it well: sends nothing new, waits for what is in flight, marks it, gives the lanes back.
+    /// Shuts down gracefully: waits for publishes in flight, stores their results and releases the lanes.
     ///
-    /// It takes at most the publish time-out and 5 s for closing its connections, and up to three leases more if the
-    /// database does not answer; lanes that could not be given back then are free when their leases end.
+    /// This takes at most the publish timeout plus 5 seconds, and up to three lease durations more if the database is
+    /// unresponsive. If the future is dropped after its first poll, the shutdown continues in the background.
     ///
     /// # Errors
-    /// [`RelayError::Closed`] if the connection pool was closed under it; [`RelayError::Ended`] if its task was
-    /// cancelled, because the async runtime is shutting down, or has panicked.
+    ///
+    /// Returns [`RelayError::Closed`] if the pool was closed first, or [`RelayError::Ended`] if the task panicked or
+    /// was cancelled.
     pub async fn stop(mut self) -> Result<(), RelayError> {
-        self.stop.send_replace(true);
-        let ended = match self.task.take() {
+        self.shutdown.cancel();
+        let result = match self.task.take() {
             Some(task) => task.await.map_err(RelayError::Ended)?.map_err(RelayError::Closed),
             None => Ok(()),
         };
-        if let Some(Cleaning { mut task, patience }) = self.cleaner.take()
-            && within(patience, &mut task).await.is_none()
+        if let Some(mut cleanup) = self.cleanup.take()
+            && timeout(self.lease, &mut cleanup).await.is_err()
         {
-            // The duty is free when its lease ends.
-            task.abort();
+            cleanup.abort();
         }
-        if let Some(closing) = self.closing.take() {
-            // Whatever comes of it, the server sees in the end that they are gone.
-            let _ = within(GOODBYE, closing).await;
+        if let Some(pool_closed) = self.pool_closed.take() {
+            let _ = timeout(CLOSE_TIMEOUT, pool_closed).await;
         }
-        ended
+        result
     }
 }
 
@@ -212,5 +125,268 @@ impl Drop for Relay {
         if let Some(task) = &self.task {
             task.abort();
         }
+        self.shutdown.cancel();
     }
+}
+
+/// Configures and starts a [`Relay`].
+///
+/// The defaults suit a broker on the same network. The lease, timeout, poll and backoff durations are limited to a day.
+#[derive(Clone, Debug)]
+#[must_use = "a relay runs after `start().await`"]
+pub struct RelayBuilder<P> {
+    db: DatabaseConnection,
+    publisher: P,
+    config: RelayConfig,
+    #[cfg(feature = "postgres")]
+    listen: Option<DatabaseConnection>,
+}
+
+impl<P: Publisher> RelayBuilder<P> {
+    /// Sets the ID under which the relay owns lanes. It must be unique among running relays. Defaults to a new UUID.
+    pub fn relay_id(mut self, id: impl Into<String>) -> Self {
+        self.config.relay_id = Some(id.into());
+        self
+    }
+
+    /// Makes [`start`](Self::start) fail unless the outbox was created with this number of lanes.
+    pub fn expect_lanes(mut self, lanes: u16) -> Self {
+        self.config.expected_lanes = Some(lanes);
+        self
+    }
+
+    /// Sets the duration of lane leases. Defaults to 15 seconds, and must be at least 100 milliseconds.
+    ///
+    /// Leases are renewed three times per duration. After a crash, other relays take over within about one duration.
+    /// This is also the timeout of the relay's database operations.
+    pub fn lease(mut self, ttl: Duration) -> Self {
+        self.config.lease = ttl;
+        self
+    }
+
+    /// Sets the time after which an unacknowledged publish is cancelled and treated as unavailable. Defaults to 10
+    /// seconds.
+    ///
+    /// It must be longer than [`Publisher::client_timeout`] and shorter than four fifths of the [lease](Self::lease).
+    pub fn publish_timeout(mut self, timeout: Duration) -> Self {
+        self.config.publish_timeout = timeout;
+        self
+    }
+
+    /// Sets the target number of events per read. Defaults to 2,000; 0 is treated as 1.
+    ///
+    /// The relay buffers about three times this number, plus 256 retries. Reduce it if payloads are large.
+    pub fn batch(mut self, events: usize) -> Self {
+        self.config.batch = events.max(1);
+        self
+    }
+
+    /// Sets the maximum number of concurrent publishes, each for a different aggregate. Defaults to 256; 0 is treated
+    /// as 1. A lower [`Publisher::max_in_flight`] takes precedence.
+    ///
+    /// One route of a [`Router`](crate::Router) uses at most three quarters, so a hanging broker cannot block the
+    /// others.
+    pub fn max_in_flight(mut self, events: usize) -> Self {
+        self.config.max_in_flight = events.max(1);
+        self
+    }
+
+    /// Sets the range of the poll interval, which doubles with jitter while the outbox is empty. Defaults to 5
+    /// milliseconds and 1.5 seconds.
+    ///
+    /// Commits in the same process wake the relay immediately, as do notifications if it [listens](Self::listen). With
+    /// the defaults, an idle relay sends about 1.6 statements per second to PostgreSQL.
+    pub fn poll(mut self, min: Duration, max: Duration) -> Self {
+        self.config.poll_min = min;
+        self.config.poll_max = max.max(min);
+        self
+    }
+
+    /// Sets the range of the exponential backoff for an unavailable broker. Defaults to 100 milliseconds and 30
+    /// seconds.
+    ///
+    /// The relay pauses the route and sends one probe after each delay. These failures do not count towards
+    /// [`retries`](Self::retries), so an outage never quarantines events.
+    pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
+        self.config.backoff_min = min;
+        self.config.backoff_max = max.max(min);
+        self
+    }
+
+    /// Sets how many different aggregates must be rejected in a row before the relay assumes an outage. Further
+    /// rejections then count as unavailability until a publish succeeds. Defaults to 50; the minimum is 2.
+    pub fn rejection_threshold(mut self, aggregates: usize) -> Self {
+        self.config.rejection_threshold = aggregates.max(2);
+        self
+    }
+
+    /// Sets the retry policy for rejected events. Defaults to 8 attempts, with delays from 1 second to 5 minutes.
+    ///
+    /// Attempts and retry times are stored in the database, so they survive restarts and handovers.
+    pub fn retries(mut self, retries: RetryPolicy) -> Self {
+        self.config.retries = retries;
+        self
+    }
+
+    /// Sets the policy for events that are rejected permanently or exhaust their retries. Defaults to
+    /// [`PoisonPolicy::Quarantine`].
+    pub fn poison(mut self, policy: PoisonPolicy) -> Self {
+        self.config.poison = policy;
+        self
+    }
+
+    /// Sets a callback that runs after this relay has quarantined an event.
+    ///
+    /// The callback runs on the relay's task and must not block. A panic is caught and logged. A crash can lose the
+    /// call, so also monitor the number of quarantined events.
+    pub fn on_quarantine(mut self, callback: impl Fn(&Quarantined) + Send + Sync + 'static) -> Self {
+        self.config.on_quarantine = Some(Arc::new(callback));
+        self
+    }
+
+    /// Sets how long published events stay in the log. By default this relay deletes nothing, but does not prevent
+    /// other processes from doing so.
+    ///
+    /// Pending, held, quarantined and scheduled events are never deleted. One relay at a time deletes expired events
+    /// in the background; see [`cleanup_config`](Self::cleanup_config) and [`RelayStatus::cleanup`]. With
+    /// [`Retention::None`], events are deleted on acknowledgement and cleanup removes any that were published earlier.
+    ///
+    /// Use the same retention for all relays of an outbox. If they differ, the longest retention of any live relay
+    /// applies. A relay with no retention or [`Retention::Forever`] does not record late publications, so those events
+    /// expire as if they had been published on time.
+    pub fn retention(mut self, retention: Retention) -> Self {
+        self.config.retention = Some(retention);
+        self
+    }
+
+    /// Sets whether to record the time and relay of every publication in `outbox_published`.
+    ///
+    /// Defaults to `false`, which records only [late](Retention::For) publications. Auditing adds one row per event,
+    /// which is deleted with the event. Cannot be combined with [`Retention::None`].
+    pub fn audit_publications(mut self, enabled: bool) -> Self {
+        self.config.audit_publications = enabled;
+        self
+    }
+
+    /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
+    ///
+    /// Set this on every relay of the outbox, because any of them may run the next pass.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use outbox_runtime::{Relay, Retention};
+    /// # use outbox_runtime::{ArchiveSink, LocalBus, RelayError};
+    ///
+    /// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus, sink: impl ArchiveSink)
+    /// # -> Result<(), RelayError> {
+    /// let week = Duration::from_secs(7 * 24 * 3_600);
+    /// let relay = Relay::builder(db, bus).retention(Retention::For(week)).archive(sink).start().await?;
+    /// # drop(relay);
+    /// # Ok(()) }
+    /// ```
+    pub fn archive(mut self, sink: impl ArchiveSink) -> Self {
+        self.config.archive = Some(SharedSink::new(sink));
+        self
+    }
+
+    /// Sets the interval, batch size and throttling of cleanup. See [`CleanupConfig`] for the defaults.
+    pub fn cleanup_config(mut self, config: CleanupConfig) -> Self {
+        self.config.cleanup = config;
+        self
+    }
+
+    /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::Notifier). Requires PostgreSQL.
+    /// Defaults to `false`.
+    ///
+    /// Listening uses one additional connection with the pool's options, and reconnects automatically. Polling
+    /// continues as a fallback. [`RelayStatus::notifications`] reports whether notifications arrive.
+    #[cfg(feature = "postgres")]
+    pub fn listen(mut self, listen: bool) -> Self {
+        self.listen = listen.then(|| self.db.clone());
+        self
+    }
+
+    /// Like [`listen`](Self::listen), but connects with the options of `direct`.
+    ///
+    /// Use this if the relay's pool goes through a transaction-mode pooler, which does not support `LISTEN`. The
+    /// connections of `direct` are not used, so it can be created with `connect_lazy`.
+    #[cfg(feature = "postgres")]
+    pub fn listen_on(mut self, direct: DatabaseConnection) -> Self {
+        self.listen = Some(direct);
+        self
+    }
+
+    /// Checks the schema, claims the first lanes and spawns the relay's task on the current Tokio runtime.
+    ///
+    /// If the future is dropped, any lanes that it claimed become free when their leases expire.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RelayError::Setting`] if the configuration is invalid, or [`RelayError::Store`] if the database is
+    /// unreachable or its schema is missing or has another version. Once started, the relay retries database errors.
+    pub async fn start(self) -> Result<Relay, RelayError> {
+        let (publisher, mut config) = (Arc::new(self.publisher), self.config);
+        config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
+        config.validate(publisher.client_timeout())?;
+        let RelayConfig { lease, publish_timeout, .. } = config;
+        let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
+
+        let RelayPool { db, in_use, closed: pool_closed } = RelayPool::new(&self.db);
+        let lanes = Box::pin(check_outbox(&db)).await?;
+        if let Some(expected) = config.expected_lanes.filter(|expected| *expected != lanes) {
+            return Err(RelayError::Setting(format!(
+                "expected {expected} lanes, but the outbox was created with {lanes} lanes"
+            )));
+        }
+        #[cfg(feature = "postgres")]
+        let listener = self
+            .listen
+            .map(|direct| {
+                crate::notify::listener::spawn(db.clone(), direct, id.clone(), lease)
+                    .ok_or_else(|| RelayError::Setting("listening requires a PostgreSQL connection pool".into()))
+            })
+            .transpose()?;
+        #[cfg(not(feature = "postgres"))]
+        let listener = None;
+
+        let (routes, max_batch_size) = (publisher.routes().max(1), publisher.max_batch_size());
+        let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes, max_batch_size };
+        let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
+        let routing = Arc::clone(&publisher);
+        let route = Box::new(move |envelope: &Envelope| routing.route(envelope).min(routes - 1));
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), route)?;
+        let (sender, status) = watch::channel(state.status(Instant::now()));
+        let driver = Box::pin(Driver::register(state, executor, sender.clone())).await?;
+
+        let shutdown = CancellationToken::new();
+        let cleanup = spawn_cleanup(&db, in_use.clone(), &id, config, sender, shutdown.clone())?;
+        let signals = Signals::new(shutdown.clone(), listener);
+        let task = tokio::spawn(async move {
+            let _in_use = in_use;
+            driver.run(&*publisher, publish_timeout, signals).await
+        });
+        Ok(Relay { id, lease, shutdown, status, task: Some(task), cleanup, pool_closed })
+    }
+}
+
+/// Spawns the task that deletes expired events, if the retention is finite.
+fn spawn_cleanup(
+    db: &DatabaseConnection,
+    in_use: watch::Receiver<()>,
+    relay_id: &str,
+    config: RelayConfig,
+    status: watch::Sender<RelayStatus>,
+    shutdown: CancellationToken,
+) -> Result<Option<JoinHandle<()>>, StoreError> {
+    let Some(retention_ms) = config.retention.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
+        return Ok(None);
+    };
+    let runner =
+        CleanupRunner::log(db, relay_id.to_owned(), config.lease, retention_ms, config.archive, config.cleanup)?;
+    let run = runner
+        .run(shutdown, move |cleanup: &CleanupStatus| status.send_modify(|status| status.cleanup.clone_from(cleanup)));
+    Ok(Some(tokio::spawn(async move {
+        let _in_use = in_use;
+        run.await;
+    })))
 }

@@ -1,38 +1,29 @@
-//! From the outbox to the broker: claim lanes, read, publish, mark.
+//! Publishes committed events at least once, in order per aggregate.
 //!
-//! One task decides everything, with no transaction open while it publishes. See ARCHITECTURE.md for why each step
-//! keeps its promise.
+//! [`state`] makes every decision, using one component per concern. [`driver`] connects it to the clock and to
+//! [`executor`], which calls the database and the publisher. No transaction is open while an event is published.
 
-mod builder;
-mod cleanup;
-mod engine;
+mod breaker;
+mod buffer;
+mod completions;
+mod config;
+mod driver;
+mod error;
+mod executor;
 mod handle;
-mod hold;
-mod item;
-mod lease;
-#[cfg(feature = "postgres")]
-mod listen;
-mod mark;
-mod operation;
-mod outcome;
-mod pass;
+mod holds;
+mod leases;
+mod limits;
 mod poison;
-mod queue;
-mod read;
-mod ready;
-mod refill;
-mod reject;
-mod retention;
-mod room;
-mod route;
-mod send;
-mod setback;
-mod trail;
-mod wake;
+mod scanner;
+mod sequence_cache;
+#[cfg(test)]
+mod simulation;
+mod state;
+mod status;
+mod types;
 
-pub use builder::{RelayBuilder, RelayError};
-pub use cleanup::CleanupStatus;
-pub use handle::{Notifications, Relay, RelayStatus};
-pub use poison::{PoisonPolicy, Quarantined};
-pub(crate) use send::in_time;
-pub(crate) use wake::{Pauses, pause_unless_stopped, unless_done, until_published};
+pub use error::RelayError;
+pub use handle::{Relay, RelayBuilder};
+pub use poison::PoisonPolicy;
+pub use status::{Quarantined, RelayStatus};

@@ -1,8 +1,6 @@
-//! What becomes of an event that the broker refuses.
+//! Decides how to hold an event that cannot be published now.
 
-use std::{fmt, sync::Arc, time::Duration};
-
-use uuid::Uuid;
+use std::time::Duration;
 
 use crate::{
     backoff::RetryPolicy,
@@ -11,105 +9,70 @@ use crate::{
     transport::PublishError,
 };
 
-/// What a relay does with an event that was rejected as often as allowed, or for good.
+/// Caps a retry delay requested by the broker.
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
+
+/// How a relay handles an event that is rejected permanently or has exhausted its retries.
 ///
-/// Until then, and after it under every policy but [`Skip`](Self::Skip), the later events of its aggregate wait.
-///
-/// ```
-/// use outbox_runtime::{LocalBus, PoisonPolicy, Relay};
-///
-/// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), outbox_runtime::RelayError> {
-/// let relay = Relay::builder(db, bus).poison(PoisonPolicy::RetryForever).start().await?;
-/// # Ok(()) }
-/// ```
+/// Later events of the same aggregate wait until the event is published or skipped. Other aggregates are unaffected.
+/// Set with [`RelayBuilder::poison`](crate::RelayBuilder::poison).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoisonPolicy {
-    /// It waits for a repair: see [`admin::quarantine`](crate::admin::quarantine).
+    /// Keeps the event until an operator retries, replaces or skips it through [`admin`](crate::admin).
     #[default]
     Quarantine,
-    /// It is tried on and on. The waits grow to the longest and stay there.
+    /// Retries indefinitely, with the backoff of the relay's [`RetryPolicy`].
     RetryForever,
-    /// A marker of type [`SKIPPED_EVENT`](crate::SKIPPED_EVENT) with its id, sequence and the reason is published in
-    /// its place, and its aggregate goes on. The log keeps the event, `outbox_audit` says who skipped it and why.
+    /// Publishes a [`SKIPPED_EVENT`] marker with the event's ID and sequence number instead. The original stays in the
+    /// log, and the skip is recorded in `outbox_audit`.
     Skip,
 }
 
-/// An event that was quarantined, as [`RelayBuilder::on_quarantine`](crate::RelayBuilder::on_quarantine) is told.
-///
-/// ```
-/// fn alarm(event: &outbox_runtime::Quarantined) -> String {
-///     format!("{} of {} {}: {}", event.event_type, event.aggregate_type, event.aggregate_id, event.error)
-/// }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Quarantined {
-    /// The event.
-    pub event_id: Uuid,
-    /// Its wire name.
-    pub event_type: String,
-    /// Its aggregate's type.
-    pub aggregate_type: String,
-    /// Its aggregate's id.
-    pub aggregate_id: String,
-    /// Its place in its aggregate.
-    pub aggregate_sequence: i64,
-    /// How often it was tried.
-    pub attempts: u32,
-    /// What the publisher said last, with its causes.
-    pub error: String,
-}
-
-/// Called for each quarantined event.
-#[derive(Clone)]
-pub(super) struct Listener(pub(super) Arc<dyn Fn(&Quarantined) + Send + Sync>);
-
-impl fmt::Debug for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Listener")
+impl PoisonPolicy {
+    /// Decides what follows the rejection of attempt number `attempt`. `reason` is the text of `error`.
+    pub(super) fn decide(
+        self,
+        retries: &RetryPolicy,
+        envelope: &Envelope,
+        attempt: u32,
+        error: &PublishError,
+        reason: &str,
+    ) -> HoldDecision {
+        let (is_retryable, requested) = match error {
+            PublishError::Rejected { retryable, retry_after, .. } => (*retryable, *retry_after),
+            PublishError::Unavailable { .. } => (true, None),
+        };
+        let delay = match self {
+            Self::RetryForever => Some(retries.delay_forever(attempt)),
+            Self::Quarantine | Self::Skip => retries.delay_after(attempt).filter(|_| is_retryable),
+        };
+        if let Some(delay) = delay {
+            let requested = requested.map(|delay| delay.clamp(Duration::from_millis(1), MAX_RETRY_AFTER));
+            HoldDecision::retry(attempt, requested.unwrap_or(delay))
+        } else if self == Self::Skip && envelope.event_type != SKIPPED_EVENT {
+            HoldDecision { skip_marker: Some(envelope.skipped(reason)), ..HoldDecision::retry(0, Duration::ZERO) }
+        } else {
+            // This includes a rejected marker, which would otherwise be skipped in an endless loop.
+            HoldDecision { state: HoldState::Quarantined, attempts: attempt, retry_after: None, skip_marker: None }
+        }
     }
 }
 
-/// What is to be done with a rejected event.
 #[derive(Debug)]
-pub(super) struct Sentence {
+pub(super) struct HoldDecision {
     pub(super) state: HoldState,
     pub(super) attempts: u32,
     pub(super) retry_after: Option<Duration>,
-    /// The marker to publish in its place.
-    pub(super) skip: Option<serde_json::Value>,
+    pub(super) skip_marker: Option<serde_json::Value>,
 }
 
-/// A broker that asks for more is asked again after this.
-const LONGEST_ASKED: Duration = Duration::from_hours(24);
+impl HoldDecision {
+    pub(super) fn retry(attempts: u32, delay: Duration) -> Self {
+        Self { state: HoldState::Retrying, attempts, retry_after: Some(delay), skip_marker: None }
+    }
 
-/// Judges the failed attempt number `attempt` at an event.
-pub(super) fn judge(
-    policy: PoisonPolicy,
-    retries: &RetryPolicy,
-    envelope: &Envelope,
-    attempt: u32,
-    error: &PublishError,
-    reason: &str,
-) -> Sentence {
-    let (is_retryable, asked) = match error {
-        PublishError::Rejected { retryable, retry_after, .. } => (*retryable, *retry_after),
-        PublishError::Unavailable { .. } => (true, None),
-    };
-    let delay = if policy == PoisonPolicy::RetryForever {
-        Some(retries.delay_forever(attempt))
-    } else {
-        is_retryable.then(|| retries.delay_after(attempt)).flatten()
-    };
-    if let Some(delay) = delay {
-        let retry_after = Some(asked.map_or(delay, |asked| asked.clamp(Duration::from_millis(1), LONGEST_ASKED)));
-        return Sentence { state: HoldState::Retrying, attempts: attempt, retry_after, skip: None };
+    pub(super) fn scheduled(delay: Duration) -> Self {
+        Self { state: HoldState::Scheduled, ..Self::retry(0, delay) }
     }
-    // A marker that is refused as well would be skipped for ever.
-    if policy == PoisonPolicy::Skip && envelope.event_type != SKIPPED_EVENT {
-        let skip = Some(envelope.skipped(reason));
-        return Sentence { state: HoldState::Retrying, attempts: 0, retry_after: Some(Duration::ZERO), skip };
-    }
-    Sentence { state: HoldState::Quarantined, attempts: attempt, retry_after: None, skip: None }
 }

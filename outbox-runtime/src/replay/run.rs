@@ -14,10 +14,9 @@ use crate::{
     backoff::Backoff,
     db::StoreError,
     fault::{FaultPoint, reach},
-    relay::{pause_unless_stopped, unless_done},
     store::outbox::{
         replays,
-        replays::{Before, Place, Taken},
+        replays::{Checkpoint, DeferralChange, LogPosition, Predecessor, ReadScope, ReplayState},
     },
 };
 
@@ -25,7 +24,7 @@ const PAGE: i64 = 200;
 
 pub(super) struct Run<T> {
     pub(super) replay: Replay<T>,
-    pub(super) taken: Taken,
+    pub(super) taken: Checkpoint,
     pub(super) pace: Pace,
     stop: watch::Receiver<bool>,
     /// Until then nobody else takes the replay: by our clock from before the statement, so rather too early.
@@ -63,9 +62,9 @@ pub(super) async fn run<T: Target>(replay: Replay<T>) -> Result<Outcome, ReplayE
         Ok(goes) => Ok(goes),
     };
     let state = match &ended {
-        Ok(Goes::On) => "done",
-        Ok(Goes::Stops) => "stopped",
-        Err(_) => "failed",
+        Ok(Goes::On) => ReplayState::Done,
+        Ok(Goes::Stops) => ReplayState::Stopped,
+        Err(_) => ReplayState::Failed,
     };
     if !matches!(ended, Err(ReplayError::TakenOver(_)))
         && let Err(error) = run.keep(state).await
@@ -82,7 +81,7 @@ pub(super) async fn run<T: Target>(replay: Replay<T>) -> Result<Outcome, ReplayE
 impl<T: Target> Run<T> {
     async fn all(&mut self) -> Result<Goes, Broken> {
         let target = Arc::clone(&self.replay.target);
-        let selected = Selection(self.taken.selected.clone());
+        let selected = Selection(self.taken.spec.clone());
         let is_under_way = self.taken.sent > 0 || self.taken.pass > 0;
         let beginning =
             Beginning { id: self.taken.id, selected: &selected, is_under_way, instead_of: self.replay.instead_of };
@@ -92,7 +91,7 @@ impl<T: Target> Run<T> {
         }
         // A rebuild has just cleared what was applied up to now, perhaps long after its beginning. What is committed later
         // is parked when it is delivered, or comes after the rebuild.
-        if !is_under_way && !replays::read_up_to_now(&self.replay.db, &self.taken).await.map_err(ReplayError::from)? {
+        if !is_under_way && !replays::refresh_bound(&self.replay.db, &self.taken).await.map_err(ReplayError::from)? {
             return Err(ReplayError::TakenOver(self.taken.id).into());
         }
         if self.log_and_stops().await? == Goes::Stops {
@@ -109,15 +108,16 @@ impl<T: Target> Run<T> {
                 return Ok(Goes::Stops);
             }
             self.taken.pass = 1;
-            self.keep("running").await?;
+            self.keep(ReplayState::Running).await?;
         }
         let mut waits = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         loop {
             self.held.clear();
-            let (mut is_waiting, mut after) = (false, Place::default());
+            let (mut is_waiting, mut after) = (false, LogPosition::default());
             loop {
-                let stops =
-                    replays::stops(&self.replay.db, self.taken.id, &after, PAGE).await.map_err(ReplayError::from)?;
+                let stops = replays::list_deferred(&self.replay.db, self.taken.id, &after, PAGE)
+                    .await
+                    .map_err(ReplayError::from)?;
                 let Some(last) = stops.last() else { break };
                 after = last.clone();
                 for stop in stops {
@@ -132,7 +132,7 @@ impl<T: Target> Run<T> {
                 return Ok(Goes::On);
             }
             self.taken.pass += 1;
-            self.keep("running").await?;
+            self.keep(ReplayState::Running).await?;
             if self.wait(Instant::now() + waits.next()).await? == Goes::Stops {
                 return Ok(Goes::Stops);
             }
@@ -142,19 +142,20 @@ impl<T: Target> Run<T> {
     /// The whole selection, aggregate by aggregate, each up to its first pending event.
     async fn log(&mut self) -> Result<Goes, Broken> {
         let mut doubted = None;
-        let names = replays::names(&self.replay.db).await.map_err(ReplayError::from)?;
-        let first = self.taken.selected.first_sequence.unwrap_or(1);
+        let names = replays::aggregate_types(&self.replay.db).await.map_err(ReplayError::from)?;
+        let first = self.taken.spec.first_sequence.unwrap_or(1);
         'pages: loop {
             let after = self.taken.cursor.clone();
-            let rows =
-                replays::read(&self.replay.db, &self.taken, &after, false, PAGE).await.map_err(ReplayError::from)?;
+            let rows = replays::read(&self.replay.db, &self.taken, &after, ReadScope::All, PAGE)
+                .await
+                .map_err(ReplayError::from)?;
             let is_last = rows.len() < usize::try_from(PAGE).unwrap_or(usize::MAX);
-            let mut left: Option<Place> = None;
+            let mut left: Option<LogPosition> = None;
             for row in rows {
-                if left.as_ref().is_some_and(|place| place.is_same_aggregate(&row.place)) {
+                if left.as_ref().is_some_and(|place| place.is_same_aggregate(&row.position)) {
                     continue;
                 }
-                let place = row.place.clone();
+                let place = row.position.clone();
                 let cursor = &self.taken.cursor;
                 // The highest sequence says that the aggregate was left.
                 if cursor.is_same_aggregate(&place)
@@ -166,19 +167,21 @@ impl<T: Target> Run<T> {
                 let is_begun = cursor.is_same_aggregate(&place) && cursor.sequence > 0;
                 let mut waits = row.is_pending;
                 if !is_begun && place.sequence > first {
-                    match replays::before(&self.replay.db, &place, &names).await.map_err(ReplayError::from)? {
+                    match replays::find_predecessor(&self.replay.db, &place, &names).await.map_err(ReplayError::from)? {
                         // What it did under its former name goes first.
-                        Before::Renamed { is_later } => {
-                            waits |= is_later && self.taken.selected.aggregate_type.is_none();
+                        Predecessor::Renamed { sorts_later } => {
+                            waits |= sorts_later && self.taken.spec.aggregate_type.is_none();
                         }
-                        Before::Here if self.is_to_be_read_again(first, &place, &mut doubted)? => continue 'pages,
-                        Before::Here => {}
+                        Predecessor::SameTypeOrMissing if self.is_to_be_read_again(first, &place, &mut doubted)? => {
+                            continue 'pages;
+                        }
+                        Predecessor::SameTypeOrMissing => {}
                     }
                 }
                 if waits {
                     // Past the aggregate: what was behind the pending event may be published by the next look.
-                    self.taken.cursor = Place { sequence: i64::MAX, ..place.clone() };
-                    self.taken.stops.push((place.clone(), true));
+                    self.taken.cursor = LogPosition { sequence: i64::MAX, ..place.clone() };
+                    self.taken.deferrals.push(DeferralChange::Set(place.clone()));
                     left = Some(place);
                 } else {
                     if self.send(row).await? == Goes::Stops {
@@ -187,7 +190,7 @@ impl<T: Target> Run<T> {
                     self.taken.cursor = place;
                 }
             }
-            self.keep("running").await?;
+            self.keep(ReplayState::Running).await?;
             if is_last {
                 return Ok(Goes::On);
             }
@@ -195,45 +198,47 @@ impl<T: Target> Run<T> {
     }
 
     /// One aggregate, from where it was stopped.
-    async fn go_on(&mut self, stop: Place) -> Result<Went, Broken> {
+    async fn go_on(&mut self, stop: LogPosition) -> Result<Went, Broken> {
         let (mut next, mut doubted) = (stop, None);
         'pages: loop {
-            let after = Place { sequence: next.sequence - 1, ..next.clone() };
-            let rows =
-                replays::read(&self.replay.db, &self.taken, &after, true, PAGE).await.map_err(ReplayError::from)?;
+            let after = LogPosition { sequence: next.sequence - 1, ..next.clone() };
+            let rows = replays::read(&self.replay.db, &self.taken, &after, ReadScope::Aggregate, PAGE)
+                .await
+                .map_err(ReplayError::from)?;
             let is_last = rows.len() < usize::try_from(PAGE).unwrap_or(usize::MAX);
             if rows.is_empty() {
                 self.is_not_missing(&next).await?;
             }
             for row in rows {
-                if self.is_to_be_read_again(next.sequence, &row.place, &mut doubted)? {
+                if self.is_to_be_read_again(next.sequence, &row.position, &mut doubted)? {
                     continue 'pages;
                 }
                 if row.is_pending {
                     if row.is_held {
-                        self.held.push((row.place.aggregate_type, row.place.aggregate_id, row.place.sequence));
+                        self.held.push((row.position.aggregate_type, row.position.aggregate_id, row.position.sequence));
                     }
-                    if self.taken.stops.is_empty() {
+                    if self.taken.deferrals.is_empty() {
                         // The stop stands in the table as it is. There may be thousands of these: no more is written than the
                         // lease needs.
                         if self.wait(Instant::now()).await? == Goes::Stops {
                             return Ok(Went::Stopped);
                         }
                     } else {
-                        self.keep("running").await?;
+                        self.keep(ReplayState::Running).await?;
                     }
                     return Ok(if row.is_held { Went::ToHeld } else { Went::ToPending });
                 }
-                let behind = Place { sequence: row.place.sequence + 1, ..row.place.clone() };
+                let behind = LogPosition { sequence: row.position.sequence + 1, ..row.position.clone() };
                 if self.send(row).await? == Goes::Stops {
                     return Ok(Went::Stopped);
                 }
                 // Saved with whatever is saved next, so that nothing is counted twice.
-                self.taken.stops = vec![(behind.clone(), true)];
+                self.taken.deferrals = vec![DeferralChange::Set(behind.clone())];
                 next = behind;
             }
-            self.taken.stops = vec![(next.clone(), !is_last)];
-            self.keep("running").await?;
+            let change = if is_last { DeferralChange::Remove } else { DeferralChange::Set };
+            self.taken.deferrals = vec![change(next.clone())];
+            self.keep(ReplayState::Running).await?;
             if is_last {
                 return Ok(Went::ToTheEnd);
             }
@@ -245,14 +250,14 @@ impl<T: Target> Run<T> {
     fn is_to_be_read_again(
         &self,
         wanted: i64,
-        found: &Place,
-        doubted: &mut Option<Place>,
+        found: &LogPosition,
+        doubted: &mut Option<LogPosition>,
     ) -> Result<bool, ReplayError> {
-        let may_have_holes = self.replay.gaps == Gaps::Accept || Selection(self.taken.selected.clone()).has_holes();
+        let may_have_holes = self.replay.gaps == Gaps::Accept || Selection(self.taken.spec.clone()).has_holes();
         if may_have_holes || found.sequence == wanted {
             return Ok(false);
         }
-        let missing = Some(Place { sequence: wanted, ..found.clone() });
+        let missing = Some(LogPosition { sequence: wanted, ..found.clone() });
         if *doubted == missing {
             return Err(gap(found, wanted, Some(found.sequence)));
         }
@@ -261,8 +266,8 @@ impl<T: Target> Run<T> {
     }
 
     /// Whether there never was an event in this place.
-    async fn is_not_missing(&self, place: &Place) -> Result<(), ReplayError> {
-        let selected = &self.taken.selected;
+    async fn is_not_missing(&self, place: &LogPosition) -> Result<(), ReplayError> {
+        let selected = &self.taken.spec;
         let is_selected = selected.last_sequence.is_none_or(|last| place.sequence <= last);
         if is_selected
             && self.replay.gaps == Gaps::Refuse
@@ -285,7 +290,7 @@ impl<T: Target> Run<T> {
             }
             let ours_until = Instant::now() + lease;
             // Side by side: the work may have the pool's only connection. What fails is tried again soon.
-            let mut renewing = pin!(replays::save(db, &mut self.taken, "running", lease));
+            let mut renewing = pin!(replays::save(db, &mut self.taken, ReplayState::Running, lease));
             let (done, renewed) = tokio::select! {
                 biased;
                 done = work.as_mut() => (Some(done), renewing.await),
@@ -306,7 +311,7 @@ impl<T: Target> Run<T> {
         loop {
             let needed = self.replay.publish_timeout + self.replay.publish_timeout / 2;
             if self.ours_until < Instant::now() + needed {
-                self.keep("running").await?;
+                self.keep(ReplayState::Running).await?;
             }
             let renewal = self.ours_until.checked_sub(needed).unwrap_or(until);
             if pause_unless_stopped(until.min(renewal), &mut self.stop).await {
@@ -318,7 +323,7 @@ impl<T: Target> Run<T> {
         }
     }
 
-    async fn keep(&mut self, state: &str) -> Result<(), ReplayError> {
+    async fn keep(&mut self, state: ReplayState) -> Result<(), ReplayError> {
         let ours_until = Instant::now() + self.replay.lease;
         reach(FaultPoint::DuringReplay).await.map_err(StoreError::from)?;
         if !replays::save(&self.replay.db, &mut self.taken, state, self.replay.lease).await? {
@@ -347,7 +352,21 @@ impl<T: Target> Run<T> {
     }
 }
 
-fn gap(Place { aggregate_type, aggregate_id, .. }: &Place, wanted: i64, found: Option<i64>) -> ReplayError {
+fn gap(LogPosition { aggregate_type, aggregate_id, .. }: &LogPosition, wanted: i64, found: Option<i64>) -> ReplayError {
     let (aggregate_type, aggregate_id) = (aggregate_type.clone(), aggregate_id.clone());
     ReplayError::HistoryGap { aggregate_type, aggregate_id, wanted, found }
+}
+
+/// Until the deadline. `true`: somebody has asked to stop.
+async fn pause_unless_stopped(deadline: Instant, stop: &mut watch::Receiver<bool>) -> bool {
+    tokio::select! {
+        biased;
+        Ok(_) = stop.wait_for(|stop| *stop) => true,
+        () = tokio::time::sleep_until(deadline) => false,
+    }
+}
+
+/// The outcome of `work`, or `None` at the deadline: it may be waited for again.
+async fn unless_done<F: Future + Unpin>(deadline: Instant, work: F) -> Option<F::Output> {
+    tokio::time::timeout_at(deadline, work).await.ok()
 }

@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 
 use crate::{
     db::StoreError,
-    store::outbox::{log, replays::Selected},
+    store::outbox::replays::{self, ReplaySpec},
 };
 
 /// Which events of the log a replay sends: all, less what each condition leaves out.
@@ -17,7 +17,7 @@ use crate::{
 /// let _all_of_a_type = Selection::all().event_type("order.paid");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection(pub(super) Selected);
+pub struct Selection(pub(super) ReplaySpec);
 
 impl Selection {
     /// Everything in the log.
@@ -27,7 +27,7 @@ impl Selection {
 
     /// Aggregates of this `name`, as it stands in the log: events from before a renaming have the former one.
     pub fn of(aggregate_type: impl Into<String>) -> Self {
-        Self(Selected { aggregate_type: Some(aggregate_type.into()), ..Selected::default() })
+        Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }
 
     /// Only the aggregate with this id.
@@ -69,7 +69,7 @@ impl Selection {
     /// }
     /// ```
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, StoreError> {
-        log::selected(db, &self.0).await
+        replays::count_events(db, &self.0).await
     }
 
     /// Some events of an aggregate are left out, so that a hole says nothing.

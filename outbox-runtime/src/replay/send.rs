@@ -30,9 +30,9 @@ impl<T: Target> Run<T> {
     pub(super) async fn send(&mut self, row: LogRow) -> Result<Goes, Broken> {
         let mut named = NamedEvent {
             event_id: row.event_id,
-            aggregate_type: row.place.aggregate_type,
-            aggregate_id: row.place.aggregate_id,
-            aggregate_sequence: row.place.sequence,
+            aggregate_type: row.position.aggregate_type,
+            aggregate_id: row.position.aggregate_id,
+            aggregate_sequence: row.position.sequence,
             event_type: row.event_type,
             schema_version: row.schema_version,
             path: None,
@@ -88,7 +88,7 @@ impl<T: Target> Run<T> {
                     break;
                 }
                 Receipt::Unavailable => {
-                    telemetry::detail!(replay = %self.taken.id, "the publisher is unavailable");
+                    tracing::debug!(replay = %self.taken.id, "the publisher is unavailable");
                     until = Instant::now() + waits.next();
                 }
                 Receipt::RejectedForNow(error, after) => {
@@ -146,7 +146,7 @@ impl<T: Target> Run<T> {
     }
 
     fn name(&mut self, event: NamedEvent) {
-        telemetry::warning!(replay = %self.taken.id, %event, problem = event.problem, "passed over in a replay");
+        tracing::warn!(replay = %self.taken.id, %event, problem = event.problem, "passed over in a replay");
         if self.named.len() < MOST_NAMED {
             self.named.push(event);
         }

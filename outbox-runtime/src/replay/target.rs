@@ -8,7 +8,7 @@ use super::{ReplayError, Selection};
 use crate::{
     consumer::Strictness,
     event::{BoxError, DecodeError, Envelope},
-    relay::in_time,
+    transport::publish_with_timeout as in_time,
     transport::{PublishError, Publisher},
 };
 

@@ -1,8 +1,13 @@
-//! How long the log is kept, and what marking does about it.
+//! The retention policy of the event log.
 
 use std::time::Duration;
 
-/// How long events stay in the log after they were published. What is not published stays in any case.
+use crate::store::outbox::completion::CompletionOptions;
+
+/// Represents unlimited retention: a thousand years, which every database can still subtract from its clock.
+const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
+
+/// How long published events stay in the log. Unpublished events are never deleted.
 ///
 /// ```
 /// use std::time::Duration;
@@ -17,60 +22,52 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Retention {
-    /// Not at all: the log row goes in the statement that deletes the pending row. Nothing can be replayed.
+    /// Deletes each event once the broker has acknowledged it, so events cannot be replayed.
     ///
-    /// Nor does anything tell that an event was stored before. After a COMMIT whose outcome is unknown a second
-    /// `save` can then find nothing of the first, and store row and events once more where the database
-    /// makes the keys. Use [`For`](Self::For) with an hour or so if that may happen.
+    /// A `save` that is retried after a commit with an unknown outcome may then fail to detect that the first attempt
+    /// succeeded. If the database generates the primary key, it stores the row and its events twice. To prevent this,
+    /// use [`For`](Self::For) with a short duration such as an hour.
     None,
-    /// So long since it was recorded, by the database's clock. An event that was published later than half of it
+    /// Keeps each event for this long after it was recorded, by the database clock.
+    ///
+    /// If more than half of the duration passes before an event is published, the event is late and the duration
     /// counts from its publication.
     For(Duration),
-    /// For ever.
+    /// Keeps all events, and prevents other processes from deleting them while this relay is running.
     Forever,
-}
-
-/// Longer than any database of ours is old, and still an instant that each can compute.
-const FOREVER: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
-
-/// Whole milliseconds, none of them lost: what is longer than a thousand years is for ever.
-pub(crate) fn retention_millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(FOREVER).min(FOREVER)
-}
-
-/// As long as that is never over.
-pub(crate) fn is_forever(retention_ms: i64) -> bool {
-    retention_ms >= FOREVER
 }
 
 impl Retention {
     pub(crate) fn retention_ms(self) -> i64 {
         match self {
             Self::None => 0,
-            Self::For(time) => retention_millis(time),
-            Self::Forever => FOREVER,
+            Self::For(duration) => retention_millis(duration),
+            Self::Forever => FOREVER_MS,
         }
     }
 
-    /// What marking does beside deleting pending rows. `None`: nothing.
-    pub(crate) fn marking(retention: Option<Self>, audits: bool) -> Option<CompletionOptions> {
+    /// Returns the options for completing acknowledged events, or `None` if deleting their pending rows is enough.
+    pub(crate) fn completion_options(retention: Option<Self>, record_all: bool) -> Option<CompletionOptions> {
         match retention {
-            None | Some(Self::Forever) => audits.then_some(CompletionOptions { retention_ms: 0, audits, drops: false }),
-            Some(kept) => {
-                Some(CompletionOptions { retention_ms: kept.retention_ms(), audits, drops: kept == Self::None })
+            None | Some(Self::Forever) => {
+                record_all.then_some(CompletionOptions { retention_ms: 0, record_all, delete_log: false })
             }
+            Some(retention) => Some(CompletionOptions {
+                retention_ms: retention.retention_ms(),
+                record_all,
+                delete_log: retention == Self::None,
+            }),
         }
     }
 }
 
-/// What is done with an event beside deleting its pending row.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CompletionOptions {
-    pub(crate) retention_ms: i64,
-    /// Every publication is written down, not only late ones.
-    pub(crate) audits: bool,
-    /// The log row goes, unless another live relay wants it kept.
-    pub(crate) drops: bool,
+/// Converts a retention to milliseconds, rounding up so that no row expires early.
+pub(crate) fn retention_millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(FOREVER_MS).min(FOREVER_MS)
+}
+
+pub(crate) fn is_forever(retention_ms: i64) -> bool {
+    retention_ms >= FOREVER_MS
 }
 
 #[cfg(test)]
@@ -78,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_time_is_cut_short() {
+    fn retention_rounds_up_and_saturates() {
         assert_eq!(retention_millis(Duration::from_nanos(1)), 1);
         assert!(is_forever(retention_millis(Duration::MAX)));
         assert!(!is_forever(retention_millis(Duration::from_hours(100 * 365 * 24))));

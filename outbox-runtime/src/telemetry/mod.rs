@@ -1,6 +1,4 @@
-//! What the library says while it runs: `tracing` events, or nothing without the feature `tracing`.
-//!
-//! Payloads are never part of it.
+//! Spans, metrics and health checks. None of them include event payloads.
 
 mod health;
 #[cfg_attr(not(feature = "metrics"), allow(unreachable_pub, reason = "it is public with the feature"))]
@@ -11,39 +9,6 @@ pub(crate) mod span;
 
 pub use health::Health;
 pub use propagation::{CAUSATION_HEADER, CORRELATION_HEADER, correlated};
-
-/// Somebody should look at it soon.
-macro_rules! failure {
-    ($($arg:tt)*) => {{
-        #[cfg(feature = "tracing")]
-        ::tracing::error!($($arg)*);
-    }};
-}
-/// Worth knowing; it mends itself or is only slow.
-macro_rules! warning {
-    ($($arg:tt)*) => {{
-        #[cfg(feature = "tracing")]
-        ::tracing::warn!($($arg)*);
-    }};
-}
-/// Start, stop, hand-over.
-macro_rules! notice {
-    ($($arg:tt)*) => {{
-        #[cfg(feature = "tracing")]
-        ::tracing::info!($($arg)*);
-    }};
-}
-/// For whoever debugs.
-macro_rules! detail {
-    ($($arg:tt)*) => {{
-        #[cfg(feature = "tracing")]
-        ::tracing::debug!($($arg)*);
-    }};
-}
-pub(crate) use detail;
-pub(crate) use failure;
-pub(crate) use notice;
-pub(crate) use warning;
 
 /// An error with its causes, as one line for a log or a table: at most `CHAIN` characters.
 pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {

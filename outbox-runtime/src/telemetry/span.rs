@@ -1,22 +1,18 @@
-//! Spans, and how the trace gets into the headers of an event and out of them again.
+//! Tracing spans and the propagation of trace context through event headers.
 //!
-//! Without the feature `tracing` there are none; without `opentelemetry` each part of the way is a trace of its own.
+//! Without the `opentelemetry` feature, the spans of producer, relay and consumer are not linked.
 
 use std::collections::BTreeMap;
 
-#[cfg(feature = "tracing")]
-pub(crate) use ::tracing::{Instrument, Span};
-#[cfg(not(feature = "tracing"))]
-pub(crate) use nothing::{Instrument, Span};
+pub(crate) use tracing::{Instrument, Span};
 
 use crate::event::{EventContext, Headers};
 
-/// Makes a span with the fields that all of an event have, as a part of the trace in which the event was emitted.
+/// Creates a span with the fields that identify an event.
 macro_rules! event_span {
-    ($name:literal, $kind:literal, $context:expr, $event_type:expr, $attempt:expr $(, $more:ident = $value:expr)*) => {{
+    ($name:literal, $kind:literal, $context:expr, $event_type:expr, $attempt:expr $(, $key:ident = $val:expr)*) => {{
         let context: &EventContext = $context;
-        #[cfg(feature = "tracing")]
-        let span = ::tracing::info_span!(
+        tracing::info_span!(
             $name,
             otel.kind = $kind,
             event_id = %context.event_id,
@@ -25,75 +21,57 @@ macro_rules! event_span {
             aggregate_id = context.aggregate_id,
             sequence = context.aggregate_sequence,
             attempt = $attempt
-            $(, $more = $value)*
-        );
-        #[cfg(not(feature = "tracing"))]
-        let span = {
-            let _ = (context, $event_type, $attempt $(, $value)*);
-            Span
-        };
-        span
+            $(, $key = $val)*
+        )
     }};
 }
 
-/// The broker is given an event.
+/// Creates the span for one attempt to publish an event.
 pub(crate) fn publish(context: &EventContext, event_type: &str, attempt: u32) -> Span {
     let span = event_span!("outbox.publish", "producer", context, event_type, attempt);
     continue_trace(&span, &context.headers);
     span
 }
 
-/// A consumer's transaction for one event.
+/// Creates the span for a consumer's transaction for one event.
 pub(crate) fn deliver(context: &EventContext, event_type: &str, attempt: u32, consumer: &str) -> Span {
     let span = event_span!("outbox.deliver", "consumer", context, event_type, attempt, consumer = consumer);
     continue_trace(&span, &context.headers);
     span
 }
 
-/// A consumer's handlers, inside of it.
+/// Creates the span for a handler call, nested in the [`deliver`] span.
 pub(crate) fn handle(context: &EventContext, event_type: &str, attempt: u32, consumer: &str) -> Span {
     event_span!("outbox.handle", "internal", context, event_type, attempt, consumer = consumer)
 }
 
-/// Rows and events are written.
+/// Creates the span for saving aggregates and their events.
 pub(crate) fn save(aggregate: &str, events: usize) -> Span {
-    #[cfg(feature = "tracing")]
-    return ::tracing::info_span!("outbox.save", otel.kind = "internal", aggregate_type = aggregate, events);
-    #[cfg(not(feature = "tracing"))]
-    {
-        let _ = (aggregate, events);
-        Span
-    }
+    tracing::info_span!("outbox.save", otel.kind = "internal", aggregate_type = aggregate, events)
 }
 
-/// A relay renews and claims lanes.
+/// Creates the span for renewing and claiming lane leases.
 pub(crate) fn claim(relay: &str) -> Span {
-    #[cfg(feature = "tracing")]
-    return ::tracing::debug_span!("outbox.claim", relay);
-    #[cfg(not(feature = "tracing"))]
-    {
-        let _ = relay;
-        Span
-    }
+    tracing::debug_span!("outbox.claim", relay)
 }
 
-/// Writes `traceparent` and `tracestate` of the trace that is current, if there is one.
+/// Adds the `traceparent` and `tracestate` of the current trace, if any, to `headers`.
 #[cfg(feature = "opentelemetry")]
 pub(super) fn write_trace(headers: &mut BTreeMap<String, String>) {
     use opentelemetry::{Context, propagation::TextMapPropagator as _, trace::TraceContextExt as _};
     use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
-    let of_span = Span::current().context();
-    let context = if of_span.span().span_context().is_valid() { of_span } else { Context::current() };
-    let mut written = std::collections::HashMap::new();
-    opentelemetry_sdk::propagation::TraceContextPropagator::new().inject_context(&context, &mut written);
-    headers.extend(written.into_iter().filter(|(_, value)| !value.is_empty()));
+    let current = Span::current().context();
+    let context = if current.span().span_context().is_valid() { current } else { Context::current() };
+    let mut carrier = std::collections::HashMap::new();
+    opentelemetry_sdk::propagation::TraceContextPropagator::new().inject_context(&context, &mut carrier);
+    headers.extend(carrier.into_iter().filter(|(_, value)| !value.is_empty()));
 }
 
 #[cfg(not(feature = "opentelemetry"))]
 pub(super) fn write_trace(_: &mut BTreeMap<String, String>) {}
 
-/// The trace that the headers name goes on with this span.
+/// Sets the parent of `span` to the trace context in `headers`.
 #[cfg(feature = "opentelemetry")]
 fn continue_trace(span: &Span, headers: &Headers) {
     use opentelemetry::propagation::TextMapPropagator as _;
@@ -104,29 +82,9 @@ fn continue_trace(span: &Span, headers: &Headers) {
     }
     let headers: std::collections::HashMap<String, String> = headers.clone().into_iter().collect();
     let context = opentelemetry_sdk::propagation::TraceContextPropagator::new().extract(&headers);
-    // It fails where no OpenTelemetry layer listens.
+    // Fails if no OpenTelemetry layer is installed.
     let _ = span.set_parent(context);
 }
 
 #[cfg(not(feature = "opentelemetry"))]
 fn continue_trace(_: &Span, _: &Headers) {}
-
-#[cfg(not(feature = "tracing"))]
-mod nothing {
-    #[derive(Clone, Debug)]
-    pub(crate) struct Span;
-
-    impl Span {
-        pub(crate) fn none() -> Self {
-            Self
-        }
-    }
-
-    pub(crate) trait Instrument: Sized {
-        fn instrument(self, _: Span) -> Self {
-            self
-        }
-    }
-
-    impl<T: Future> Instrument for T {}
-}

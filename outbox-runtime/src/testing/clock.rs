@@ -1,16 +1,31 @@
-//! Tests that do not wait for the time.
+//! Simulates the passage of time in the database.
 
 use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
 
-use crate::{db::StoreError, store::passing};
+use crate::{
+    db::{Dialect, StoreError, autocommit},
+    notify::signal,
+};
 
-/// Makes everything in the tables older by so much: retries and scheduled events are due earlier, events and inbox rows come nearer to
-/// their horizon.
+/// The columns that [`advance_clock`] shifts, by table.
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 8] = [
+    ("outbox_events", &["recorded_at"]),
+    ("outbox_pending", &["available_at"]),
+    ("outbox_holds", &["retry_at", "since"]),
+    ("outbox_published", &["published_at"]),
+    ("outbox_idempotency_keys", &["recorded_at"]),
+    ("processed_events", &["processed_at"]),
+    ("consumer_parked", &["retry_at", "since"]),
+    ("consumer_effects", &["started_at", "ended_at"]),
+];
+
+/// Simulates that `duration` has passed, so that retries and scheduled events become due and old rows expire.
 ///
-/// Only the database's clock decides about these, and nobody can move that. Leases are left alone, since whoever holds one lives.
-/// Relays of this process look at their holds at once; a consumer looks within a second.
+/// These depend on the database clock, which a test cannot set, so this moves the stored timestamps into the past
+/// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds
+/// immediately, and consumers poll within a second.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -18,8 +33,8 @@ use crate::{db::StoreError, store::passing};
 /// use order::OrderRaised;
 /// use outbox_runtime::testing::advance_clock;
 ///
-/// /// `publisher` belongs to a relay that runs.
-/// async fn a_reminder_comes_after_a_week(
+/// /// `publisher` belongs to a running relay.
+/// async fn reminder_is_published_after_a_week(
 ///     db: &sea_orm::DatabaseConnection,
 ///     publisher: &outbox_runtime::testing::RecordingPublisher,
 /// ) -> Result<(), outbox_runtime::BoxError> {
@@ -36,7 +51,23 @@ use crate::{db::StoreError, store::passing};
 /// ```
 ///
 /// # Errors
-/// [`StoreError`] if the database refuses.
-pub async fn advance_clock(db: &DatabaseConnection, by: Duration) -> Result<(), StoreError> {
-    passing::pass(db, by).await
+/// Returns [`StoreError`] if a query fails. Missing tables are skipped.
+pub async fn advance_clock(db: &DatabaseConnection, duration: Duration) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let micros = i64::try_from(duration.as_micros()).unwrap_or(i64::MAX);
+    let interval = match dialect {
+        Dialect::Postgres => "CAST($1 AS bigint) * interval '1 microsecond'",
+        Dialect::MySql => "INTERVAL $1 MICROSECOND",
+        Dialect::Sqlite => "$1",
+    };
+    for (table, columns) in TIMESTAMP_COLUMNS {
+        if autocommit::query_one(db, &dialect.table_exists(table)).await?.is_none() {
+            continue;
+        }
+        let assignments: Vec<_> = columns.iter().map(|column| format!("{column} = {column} - {interval}")).collect();
+        let sql = format!("UPDATE {table} SET {}", assignments.join(", "));
+        autocommit::execute(db, &dialect.statement(sql, [micros.into()])).await?;
+    }
+    signal::repaired();
+    Ok(())
 }

@@ -50,7 +50,7 @@ impl Emitted {
 
     pub fn found<M>(pending: &[PendingEvent<M>], wanted: &[Self]) -> Vec<Self> {
         let found = |(nth, event): (usize, &PendingEvent<M>)| {
-            let payload = match (event.payload(), event.problem()) {
+            let payload = match (event.payload(), event.payload_error()) {
                 (Some(payload), _) => Ok(payload.clone()),
                 // `wanted` has the same problem, and must not be taken for the same event.
                 (None, Some(problem)) => Err(format!("cannot be saved: {problem}")),

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | what an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
 //! | what reaches the broker | [`RecordingPublisher`] |
-//! | retries, reminders, horizons | [`advance_clock`] |
+//! | retries, reminders, retention | [`advance_clock`] |
 //! | a program that is ended at the worst moments | [`survives`], or [`fault`] by hand |
 //! | an adapter for a broker | [`conformance`] |
 

@@ -4,6 +4,7 @@ mod error;
 mod publisher;
 mod router;
 mod source;
+mod timeout;
 
 pub use error::{PublishError, SourceError};
 pub use publisher::{BoxPublisher, Publisher};
@@ -11,3 +12,4 @@ pub use router::Router;
 #[cfg(feature = "_broker")]
 pub(crate) use router::as_emitted;
 pub use source::{Acknowledge, Acknowledged, Incoming, Source};
+pub(crate) use timeout::publish_with_timeout;

@@ -60,7 +60,7 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
     let consumer = Consumer::builder(db.clone(), "mail")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
-        .cleanup_config(CleanupConfig::default().every(Duration::from_millis(20)).rest(0))
+        .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
         .retries(soon())
         .calls(async |event: Added, _: Delivery, effects: Effects| {
             let send = async || match event.amount {
@@ -98,8 +98,8 @@ async fn a_consumer_has_the_rights_that_it_needs() {
         "INSERT INTO outbox_pending (lane, event_id) VALUES (1, '00000000-0000-7000-8000-000000000000')",
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
-        "SELECT answer FROM outbox_idempotency_keys",
-        "UPDATE consumer_rebuild_locks SET closed_by = 'x'",
+        "SELECT response FROM outbox_idempotency_keys",
+        "UPDATE consumer_rebuild_locks SET locked_by = 'x'",
         "DELETE FROM consumer_positions",
         "DELETE FROM consumer_repairs",
         "DROP TABLE processed_events",

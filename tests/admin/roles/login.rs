@@ -67,7 +67,7 @@ async fn on_stage<T>(kind: Kind, with_optional: bool, test: impl AsyncFnOnce(&St
     let name = db.url.rsplit('/').next().unwrap().replace("outbox_test_", "ot");
     let stage = Stage { db, name };
     stage.drop_roles().await;
-    let statements = page::statements(page::PERMISSION_HINT, with_optional);
+    let statements = page::statements(page::PRIVILEGES, with_optional);
     // All of it, and the rights once more, as after an upgrade.
     let again = statements.iter().filter(|statement| statement.starts_with("GRANT "));
     for statement in statements.iter().chain(again) {

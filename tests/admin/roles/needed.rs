@@ -24,7 +24,7 @@ pub async fn unneeded(stage: &Stage, role: &str, program: &Login) -> BTreeSet<Ri
     }
     assert!(asked.len() > 5, "{role} was not heard");
     let mut unneeded = BTreeSet::new();
-    for right in page::statements(page::PERMISSION_HINT, true).iter().flat_map(|statement| page::rights(statement)) {
+    for right in page::statements(page::PRIVILEGES, true).iter().flat_map(|statement| page::rights(statement)) {
         if right.role != role {
             continue;
         }

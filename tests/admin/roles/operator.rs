@@ -64,6 +64,9 @@ async fn looks(db: &DatabaseConnection) {
     let listed = events::list(db, &events::Find::default(), 1).await.unwrap();
     assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
     let findings = admin::examine(db).await.unwrap();
+    // MySQL hides some tables from this role, which must not be mistaken for an outdated schema.
+    let tables = findings.iter().filter(|finding| finding.subject == "tables");
+    assert_eq!(tables.map(|finding| finding.severity).collect::<Vec<_>>(), [Severity::Good], "{findings:?}");
     let unreadable =
         findings.iter().find(|finding| finding.severity == Severity::Problem && finding.subject == "relays");
     assert!(unreadable.is_none_or(|finding| !finding.found.contains("cannot be read")), "{findings:?}");
@@ -154,7 +157,7 @@ async fn cleans(stage: &Stage, db: &DatabaseConnection) {
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
     assert_eq!(Cleanup::older_than(HOUR).run(db).await.unwrap().deleted, 78);
     owner
-        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, answer) VALUES ('old', '', 'null')")
+        .run("INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response) VALUES ('old', '', 'null')")
         .await;
     age(owner, "outbox_idempotency_keys", "recorded_at", 25, "1 = 1").await;
     assert_eq!(delete_expired_idempotency_keys(db, IDEMPOTENCY_KEY_RETENTION).await.unwrap(), 1);
@@ -182,7 +185,7 @@ async fn an_operator_has_the_rights_that_it_needs() {
         "UPDATE outbox_sequences SET last_sequence = 0",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "DELETE FROM consumer_repairs",
-        "UPDATE consumer_repairs SET who = 'x'",
+        "UPDATE consumer_repairs SET actor = 'x'",
         "DROP TABLE outbox_events",
     ];
     assert_exact("outbox_operator", all, &denied).await;

@@ -25,7 +25,7 @@ impl Right {
     }
 }
 
-pub const PERMISSION_HINT: &str = "\n## The rights\n";
+pub const PRIVILEGES: &str = "\n## The rights\n";
 
 /// The statements of the blocks below a heading. Those of paragraphs that begin with `-- Only` may be left out by the reader.
 pub fn statements(heading: &str, with_optional: bool) -> Vec<String> {
@@ -84,8 +84,8 @@ fn rights_are_told_apart() {
 /// Else nobody would see that one of the two is too much.
 #[test]
 fn what_a_role_always_has_is_not_given_once_more() {
-    let always = statements(PERMISSION_HINT, false);
-    let all: Vec<Right> = statements(PERMISSION_HINT, true).iter().flat_map(|statement| rights(statement)).collect();
+    let always = statements(PRIVILEGES, false);
+    let all: Vec<Right> = statements(PRIVILEGES, true).iter().flat_map(|statement| rights(statement)).collect();
     for right in always.iter().flat_map(|statement| rights(statement)) {
         assert_eq!(all.iter().filter(|other| **other == right).count(), 1, "{right:?}");
     }

@@ -92,7 +92,7 @@ impl ArchiveSink for Shredder {
 /// Deletes old events, and each with its acknowledgement.
 async fn cleans(stage: &Stage, Login { db, .. }: &Login) {
     let owner = &stage.db;
-    let pace = CleanupConfig::default().every(Duration::from_millis(20)).rest(0);
+    let pace = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
     let builder = || quick(db, Recorder::new()).cleanup_config(pace);
     orders(owner, 2, 2).await;
     let relay =
@@ -127,7 +127,7 @@ async fn a_relay_has_the_rights_that_it_needs() {
         publishes(stage, program).await;
         is_woken(stage, program).await;
     };
-    let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (who) VALUES ('x')"];
+    let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (actor) VALUES ('x')"];
     assert_enough("outbox_relay", plain, &denied).await;
     let all = async |stage: &Stage, program: &Login| {
         publishes(stage, program).await;
@@ -140,7 +140,7 @@ async fn a_relay_has_the_rights_that_it_needs() {
         "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
         "UPDATE outbox_pending SET available_at = NULL",
         "UPDATE outbox_sequences SET last_sequence = 0",
-        "SELECT answer FROM outbox_idempotency_keys",
+        "SELECT response FROM outbox_idempotency_keys",
         "SELECT envelope FROM consumer_parked",
         "DELETE FROM processed_events",
         "SELECT last_sequence FROM consumer_positions",

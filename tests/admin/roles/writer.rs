@@ -61,7 +61,7 @@ async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn a_writer_has_the_rights_that_it_needs() {
-    assert_enough("outbox_writer", saves, &["SELECT answer FROM outbox_idempotency_keys"]).await;
+    assert_enough("outbox_writer", saves, &["SELECT response FROM outbox_idempotency_keys"]).await;
     let all = async |stage: &Stage, program: &Login| {
         saves(stage, program).await;
         answers_requests(stage, program).await;
@@ -77,7 +77,8 @@ async fn a_writer_has_the_rights_that_it_needs() {
         "DELETE FROM outbox_pending",
         "UPDATE outbox_pending SET held = true",
         "SELECT last_error FROM outbox_holds",
-        "INSERT INTO outbox_repairs (event_id, kind, who, why) VALUES ('00000000-0000-7000-8000-000000000000', 'skip', 'x', 'x')",
+        "INSERT INTO outbox_repairs (event_id, kind, actor, reason) \
+         VALUES ('00000000-0000-7000-8000-000000000000', 'skip', 'x', 'x')",
         "UPDATE outbox_lanes SET claimed_by = 'x'",
         "SELECT envelope FROM consumer_parked",
         "DELETE FROM processed_events",

@@ -105,7 +105,7 @@ async fn slice(
 ) -> Result<(Vec<f64>, u64)> {
     let mut relay = Relay::builder(db.clone(), Instantly);
     if let Some(retention) = retention {
-        let pace = CleanupConfig::default().every(Duration::from_millis(100)).rest(arguments.rest);
+        let pace = CleanupConfig::default().interval(Duration::from_millis(100)).pause_factor(arguments.rest);
         relay = relay.retention(retention).cleanup_config(pace);
     }
     let relay = relay.start().await?;

@@ -7,7 +7,7 @@ use crate::size::Size;
 /// A rule that is not kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// CompletionOptions does not ask whether the lease stands.
+    /// Completion does not ask whether the lease stands.
     NoFence,
     /// Sending does not ask whether the lease is over.
     NoTimeLimit,

@@ -1,6 +1,6 @@
 use outbox_runtime::prelude::*;
 
-/// SignalCounters once for all fields, so it is one mistake.
+/// Declared once for all fields, so it is one mistake.
 #[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "order.placed", version = 1)]
 #[serde(rename_all(serialize = "camelCase"))]

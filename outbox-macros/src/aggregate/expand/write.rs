@@ -52,24 +52,24 @@ fn versioned(krate: &TokenStream, field: &Ident, column: &Ident) -> (TokenStream
 
 fn nested(krate: &TokenStream) -> (TokenStream, TokenStream) {
     let write = quote! {
-        let watched = #krate::__private::Watched::new(tx);
-        let flat = &#krate::__private::Flat::new(&watched);
+        let hooks = #krate::__private::HookConnection::new(tx);
+        let conn = &#krate::__private::NoSavepoints::new(&hooks);
         let saved: ModelEx = match write {
-            #krate::__private::Write::Insert => row.insert(flat).await?,
+            #krate::__private::Write::Insert => row.insert(conn).await?,
             #krate::__private::Write::Update => {
                 #krate::__private::lock_row(&row, tx).await?;
                 // `update` fails on children that are new; `save` inserts them.
-                ::core::convert::TryFrom::try_from(row.save(flat).await?)?
+                ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };
-        watched.is_whole().await?;
+        hooks.check_usable().await?;
         let model: Model = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
         ::core::result::Result::Ok((::core::convert::From::from(saved), model))
     };
     let delete = quote! {
-        let watched = #krate::__private::Watched::new(tx);
-        let deleted = row.delete(&#krate::__private::Flat::new(&watched)).await?.rows_affected;
-        watched.is_whole().await?;
+        let hooks = #krate::__private::HookConnection::new(tx);
+        let deleted = row.delete(&#krate::__private::NoSavepoints::new(&hooks)).await?.rows_affected;
+        hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
     };
     (write, delete)

@@ -304,7 +304,7 @@ fn agrees(event: &Event, given: &Path, before: u16) -> TokenStream {
         const _: () = ::core::assert!(
             <#given as #krate::Payload>::VERSION == 0
                 || <#given as #krate::Payload>::VERSION == #before
-                    && #krate::__private::same_text(<#given as #krate::Payload>::TYPE, #ty),
+                    && #krate::__private::same_name(<#given as #krate::Payload>::TYPE, #ty),
             #message
         );
     }

@@ -14,7 +14,6 @@ use super::offsets::Offsets;
 use crate::{
     broker::{BrokerError, decode},
     event::Envelope,
-    telemetry,
     telemetry::chain,
     transport::{Incoming, Source, SourceError},
 };
@@ -162,7 +161,7 @@ impl Source for KafkaSource {
             if !is_outage(error) {
                 // A topic that is not there, for instance, is told once.
                 let cause = chain(error);
-                telemetry::warning!(cause, "Kafka refuses something and delivers the rest");
+                tracing::warn!(cause, "Kafka refuses something and delivers the rest");
                 drop(cause);
             }
             answer = next;

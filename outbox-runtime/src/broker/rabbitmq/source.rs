@@ -21,7 +21,6 @@ use super::connection::{answered, is_precondition};
 use crate::{
     broker::{OUTBOX, PARTITIONS, RabbitBroker, decode, resumable::ResumableFuture},
     event::Envelope,
-    telemetry,
     transport::{Incoming, Source, SourceError},
 };
 
@@ -131,7 +130,7 @@ impl Queues {
                 Ok(unlimited)
             }
             Err(error) if is_precondition(&error) => {
-                telemetry::notice!(
+                tracing::info!(
                     queue = %self.queue(0),
                     "the queue was declared without `x-delivery-limit`: from RabbitMQ 4 on, events that were delivered 20 times in \
                      vain are deleted, unless a policy sets `delivery-limit` higher"

@@ -14,7 +14,6 @@ use super::reader::{Entry, Keys, Reader};
 use crate::{
     broker::{OUTBOX, decode, resumable::ResumableFuture},
     event::Envelope,
-    telemetry,
     transport::{Incoming, Source, SourceError},
 };
 
@@ -107,7 +106,7 @@ impl Source for RedisSource {
 async fn incoming(entry: Entry, keys: &Keys, mut commands: MultiplexedConnection) -> Option<Incoming> {
     let Entry { stream, id, fields } = entry;
     let Some(fields) = fields else {
-        telemetry::failure!(
+        tracing::error!(
             stream,
             id,
             "an event was trimmed from its stream before it was read: it is lost for this consumer"

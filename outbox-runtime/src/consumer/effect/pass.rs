@@ -23,7 +23,7 @@ use crate::{
         status::Counter,
     },
     db::StoreError,
-    store::inbox::effects,
+    store::inbox::effects::EffectJournal,
 };
 
 /// An event that is the next of its aggregate and for which others must be called first.
@@ -51,7 +51,7 @@ enum Interruption {
 #[derive(Debug)]
 pub struct Pass {
     pub(super) db: DatabaseConnection,
-    pub(super) log: effects::Effects,
+    pub(super) log: EffectJournal,
     pub(super) consumer: Arc<str>,
     pub(super) event_id: Uuid,
     matter: Matter,

@@ -11,7 +11,7 @@ use crate::{
     consumer::retry::{in_time, refusals},
     db::is_invalid_data,
     event::BoxError,
-    store::inbox::effects::{EffectState, Stored},
+    store::inbox::effects::{EffectState, StoredResponse},
     telemetry::chain,
 };
 
@@ -58,7 +58,7 @@ pub struct Effects {
 
 /// Where a step stands before its call.
 enum Step {
-    Ended(Stored),
+    Ended(StoredResponse),
     Ours(Ours),
 }
 
@@ -214,13 +214,13 @@ impl Effects {
         loop {
             let begun = || async move {
                 let until = before(longest);
-                Ok(log.begin(db, place, id, longest).await?.then_some(until))
+                Ok(log.start(db, place, id, longest).await?.then_some(until))
             };
             if let Some(until) = self.pass.surely(step, begun).await? {
                 return Ok(Step::Ours(Ours { id, until, is_doubtful: false }));
             }
             let asked = Instant::now();
-            let Some(found) = self.pass.surely(step, || log.look(db, place)).await? else { continue };
+            let Some(found) = self.pass.surely(step, || log.get(db, place)).await? else { continue };
             if found.state == EffectState::Succeeded {
                 return Ok(Step::Ended(found.response));
             }
@@ -234,7 +234,7 @@ impl Effects {
             }
             let repeated = || async move {
                 let until = before(longest);
-                Ok(log.repeat(db, place, id, longest, found.call_id).await?.then_some(until))
+                Ok(log.restart(db, place, id, longest, found.call_id).await?.then_some(until))
             };
             if let Some(until) = self.pass.surely(step, repeated).await? {
                 return Ok(Step::Ours(Ours { id, until, is_doubtful: found.state != EffectState::Failed }));
@@ -260,7 +260,7 @@ impl Effects {
         };
         let (state, text) =
             (if error.is_refusal() { EffectState::Failed } else { EffectState::Unknown }, chain(&*error.source));
-        self.pass.surely(step, || log.fail(db, place, ours.id, state, &text)).await?;
+        self.pass.surely(step, || log.record_failure(db, place, ours.id, state, &text)).await?;
         let (step, is_refusal) = (step.to_owned(), error.is_refusal());
         let source: BoxError = error.source;
         Err(if is_refusal { EffectError::Refused { step, source } } else { EffectError::Unknown { step, source } })
@@ -268,11 +268,11 @@ impl Effects {
 
     /// Writes that the call has succeeded, however long that takes: it would be made again. If the database will not have the
     /// response, the success counts alone.
-    async fn keep(&self, step: &str, mut response: Stored) -> Result<Stored, EffectError> {
+    async fn keep(&self, step: &str, mut response: StoredResponse) -> Result<StoredResponse, EffectError> {
         let (Pass { db, log, .. }, place) = (&*self.pass, (self.part, step));
         let (mut delays, mut refused) = (refusals(), 0);
         loop {
-            let refusal = match self.pass.once_answered(step, || log.succeed(db, place, &response)).await? {
+            let refusal = match self.pass.once_answered(step, || log.record_success(db, place, &response)).await? {
                 Ok(()) => return Ok(response),
                 Err(refusal) => refusal,
             };
@@ -294,7 +294,7 @@ fn before(longest: Duration) -> Instant {
 }
 
 /// A response as it is stored, or why it cannot be.
-fn write(response: &impl Serialize) -> Stored {
+fn write(response: &impl Serialize) -> StoredResponse {
     let text = serde_json::to_string(response).map_err(|error| chain(&error))?;
     if text.len() > MAX_RESPONSE {
         return Err(format!("it has {} bytes of JSON, and {MAX_RESPONSE} are kept at most", text.len()));
@@ -303,7 +303,7 @@ fn write(response: &impl Serialize) -> Stored {
 }
 
 /// A response as it was stored.
-pub(in crate::consumer) fn read<T: DeserializeOwned>(step: &str, stored: &Stored) -> Result<T, EffectError> {
+pub(in crate::consumer) fn read<T: DeserializeOwned>(step: &str, stored: &StoredResponse) -> Result<T, EffectError> {
     match stored {
         Ok(text) => {
             serde_json::from_str(text).map_err(|source| EffectError::Response { step: step.to_owned(), source })

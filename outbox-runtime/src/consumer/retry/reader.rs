@@ -8,7 +8,6 @@ use super::{in_time, outage};
 use crate::{
     backoff::Backoff,
     consumer::status::Counter,
-    telemetry,
     telemetry::chain,
     transport::{Incoming, Source, SourceError},
 };
@@ -55,7 +54,7 @@ impl<S: Source> Reader<S> {
             match answer {
                 Err(SourceError::Unavailable { source }) => {
                     let cause = chain(&*source);
-                    telemetry::warning!(cause, "the source is unavailable, trying again");
+                    tracing::warn!(cause, "the source is unavailable, trying again");
                     drop(cause);
                     self.again_at = Some(Instant::now() + self.delays.next());
                     self.counter.source_unavailable(true);

@@ -1,4 +1,6 @@
 //! Transactions that stay consistent after failures and cancellation.
 
-pub(crate) mod guard;
-pub(crate) mod tx;
+pub(super) mod guard;
+pub(super) mod liveness;
+mod sqlite;
+pub(super) mod tx;

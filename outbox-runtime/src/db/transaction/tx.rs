@@ -1,363 +1,415 @@
-//! The transaction that `transact` and handlers are given: it knows when it must not commit.
-
-mod open;
-mod session;
-
-pub(crate) use open::Open;
+//! A transaction for application code that tracks failures and refuses to commit partial work.
 
 use std::{
-    future::Future,
+    pin::Pin,
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
 
+use async_trait::async_trait;
 use sea_orm::{
-    ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, IsolationLevel, TransactionOptions,
-    TransactionTrait,
+    AccessMode, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
+    QueryResult, Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
 
-use super::guard::{TransactionGuard, begin};
-use crate::{db::classify::is_transient, notify::signal, store::dialect::PROBE};
+use super::{
+    guard::{TransactionGuard, begin},
+    liveness::{CancelGuard, Liveness, PROBE},
+};
+use crate::db::{classify::is_transient, error::TxError};
 
-/// Why a transaction of ours was not committed.
+/// An open transaction, passed to [`transact`](crate::transact) closures and consumer handlers.
 ///
-/// ```
-/// use outbox_runtime::TxError;
+/// A `Tx` can be used wherever SeaORM accepts a connection. It commits when the closure returns `Ok`, provided that
+/// no `save` was cancelled and every failed statement was rolled back to a savepoint.
 ///
-/// assert!(TxError::Unfinished.to_string().contains("rolled back"));
-/// ```
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum TxError {
-    /// BEGIN failed.
-    #[error("no transaction could be opened{}", begin_hint(.0))]
-    Begin(#[source] DbErr),
-    /// COMMIT failed; its outcome is unknown.
-    #[error("COMMIT failed, so it is not known whether it took place")]
-    Commit(#[source] DbErr),
-    /// A statement failed and its error was not passed on. Nothing was committed.
-    #[error(
-        "a statement failed inside the transaction and the closure returned `Ok`: the transaction was rolled back; return the error, or undo the statement with a savepoint (`tx.begin()`)"
-    )]
-    Aborted,
-    /// A `save` was dropped half-way, for example by a time-out. Nothing was committed.
-    #[error("a `save` was dropped before it ended and the closure returned `Ok`: the transaction was rolled back")]
-    Unfinished,
-}
-
-impl TxError {
-    /// A rerun of the whole transaction may succeed.
-    pub(crate) fn is_transient(&self, db: &DatabaseConnection) -> bool {
-        match self {
-            Self::Begin(error) | Self::Commit(error) => is_transient(db.get_database_backend(), error),
-            Self::Aborted | Self::Unfinished => false,
-        }
-    }
-}
-
-fn begin_hint(error: &DbErr) -> &'static str {
-    if matches!(error, DbErr::ConnectionAcquire(_)) {
-        ": no connection came free; inside an open transaction pass the transaction, not the connection"
-    } else if is_transient(DbBackend::Sqlite, error) {
-        ": another transaction holds the database; inside an open transaction pass the transaction, not the connection"
-    } else {
-        ""
-    }
-}
-
-/// One transaction or savepoint of ours, shared with the roots that were saved in it.
-#[derive(Clone, Debug)]
-pub(crate) struct Scope(Arc<AtomicU8>);
-
-const OPEN: u8 = 0;
-const COMMITTED: u8 = 1;
-const ENDED: u8 = 2;
-
-impl Scope {
-    fn new() -> Self {
-        Self(Arc::new(AtomicU8::new(OPEN)))
-    }
-    pub(crate) fn same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-    pub(crate) fn is_committed(&self) -> bool {
-        self.0.load(Ordering::Acquire) == COMMITTED
-    }
-    fn end(&self, state: u8) {
-        self.0.store(state, Ordering::Release);
-    }
-}
-
-/// What happened inside one transaction or savepoint.
-#[derive(Debug, Default)]
-struct Health {
-    /// A statement failed and no savepoint has undone it.
-    failed: AtomicBool,
-    /// A failure was met after which a rerun of the whole transaction may succeed.
-    transient: AtomicBool,
-    /// A savepoint could not be opened or undone. The driver may have rolled everything back by then, and further
-    /// statements would commit one by one: none is let through.
-    broken: AtomicBool,
-    /// Saves begun and not ended.
-    unfinished: AtomicUsize,
-    /// Savepoints open inside this one.
-    nested: AtomicUsize,
-    /// Something was appended to the outbox.
-    appended: AtomicBool,
-}
-
-/// An open transaction, given by [`transact`](crate::transact) and to consumers' handlers.
+/// Use a `Tx` sequentially, not from several tasks or with `join!`. Its statements share one connection, and any
+/// statement issued while a savepoint is being created fails.
 ///
-/// It works wherever SeaORM takes a connection. It is not committed by hand: it commits when the closure
-/// returns `Ok`, provided that every failed statement was undone by a savepoint (`tx.begin().await?`, which
-/// gives a nested `Tx`) and every `save` in it came to its end.
+/// # Savepoints
 ///
-/// While a savepoint is open, whatever runs on the outer `Tx` stands inside the savepoint and is undone with it.
-/// `save` and `delete` on the outer one are refused then ([`SaveError::SavepointOpen`](crate::SaveError)), and so is
-/// a `load` or `find` that locks. Plain statements on it are not, since a read may well be meant: write on the
-/// savepoint. A lock taken inside a savepoint is given up when that is undone: load the root again then.
+/// `tx.begin()` creates a savepoint and returns a nested `Tx`. While it is open, statements on the outer `Tx` also run
+/// inside the savepoint and are rolled back with it. The outer `Tx` therefore rejects `save`, `delete` and any `load`
+/// or `find` that locks (see [`SaveError::SavepointOpen`](crate::SaveError::SavepointOpen)). It still accepts plain
+/// statements, which should be limited to reads.
 ///
-/// Use a `Tx` from one task at a time, and not with `join!`: its statements share one connection and run one by
-/// one in any case, and while a savepoint is being opened all others fail with "not open any more".
+/// Rolling back a savepoint can release the locks taken inside it, so load the affected roots again.
 ///
 /// ```
 /// use outbox_runtime::Tx;
 /// use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 ///
-/// async fn try_first(tx: &Tx) -> Result<(), sea_orm::DbErr> {
-///     let attempt = tx.begin().await?; // a savepoint
-///     match attempt.execute_unprepared("INSERT INTO seats VALUES (7)").await {
-///         Ok(_) => attempt.commit().await,
-///         Err(_) => attempt.rollback().await, // undone: the outer transaction still commits
+/// async fn try_reserve_seat(tx: &Tx) -> Result<(), sea_orm::DbErr> {
+///     let savepoint = tx.begin().await?;
+///     match savepoint.execute_unprepared("INSERT INTO seats VALUES (7)").await {
+///         Ok(_) => savepoint.commit().await,
+///         Err(_) => savepoint.rollback().await, // The outer transaction can still commit.
 ///     }
 /// }
 /// ```
 #[derive(Debug)]
 pub struct Tx {
     inner: TransactionGuard,
-    open: Arc<Open>,
-    health: Arc<Health>,
-    life: Life,
-}
-
-/// Ends with the `Tx`, however that ends.
-#[derive(Debug)]
-struct Life {
+    liveness: Arc<Liveness>,
+    state: Arc<State>,
     scope: Scope,
-    /// Of a savepoint: what it is in, and its own.
-    outer: Option<(Arc<Health>, Arc<Health>)>,
+    /// Set for savepoints. Declared after `inner`, so that the parent is updated after the savepoint is dropped.
+    link: Option<ParentLink>,
 }
 
-impl Drop for Life {
+/// Identifies a transaction or savepoint and can outlive it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Scope {
+    committed: Arc<AtomicBool>,
+}
+
+impl Scope {
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.committed, &other.committed)
+    }
+
+    /// Returns whether the transaction has committed. Always `false` for a savepoint.
+    pub(crate) fn is_committed(&self) -> bool {
+        self.committed.load(Ordering::Acquire)
+    }
+}
+
+/// The state of one transaction or savepoint.
+#[derive(Debug, Default)]
+struct State {
+    /// A statement failed at this level or in a savepoint that was released.
+    failed: AtomicBool,
+    /// A failure occurred that retrying the whole transaction may resolve.
+    transient: AtomicBool,
+    /// A savepoint could not be created or rolled back. The driver may have ended the whole transaction, so further
+    /// statements could run in autocommit mode and are rejected.
+    broken: AtomicBool,
+    unfinished_saves: AtomicUsize,
+    open_savepoints: AtomicUsize,
+    on_commit: OnceLock<fn()>,
+}
+
+/// Updates the parent's state when a savepoint is released, rolled back or dropped.
+#[derive(Debug)]
+struct ParentLink {
+    parent: Arc<State>,
+    child: Arc<State>,
+}
+
+impl Drop for ParentLink {
     fn drop(&mut self) {
-        if !self.scope.is_committed() {
-            self.scope.end(ENDED);
-        }
-        if let Some((outer, own)) = &self.outer {
-            outer.nested.fetch_sub(1, Ordering::AcqRel);
-            outer.transient.fetch_or(own.transient.load(Ordering::Acquire), Ordering::AcqRel);
-            // The driver counts one level too few from here on: undoing this savepoint undid what it was in.
-            // So it does if one inside this one is still open: that was undone in its place.
-            let lost = own.broken.load(Ordering::Acquire) || own.nested.load(Ordering::Acquire) > 0;
-            outer.broken.fetch_or(lost, Ordering::AcqRel);
-        }
+        let Self { parent, child } = self;
+        parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
+        parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
+        // In both cases the driver ended the wrong level: the parent if the child was broken, or the child's own
+        // savepoint if that was still open.
+        let broken = child.broken.load(Ordering::Acquire) || child.open_savepoints.load(Ordering::Acquire) > 0;
+        parent.broken.fetch_or(broken, Ordering::AcqRel);
     }
 }
 
-/// Marks a `save` as unfinished until it is told otherwise.
-pub(crate) struct Unfinished<'t>(&'t Health);
-
-impl Unfinished<'_> {
-    /// The save came to its end, well or not.
-    pub(crate) fn ended(self) {
-        self.0.unfinished.fetch_sub(1, Ordering::AcqRel);
-    }
+/// Prevents a commit until [`finish`](Self::finish) is called, so that a cancelled save is never stored in part.
+#[must_use]
+pub(crate) struct SaveGuard<'t> {
+    state: &'t State,
+    cancel_guard: CancelGuard<'t>,
 }
 
-/// Each statement sees what was committed before it, as by default on `PostgreSQL`. `MariaDB`'s default is to see what
-/// was committed before the first, and to lock gaps.
-pub(crate) fn latest(db: &DatabaseConnection) -> TransactionOptions {
-    let isolation_level = (db.get_database_backend() == DbBackend::MySql).then_some(IsolationLevel::ReadCommitted);
-    TransactionOptions { isolation_level, ..Default::default() }
+impl SaveGuard<'_> {
+    /// Records that the save has returned, successfully or not.
+    pub(crate) fn finish(self) {
+        self.cancel_guard.disarm();
+        self.state.unfinished_saves.fetch_sub(1, Ordering::AcqRel);
+    }
 }
 
 impl Tx {
-    /// Opens a transaction; every call has its [`Tx::finish`] or [`Tx::abandon`] in the same function.
+    /// Begins a top-level transaction. End it with [`Tx::finish`] or [`Tx::abort`].
     pub(crate) async fn open(db: &DatabaseConnection, options: TransactionOptions) -> Result<Self, TxError> {
         let inner = begin(db, options).await?;
-        Ok(Self {
-            inner,
-            open: Arc::default(),
-            health: Arc::default(),
-            life: Life { scope: Scope::new(), outer: None },
-        })
+        Ok(Self { inner, liveness: Arc::default(), state: Arc::default(), scope: Scope::default(), link: None })
     }
 
-    /// Commits, unless something in here forbids it; then rolls back.
+    /// Commits and runs the commit callback. Rolls back instead if [`Tx::check_committable`] fails.
     pub(crate) async fn finish(self) -> Result<(), TxError> {
-        if let Err(refusal) = self.verdict().await {
-            self.abandon().await;
-            return Err(refusal);
+        if let Err(error) = self.check_committable().await {
+            self.abort().await;
+            return Err(error);
         }
         self.inner.commit().await.map_err(TxError::Commit)?;
-        self.life.scope.end(COMMITTED);
-        if self.health.appended.load(Ordering::Acquire) {
-            signal::committed();
+        self.scope.committed.store(true, Ordering::Release);
+        if let Some(callback) = self.state.on_commit.get() {
+            callback();
         }
         Ok(())
     }
 
-    /// Rolls back. An error here changes nothing: the connection is dropped and the database rolls back.
-    pub(crate) async fn abandon(self) {
-        if let Err(error) = self.inner.rollback().await {
-            crate::telemetry::detail!(%error, "ROLLBACK failed");
-        }
+    /// Rolls back, logging any error.
+    pub(crate) async fn abort(self) {
+        self.inner.abort().await;
     }
 
-    /// A savepoint, to be committed or rolled back.
-    pub(crate) async fn attempt(&self) -> Result<Self, DbErr> {
+    /// Creates a savepoint.
+    pub(crate) async fn savepoint(&self) -> Result<Self, DbErr> {
         self.begin().await
     }
 
-    /// Whether it may be committed.
-    pub(crate) async fn verdict(&self) -> Result<(), TxError> {
-        self.look_back().await;
-        let health = &self.health;
-        if health.unfinished.load(Ordering::Acquire) > 0 || health.nested.load(Ordering::Acquire) > 0 {
+    /// Returns an error if committing could store only part of the work, or none of it.
+    pub(crate) async fn check_committable(&self) -> Result<(), TxError> {
+        self.recover_from_cancellation().await;
+        if self.state.unfinished_saves.load(Ordering::Acquire) > 0 || self.has_open_savepoint() {
             return Err(TxError::Unfinished);
         }
         if self.is_lost() {
             return Err(TxError::Aborted);
         }
-        if !health.failed.load(Ordering::Acquire) {
+        if !self.state.failed.load(Ordering::Acquire) {
             return Ok(());
         }
         match self.inner.get_database_backend() {
-            // COMMIT of an aborted transaction is answered with success and stores nothing, so ask first. A
-            // failure that was undone by a savepoint, even one in plain SQL, has left no trace.
+            // `COMMIT` of an aborted transaction reports success but stores nothing. The probe succeeds if the
+            // failure was rolled back to a savepoint, including one created with plain SQL.
             DbBackend::Postgres => self.inner.execute_unprepared(PROBE).await.map(drop).map_err(|_| TxError::Aborted),
-            // Elsewhere the transaction goes on as if nothing had happened; the rule is the same for all.
+            // Other databases would commit the remaining statements. Fail for consistency with PostgreSQL.
             _ => Err(TxError::Aborted),
         }
     }
 
-    /// A rerun of the whole transaction may succeed.
+    /// Sets a callback to run after the top-level transaction commits. Only the first callback is kept.
+    ///
+    /// A savepoint passes its callback to the parent when released and discards it when rolled back.
+    pub(crate) fn on_commit(&self, callback: fn()) {
+        let _ = self.state.on_commit.set(callback);
+    }
+
+    pub(crate) fn has_commit_callback(&self) -> bool {
+        self.state.on_commit.get().is_some()
+    }
+
+    /// Returns whether a failure occurred that retrying the whole transaction may resolve.
     pub(crate) fn saw_transient_failure(&self) -> bool {
-        self.health.transient.load(Ordering::Acquire)
+        self.state.transient.load(Ordering::Acquire)
     }
 
-    /// Marks this transaction as worth a rerun.
-    pub(crate) fn note_conflict(&self) {
-        self.health.transient.store(true, Ordering::Release);
+    /// Records a transient failure, such as a version conflict. This alone does not prevent a commit.
+    pub(crate) fn mark_transient(&self) {
+        self.state.transient.store(true, Ordering::Release);
     }
 
-    /// A save stopped half-way and was undone, or the transaction was made to fail.
-    pub(crate) fn note_undone_save(&self) {
-        self.health.failed.store(true, Ordering::Release);
+    /// Treats the transaction as if a statement had failed in it.
+    pub(crate) fn mark_failed(&self) {
+        self.state.failed.store(true, Ordering::Release);
     }
 
-    /// Nothing more may be done in it.
-    fn is_lost(&self) -> bool {
-        self.open.is_gone() || self.health.broken.load(Ordering::Acquire)
+    /// Records that the database has ended the transaction. All further statements are rejected.
+    pub(crate) fn mark_lost(&self) {
+        self.liveness.mark_lost();
     }
 
-    /// Events were appended: wake the relay after the commit.
-    pub(crate) fn note_append(&self) {
-        self.health.appended.store(true, Ordering::Release);
-    }
-
-    /// It has events of ours.
-    pub(crate) fn has_appended(&self) -> bool {
-        self.health.appended.load(Ordering::Acquire)
-    }
-
-    /// A statement of ours failed.
-    pub(crate) fn note_failure(&self, error: &DbErr) {
-        let backend = self.inner.get_database_backend();
-        self.health.failed.store(true, Ordering::Release);
-        if is_transient(backend, error) {
-            self.health.transient.store(true, Ordering::Release);
+    /// Records a failed statement.
+    pub(crate) fn record_error(&self, error: &DbErr) {
+        self.mark_failed();
+        if is_transient(self.inner.get_database_backend(), error) {
+            self.mark_transient();
         }
     }
 
-    pub(crate) fn begin_save(&self) -> Unfinished<'_> {
-        self.health.unfinished.fetch_add(1, Ordering::AcqRel);
-        Unfinished(&self.health)
+    pub(crate) fn begin_save(&self) -> SaveGuard<'_> {
+        self.state.unfinished_saves.fetch_add(1, Ordering::AcqRel);
+        SaveGuard { state: &self.state, cancel_guard: self.liveness.cancel_guard() }
     }
 
-    /// What is written now would be undone with it.
     pub(crate) fn has_open_savepoint(&self) -> bool {
-        self.health.nested.load(Ordering::Acquire) > 0
+        self.state.open_savepoints.load(Ordering::Acquire) > 0
     }
 
     pub(crate) fn scope(&self) -> &Scope {
-        &self.life.scope
+        &self.scope
     }
 
-    /// The driver's transaction, or an error if it may be gone already.
+    /// Returns the underlying transaction, or an error if it may have ended. Statements on it are not tracked.
     pub(crate) async fn raw(&self) -> Result<&DatabaseTransaction, DbErr> {
-        self.look_back().await;
+        self.recover_from_cancellation().await;
         if self.is_lost() {
             return Err(DbErr::Custom(
-                "this transaction is not open any more, since the database has ended it, or a savepoint could not be opened or undone: return the error".into(),
+                "this transaction is not open any more, since the database has ended it, or a savepoint could not \
+                 be opened or undone: return the error"
+                    .into(),
             ));
         }
         Ok(&self.inner)
     }
 
-    /// Whether the database has it open.
-    pub(crate) fn open_state(&self) -> &Open {
-        &self.open
+    fn is_lost(&self) -> bool {
+        self.liveness.is_lost() || self.state.broken.load(Ordering::Acquire)
     }
 
-    async fn seen<T>(&self, statement: impl Future<Output = Result<T, DbErr>> + Send) -> Result<T, DbErr> {
-        let outcome = self.open.during(statement).await;
-        if let Err(error) = &outcome {
-            self.note_failure(error);
-            self.open.look(&self.inner).await;
+    /// Awaits `statement` and records its failure or cancellation.
+    async fn track<T>(&self, statement: impl Future<Output = Result<T, DbErr>> + Send) -> Result<T, DbErr> {
+        let result = self.liveness.track(statement).await;
+        if let Err(error) = &result {
+            self.record_error(error);
+            self.liveness.refresh(&self.inner).await;
         }
-        outcome
+        result
     }
 
-    /// After a statement that was cut off.
-    async fn look_back(&self) {
-        if self.open.look_back(&self.inner).await && self.inner.get_database_backend() == DbBackend::Postgres {
-            // Then the verdict asks.
-            self.health.failed.store(true, Ordering::Release);
+    async fn recover_from_cancellation(&self) {
+        let cancelled = self.liveness.recover_from_cancellation(&self.inner).await;
+        if cancelled && self.inner.get_database_backend() == DbBackend::Postgres {
+            // The cancelled statement may have aborted the transaction. Make `check_committable` probe it.
+            self.mark_failed();
         }
     }
 
-    async fn nest(&self, options: TransactionOptions) -> Result<Self, DbErr> {
+    async fn begin_savepoint(&self, options: TransactionOptions) -> Result<Self, DbErr> {
         let inner = self.raw().await?;
-        if self.health.nested.load(Ordering::Acquire) > 0 {
-            // Savepoints are a stack: ending the first would end the second.
+        if self.has_open_savepoint() {
+            // Savepoints form a stack, so ending the first would also end the second.
             return Err(DbErr::Custom(
                 "a savepoint of this transaction is open: open the next one on it, or end it first".into(),
             ));
         }
-        if self.health.failed.load(Ordering::Acquire) && inner.get_database_backend() == DbBackend::Postgres {
-            // An aborted transaction refuses a savepoint, and the driver would lose count of them.
+        if self.state.failed.load(Ordering::Acquire) && inner.get_database_backend() == DbBackend::Postgres {
+            // `SAVEPOINT` fails in an aborted transaction, which would corrupt the driver's transaction depth.
             inner.execute_unprepared(PROBE).await?;
         }
-        // If this is dropped half-way or fails, the driver rolls back one level too many.
-        self.health.broken.store(true, Ordering::Release);
-        let nested = match inner.begin_with_options(options).await {
-            Ok(nested) => nested,
+        // If `begin` fails or is cancelled, the driver rolls back one level too many.
+        self.state.broken.store(true, Ordering::Release);
+        let savepoint = match inner.begin_with_options(options).await {
+            Ok(savepoint) => savepoint,
             Err(error) => {
-                self.note_failure(&error);
-                if let Some((outer, _)) = &self.life.outer {
-                    // The driver has undone that one too.
-                    outer.broken.store(true, Ordering::Release);
+                self.record_error(&error);
+                if let Some(link) = &self.link {
+                    // The depth is now wrong for the parent too.
+                    link.parent.broken.store(true, Ordering::Release);
                 }
                 return Err(error);
             }
         };
-        self.health.broken.store(false, Ordering::Release);
-        self.health.nested.fetch_add(1, Ordering::AcqRel);
-        let health = Arc::<Health>::default();
-        let life = Life { scope: Scope::new(), outer: Some((Arc::clone(&self.health), Arc::clone(&health))) };
-        Ok(Self { inner: self.inner.savepoint(nested), open: Arc::clone(&self.open), health, life })
+        self.state.broken.store(false, Ordering::Release);
+        self.state.open_savepoints.fetch_add(1, Ordering::AcqRel);
+        let state = Arc::<State>::default();
+        let link = ParentLink { parent: Arc::clone(&self.state), child: Arc::clone(&state) };
+        Ok(Self {
+            inner: self.inner.wrap_savepoint(savepoint),
+            liveness: Arc::clone(&self.liveness),
+            state,
+            scope: Scope::default(),
+            link: Some(link),
+        })
+    }
+}
+
+#[async_trait]
+impl ConnectionTrait for Tx {
+    fn get_database_backend(&self) -> DbBackend {
+        self.inner.get_database_backend()
+    }
+    async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+        self.track(self.raw().await?.execute_raw(statement)).await
+    }
+    async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+        self.track(self.raw().await?.execute_unprepared(sql)).await
+    }
+    async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+        self.track(self.raw().await?.query_one_raw(statement)).await
+    }
+    async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        self.track(self.raw().await?.query_all_raw(statement)).await
+    }
+    fn support_returning(&self) -> bool {
+        self.inner.support_returning()
+    }
+}
+
+/// Ends a savepoint. Application code only borrows the top-level `Tx`, so it cannot call these methods on it.
+#[async_trait]
+impl TransactionSession for Tx {
+    async fn commit(self) -> Result<(), DbErr> {
+        self.recover_from_cancellation().await;
+        let broken = self.is_lost() || self.has_open_savepoint();
+        let Self { inner, state, link, .. } = self;
+        let Some(ParentLink { parent, .. }) = &link else {
+            return Err(DbErr::Custom("the transaction is committed by `transact`".into()));
+        };
+        if broken {
+            parent.broken.store(true, Ordering::Release);
+            return Err(DbErr::Custom("a savepoint inside this one is still open, or was lost".into()));
+        }
+        // Update the parent first, because the savepoint may be released even if this future is cancelled.
+        parent.failed.fetch_or(state.failed.load(Ordering::Acquire), Ordering::AcqRel);
+        parent.unfinished_saves.fetch_add(state.unfinished_saves.load(Ordering::Acquire), Ordering::AcqRel);
+        if let Some(callback) = state.on_commit.get() {
+            let _ = parent.on_commit.set(*callback);
+        }
+        let result = inner.commit().await;
+        if result.is_err() {
+            parent.failed.store(true, Ordering::Release);
+        }
+        result
+    }
+
+    async fn rollback(self) -> Result<(), DbErr> {
+        self.recover_from_cancellation().await;
+        let Self { inner, link: _link, .. } = self;
+        inner.rollback().await
+    }
+}
+
+#[async_trait]
+impl TransactionTrait for Tx {
+    type Transaction = Self;
+
+    async fn begin(&self) -> Result<Self, DbErr> {
+        self.begin_savepoint(TransactionOptions::default()).await
+    }
+
+    async fn begin_with_config(
+        &self,
+        isolation_level: Option<IsolationLevel>,
+        access_mode: Option<AccessMode>,
+    ) -> Result<Self, DbErr> {
+        self.begin_savepoint(TransactionOptions { isolation_level, access_mode, ..Default::default() }).await
+    }
+
+    async fn begin_with_options(&self, options: TransactionOptions) -> Result<Self, DbErr> {
+        self.begin_savepoint(options).await
+    }
+
+    async fn transaction<F, T, E>(&self, callback: F) -> Result<T, TransactionError<E>>
+    where
+        F: for<'c> FnOnce(&'c Self) -> Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'c>> + Send,
+        T: Send,
+        E: std::fmt::Display + std::fmt::Debug + Send,
+    {
+        self.transaction_with_config(callback, None, None).await
+    }
+
+    async fn transaction_with_config<F, T, E>(
+        &self,
+        callback: F,
+        isolation_level: Option<IsolationLevel>,
+        access_mode: Option<AccessMode>,
+    ) -> Result<T, TransactionError<E>>
+    where
+        F: for<'c> FnOnce(&'c Self) -> Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'c>> + Send,
+        T: Send,
+        E: std::fmt::Display + std::fmt::Debug + Send,
+    {
+        let savepoint =
+            self.begin_with_config(isolation_level, access_mode).await.map_err(TransactionError::Connection)?;
+        match callback(&savepoint).await {
+            Ok(value) => {
+                savepoint.commit().await.map_err(TransactionError::Connection)?;
+                Ok(value)
+            }
+            Err(error) => {
+                savepoint.rollback().await.map_err(TransactionError::Connection)?;
+                Err(TransactionError::Transaction(error))
+            }
+        }
     }
 }

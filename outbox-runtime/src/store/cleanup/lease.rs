@@ -1,143 +1,195 @@
-//! Work that one does for all: whose turn it is, and when it is due. Only the database's clock decides.
+//! Leases that let one process at a time run cleanup. Expiry and scheduling use the database clock.
 //!
-//! The fence rises with every claim, so that whoever slept through the end of its term changes nothing more.
+//! Every claim increments a fencing token, so a process that stalled and lost its lease cannot change anything.
 
 use std::time::Duration;
 
-use sea_orm::{DatabaseConnection, QueryResult, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, Value};
 
-use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::{Dialect, cleanup::DutyTexts, millis},
-};
+use crate::db::{Dialect, StoreError, autocommit, dialect::millis};
 
-/// The name of the duty to clean the log.
-pub(crate) const LOG: &str = "cleanup";
+const LOG_TABLE: &str = "outbox_cleanup_leases";
+const INBOX_TABLE: &str = "consumer_cleanup_leases";
 
-/// A duty, seen by one of those who share it.
-#[derive(Clone, Debug)]
-pub(crate) struct Duty {
+/// Name of the task that cleans the event log. Inbox tasks are named after their consumer.
+const LOG_TASK: &str = "cleanup";
+
+/// Consumer instances have no heartbeat, so they cannot be counted.
+const ASSUMED_CONSUMER_INSTANCES: i64 = 8;
+
+/// One process's handle to a row in a cleanup lease table.
+#[derive(Debug)]
+pub(crate) struct CleanupTask {
     db: DatabaseConnection,
     dialect: Dialect,
-    texts: &'static DutyTexts,
+    table: &'static str,
     name: String,
-    me: String,
-    lease: Duration,
+    owner: String,
+    ttl: Duration,
 }
 
-/// What a look has found.
+/// A snapshot of a task's lease and schedule.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Look {
+pub(crate) struct TaskState {
     pub(crate) fence: i64,
-    /// Zero: now.
+    /// Time until the next pass, or zero if it is due.
     pub(crate) due_in: Duration,
-    /// Somebody is at it, for so long unless renewed. Zero: nobody.
-    pub(crate) held_for: Duration,
-    /// About how many share it.
-    pub(crate) live: u64,
-    /// The longest time that one of those who live wants the log kept, in ms.
-    pub(crate) retention_ms: Option<i64>,
+    /// Time until the lease expires, or zero if it is free.
+    pub(crate) lease_remaining: Duration,
+    /// Approximate number of processes that compete for the lease.
+    pub(crate) contenders: u32,
+    /// Longest retention of any live relay. Always `None` for an inbox.
+    pub(crate) relay_retention_ms: Option<i64>,
 }
 
-/// The duty is ours until the lease ends.
-#[derive(Clone, Debug)]
-pub(crate) struct Term {
-    duty: Duty,
-    pub(crate) owner: String,
-    pub(crate) fence: i64,
-}
-
-impl Duty {
-    /// Cleaning the log.
-    pub(crate) fn log(db: &DatabaseConnection, me: String, lease: Duration) -> Result<Self, StoreError> {
-        let dialect = Dialect::of(db)?;
-        Ok(Self { db: db.clone(), dialect, texts: &dialect.cleanup().log_duty, name: LOG.into(), me, lease })
+impl CleanupTask {
+    /// Returns the task that cleans the event log.
+    pub(crate) fn log(db: &DatabaseConnection, owner: String, ttl: Duration) -> Result<Self, StoreError> {
+        Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: LOG_TABLE, name: LOG_TASK.into(), owner, ttl })
     }
 
-    /// Cleaning the inbox of a consumer.
+    /// Returns the task that cleans the inbox of `consumer`.
     pub(crate) fn inbox(
         db: &DatabaseConnection,
         consumer: &str,
-        me: String,
-        lease: Duration,
+        owner: String,
+        ttl: Duration,
     ) -> Result<Self, StoreError> {
-        let dialect = Dialect::of(db)?;
-        let texts = &dialect.cleanup().inbox_duty;
-        Ok(Self { db: db.clone(), dialect, texts, name: consumer.to_owned(), me, lease })
+        Ok(Self { db: db.clone(), dialect: Dialect::of(db)?, table: INBOX_TABLE, name: consumer.into(), owner, ttl })
     }
 
-    pub(crate) fn me(&self) -> &str {
-        &self.me
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
-    pub(crate) async fn look(&self) -> Result<Look, StoreError> {
-        if let Some(look) = self.seen().await? {
-            return Ok(look);
+    /// Returns the ID under which this process claims the lease.
+    pub(crate) fn owner(&self) -> &str {
+        &self.owner
+    }
+
+    /// Reads the task's row, creating it on first use.
+    pub(crate) async fn load_or_create(&self) -> Result<TaskState, StoreError> {
+        if let Some(state) = self.load().await? {
+            return Ok(state);
         }
-        autocommit::execute(&self.db, &self.dialect.statement(self.texts.ensure, [self.name.as_str().into()])).await?;
-        self.seen().await?.ok_or_else(|| StoreError::Corrupt {
-            table: "outbox_cleanup_leases",
+        let table = self.table;
+        let on_conflict = match self.dialect {
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE task = task",
+            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT DO NOTHING",
+        };
+        let sql = format!("INSERT INTO {table} (task) VALUES ($1) {on_conflict}");
+        autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
+        self.load().await?.ok_or_else(|| StoreError::Corrupt {
+            table,
             found: format!("no row for `{}` after it was written", self.name),
         })
     }
 
-    async fn seen(&self) -> Result<Option<Look>, StoreError> {
-        let statement = self.dialect.statement(self.texts.look, [self.name.as_str().into()]);
-        autocommit::query_one(&self.db, &statement).await?.map(|row| look(&row)).transpose()
+    async fn load(&self) -> Result<Option<TaskState>, StoreError> {
+        let (dialect, table, now) = (self.dialect, self.table, self.dialect.now());
+        let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
+        let relay_columns = if table == LOG_TABLE {
+            format!(
+                ", (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live_relays,
+                   (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > {now}) AS retention_ms"
+            )
+        } else {
+            String::new()
+        };
+        let sql = format!(
+            "SELECT fence, {due_in} AS due_in, {remaining} AS lease_remaining{relay_columns}
+             FROM {table} WHERE task = $1"
+        );
+        let statement = dialect.statement(sql, [self.name().into()]);
+        let Some(row) = autocommit::query_one(&self.db, &statement).await? else { return Ok(None) };
+        let (contenders, relay_retention_ms): (i64, Option<i64>) = if table == LOG_TABLE {
+            (row.try_get("", "live_relays")?, row.try_get("", "retention_ms")?)
+        } else {
+            (ASSUMED_CONSUMER_INSTANCES, None)
+        };
+        let duration = |ms: Option<i64>| Duration::from_millis(u64::try_from(ms.unwrap_or(0)).unwrap_or(0));
+        Ok(Some(TaskState {
+            fence: row.try_get("", "fence")?,
+            due_in: duration(row.try_get("", "due_in")?),
+            lease_remaining: duration(row.try_get("", "lease_remaining")?),
+            contenders: u32::try_from(contenders).unwrap_or(u32::MAX),
+            relay_retention_ms,
+        }))
     }
 
-    /// Takes the duty as it was seen. `None`: somebody else has taken it since.
-    pub(crate) async fn claim(&self, seen: &Look) -> Result<Option<Term>, StoreError> {
-        let values: [Value; 4] =
-            [self.name.as_str().into(), self.me.as_str().into(), millis(self.lease).into(), seen.fence.into()];
-        let claimed = autocommit::execute(&self.db, &self.dialect.statement(self.texts.claim, values)).await? == 1;
-        Ok(claimed.then(|| Term { duty: self.clone(), owner: self.me.clone(), fence: seen.fence + 1 }))
+    /// Claims the lease. Returns `None` if it is held, or has been claimed since `state` was read.
+    pub(crate) async fn claim(&self, state: &TaskState) -> Result<Option<CleanupLease<'_>>, StoreError> {
+        let (table, now, ttl) = (self.table, self.dialect.now(), self.dialect.interval("$4"));
+        let sql = format!(
+            "UPDATE {table} SET owner = $2, lease_until = {now} + {ttl}, fence = fence + 1
+             WHERE task = $1 AND fence = $3 AND (lease_until IS NULL OR lease_until < {now})"
+        );
+        let claimed = self.update(sql, state.fence, self.ttl).await?;
+        Ok(claimed.then_some(CleanupLease { task: self, fence: state.fence + 1 }))
+    }
+
+    /// Executes `sql` with the parameters task, owner, `fence` and `duration`. Returns whether the row matched.
+    async fn update(&self, sql: String, fence: i64, duration: Duration) -> Result<bool, StoreError> {
+        let values: [Value; 4] = [self.name().into(), self.owner().into(), fence.into(), millis(duration).into()];
+        Ok(autocommit::execute(&self.db, &self.dialect.statement(sql, values)).await? == 1)
     }
 }
 
-impl Term {
+/// A claimed lease. If it is dropped without being released, other processes wait for it to expire.
+#[derive(Debug)]
+pub(crate) struct CleanupLease<'a> {
+    task: &'a CleanupTask,
+    fence: i64,
+}
+
+impl CleanupLease<'_> {
     pub(crate) fn db(&self) -> &DatabaseConnection {
-        &self.duty.db
+        &self.task.db
     }
 
-    pub(crate) fn dialect(&self) -> Dialect {
-        self.duty.dialect
+    pub(super) fn dialect(&self) -> Dialect {
+        self.task.dialect
     }
 
-    /// After so long it is to be renewed.
-    pub(crate) fn renewal(&self) -> Duration {
-        self.duty.lease / 3
+    pub(super) fn task_name(&self) -> &str {
+        self.task.name()
     }
 
-    /// `false`: it is somebody else's.
+    pub(crate) fn fence(&self) -> i64 {
+        self.fence
+    }
+
+    /// Returns the values of the `task`, `owner` and `fence` columns while this lease is held.
+    pub(super) fn values(&self) -> [Value; 3] {
+        [self.task.name().into(), self.task.owner().into(), self.fence.into()]
+    }
+
+    pub(crate) fn renewal_interval(&self) -> Duration {
+        self.task.ttl / 3
+    }
+
+    /// Extends the lease. Returns `false` if another process has claimed it.
     pub(crate) async fn renew(&self) -> Result<bool, StoreError> {
-        self.say(self.duty.texts.renew, self.duty.lease).await
+        let (table, now, ttl) = (self.task.table, self.dialect().now(), self.dialect().interval("$4"));
+        let sql =
+            format!("UPDATE {table} SET lease_until = {now} + {ttl} WHERE task = $1 AND owner = $2 AND fence = $3");
+        self.task.update(sql, self.fence, self.task.ttl).await
     }
 
-    /// Gives the duty back; it is due again after `pause`.
-    pub(crate) async fn finish(&self, pause: Duration) -> Result<(), StoreError> {
-        self.say(self.duty.texts.finish, pause).await.map(drop)
+    /// Releases the lease and schedules the next pass. Has no effect if another process has claimed it.
+    pub(crate) async fn release(self, due_in: Duration) -> Result<(), StoreError> {
+        let (table, now, delay) = (self.task.table, self.dialect().now(), self.dialect().interval("$4"));
+        let sql = format!(
+            "UPDATE {table} SET owner = NULL, lease_until = NULL, next_due = {now} + {delay}
+             WHERE task = $1 AND owner = $2 AND fence = $3"
+        );
+        self.task.update(sql, self.fence, due_in).await.map(drop)
     }
 
-    async fn say(&self, text: &str, time: Duration) -> Result<bool, StoreError> {
-        let Duty { db, dialect, name, .. } = &self.duty;
-        let values: [Value; 4] =
-            [name.as_str().into(), self.owner.as_str().into(), self.fence.into(), millis(time).into()];
-        Ok(autocommit::execute(db, &dialect.statement(text, values)).await? == 1)
+    /// Prevents a takeover until `tx` ends. Returns `false` if another process has already claimed the lease.
+    pub(super) async fn lock(&self, tx: &impl ConnectionTrait) -> Result<bool, DbErr> {
+        let (table, for_update) = (self.task.table, self.dialect().for_update());
+        let sql = format!("SELECT task FROM {table} WHERE task = $1 AND owner = $2 AND fence = $3 {for_update}");
+        Ok(tx.query_one_raw(self.dialect().statement(sql, self.values())).await?.is_some())
     }
-}
-
-fn look(row: &QueryResult) -> Result<Look, StoreError> {
-    let time = |column: &str| -> Result<Duration, StoreError> {
-        let millis: Option<i64> = row.try_get("", column)?;
-        Ok(Duration::from_millis(millis.and_then(|millis| u64::try_from(millis).ok()).unwrap_or(0)))
-    };
-    let live: i64 = row.try_get("", "live")?;
-    Ok(Look {
-        fence: row.try_get("", "fence")?,
-        due_in: time("due_in")?,
-        held_for: time("held_for")?,
-        live: u64::try_from(live).unwrap_or(0),
-        retention_ms: row.try_get("", "retention_ms")?,
-    })
 }

@@ -1,83 +1,183 @@
-//! The consumer's tables for many deliveries in one transaction: as many statements as for one.
+//! Positions and processed events for a batch of deliveries, in a fixed number of statements.
 
 use sea_orm::{ConnectionTrait, DbErr, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{Aggregate, Inbox};
+use super::{
+    positions::initial_position,
+    scope::{AggregateRef, ConsumerScope},
+};
+use crate::db::{
+    Dialect,
+    dialect::{
+        json_list,
+        mysql::{BINARY, UUID},
+    },
+};
 
-/// An aggregate and a sequence.
-pub(crate) type Place<'a> = (Aggregate<'a>, i64);
+/// An aggregate and a sequence number.
+pub(crate) type AggregatePosition<'a> = (AggregateRef<'a>, i64);
 
-/// Where an aggregate stands.
+/// A consumer's progress on one aggregate.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Standing {
-    /// The last sequence applied.
-    pub(crate) mark: i64,
-    /// Something of it is parked.
+pub(crate) struct AggregateProgress {
+    /// The last applied sequence, or 0 if the aggregate has no position.
+    pub(crate) position: i64,
     pub(crate) has_parked: bool,
 }
 
-impl Inbox {
-    /// Locks the positions until the transaction ends, in this order, which must be the same for all. Those never seen start
-    /// at the sequence given.
-    ///
-    /// Aggregates with something parked are left alone, and said to have it: another run may be at work on that, which would keep all
-    /// others waiting.
-    pub(crate) async fn lock_all(
-        &self,
-        tx: &impl ConnectionTrait,
-        places: &[Place<'_>],
-    ) -> Result<Vec<Standing>, DbErr> {
-        let mut standing = self.look_all(tx, places).await?;
-        let free: Vec<usize> = (0..).zip(&standing).filter(|(_, one)| !one.has_parked).map(|(nth, _)| nth).collect();
-        if free.is_empty() {
-            return Ok(standing);
-        }
-        let locked: Vec<Place<'_>> = free.iter().filter_map(|nth| places.get(*nth).copied()).collect();
-        let values = [(&self.consumer).into(), list(&locked)];
-        tx.execute_raw(self.dialect.statement(self.dialect.batch().lock, values)).await?;
-        // Another statement: this one sees what was committed while the locks were waited for.
-        let seen = self.look_all(tx, &locked).await?;
-        for (nth, seen) in free.into_iter().zip(seen) {
-            if let Some(standing) = standing.get_mut(nth) {
-                *standing = seen;
-            }
-        }
-        Ok(standing)
+/// The batch queries of one consumer.
+#[derive(Debug)]
+pub(crate) struct Batches {
+    scope: ConsumerScope,
+}
+
+impl Batches {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope }
     }
 
-    async fn look_all(&self, tx: &impl ConnectionTrait, places: &[Place<'_>]) -> Result<Vec<Standing>, DbErr> {
-        let values = [(&self.consumer).into(), list(places)];
-        let rows = tx.query_all_raw(self.dialect.statement(self.dialect.batch().look, values)).await?;
-        let standing = |row: &QueryResult| {
-            // One that is not locked may have none.
-            let mark: Option<i64> = row.try_get("", "mark")?;
-            Ok(Standing { mark: mark.unwrap_or_default(), has_parked: row.try_get("", "has_parked")? })
-        };
-        rows.iter().map(standing).collect()
-    }
-
-    /// Writes the inbox rows and the new positions.
+    /// Locks positions until the transaction ends and returns the progress of each aggregate, in the order of `starts`.
+    /// All callers must sort `starts` the same way to avoid deadlocks. The sequences initialize missing positions.
     ///
-    /// # Errors
-    /// Also if one of the events is in the inbox.
-    pub(crate) async fn pass_all(
+    /// Aggregates with parked events are not locked: a retry in another instance would stall the whole batch.
+    pub(crate) async fn lock(
         &self,
         tx: &impl ConnectionTrait,
-        events: Vec<Uuid>,
-        places: &[Place<'_>],
+        starts: &[AggregatePosition<'_>],
+    ) -> Result<Vec<AggregateProgress>, DbErr> {
+        let mut progress = self.progress(tx, starts).await?;
+        let lockable: Vec<AggregatePosition<'_>> =
+            starts.iter().zip(&progress).filter(|(_, entry)| !entry.has_parked).map(|(start, _)| *start).collect();
+        if lockable.is_empty() {
+            return Ok(progress);
+        }
+        self.lock_positions(tx, &lockable).await?;
+        // Only a new statement sees the changes committed during the lock wait.
+        let current = self.progress(tx, &lockable).await?;
+        for (entry, current) in progress.iter_mut().filter(|entry| !entry.has_parked).zip(current) {
+            *entry = current;
+        }
+        Ok(progress)
+    }
+
+    /// Records events as processed and advances the locked positions. Fails if any event was already processed.
+    pub(crate) async fn record(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_ids: Vec<Uuid>,
+        positions: &[AggregatePosition<'_>],
     ) -> Result<(), DbErr> {
-        let ids: Vec<_> = events.into_iter().map(|id| json!([id])).collect();
-        let texts = self.dialect.batch();
-        let ids = Value::from(serde_json::Value::Array(ids).to_string());
-        tx.execute_raw(self.dialect.statement(texts.claim, [(&self.consumer).into(), ids])).await?;
-        tx.execute_raw(self.dialect.statement(texts.advance, [(&self.consumer).into(), list(places)])).await?;
-        Ok(())
+        let dialect = self.scope.dialect();
+        let ids = match dialect {
+            Dialect::Postgres => {
+                "CAST(j.value ->> 0 AS uuid) FROM json_array_elements($2::text::json) AS j (value)".to_owned()
+            }
+            Dialect::MySql => format!("j.event_id FROM JSON_TABLE($2, '$[*]' COLUMNS (event_id {UUID} PATH '$[0]')) j"),
+            Dialect::Sqlite => "(j.value ->> 0) FROM json_each($2) j".to_owned(),
+        };
+        let sql = format!("INSERT INTO processed_events (consumer_name, event_id) SELECT $1, {ids}");
+        let event_ids = json_list(event_ids.into_iter().map(|id| json!([id])));
+        tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
+
+        let PositionList { table, index, aggregate_type, aggregate_id, sequence } = PositionList::new(dialect);
+        let upsert = dialect.upsert("consumer_name, aggregate_type, aggregate_id", &["last_sequence"]);
+        let sql = format!(
+            "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+             SELECT $1, {aggregate_type}, {aggregate_id}, {sequence} FROM {table} WHERE 1 = 1 ORDER BY {index}
+             {upsert}"
+        );
+        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(positions)])).await.map(drop)
+    }
+
+    async fn lock_positions(&self, tx: &impl ConnectionTrait, starts: &[AggregatePosition<'_>]) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let PositionList { table, index, aggregate_type, aggregate_id, sequence } = PositionList::new(dialect);
+        let initial = initial_position(aggregate_type, aggregate_id, sequence);
+        let on_conflict = match dialect {
+            Dialect::Postgres | Dialect::Sqlite => {
+                "ON CONFLICT (consumer_name, aggregate_type, aggregate_id) DO UPDATE SET"
+            }
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE",
+        };
+        // SQLite asks for a `WHERE` clause in an upsert's `SELECT`, so that `ON` is not parsed as a join condition.
+        let sql = format!(
+            "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+             SELECT $1, {aggregate_type}, {aggregate_id}, {initial} FROM {table} WHERE 1 = 1 ORDER BY {index}
+             {on_conflict} last_sequence = consumer_positions.last_sequence"
+        );
+        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(starts)])).await.map(drop)
+    }
+
+    async fn progress(
+        &self,
+        tx: &impl ConnectionTrait,
+        aggregates: &[AggregatePosition<'_>],
+    ) -> Result<Vec<AggregateProgress>, DbErr> {
+        let PositionList { table, index, aggregate_type, aggregate_id, .. } = PositionList::new(self.scope.dialect());
+        // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
+        let sql = format!(
+            "SELECT
+               (SELECT p.last_sequence FROM consumer_positions p
+                WHERE p.consumer_name = $1 AND p.aggregate_type = {aggregate_type} AND p.aggregate_id = {aggregate_id}
+                LIMIT 1) AS last_sequence,
+               (SELECT q.event_id FROM consumer_parked q
+                WHERE q.consumer_name = $1 AND q.aggregate_type = {aggregate_type} AND q.aggregate_id = {aggregate_id}
+                LIMIT 1) IS NOT NULL AS has_parked
+             FROM {table} ORDER BY {index}"
+        );
+        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(aggregates)])).await?;
+        let decode = |row: &QueryResult| {
+            let position: Option<i64> = row.try_get("", "last_sequence")?;
+            Ok(AggregateProgress { position: position.unwrap_or(0), has_parked: row.try_get("", "has_parked")? })
+        };
+        rows.iter().map(decode).collect()
     }
 }
 
-fn list(places: &[Place<'_>]) -> Value {
-    let places = places.iter().map(|((ty, id), sequence)| json!([ty, id, sequence]));
-    serde_json::Value::Array(places.collect()).to_string().into()
+/// SQL fragments that read an [encoded](Self::encode) list of positions from `$2` as a table.
+struct PositionList {
+    table: String,
+    index: &'static str,
+    aggregate_type: &'static str,
+    aggregate_id: &'static str,
+    sequence: &'static str,
+}
+
+impl PositionList {
+    fn new(dialect: Dialect) -> Self {
+        match dialect {
+            Dialect::Postgres => Self {
+                table: "json_array_elements($2::text::json) WITH ORDINALITY AS j (value, ord)".into(),
+                index: "j.ord",
+                aggregate_type: "(j.value ->> 0)",
+                aggregate_id: "(j.value ->> 1)",
+                sequence: "CAST(j.value ->> 2 AS bigint)",
+            },
+            Dialect::MySql => Self {
+                table: format!(
+                    "JSON_TABLE($2, '$[*]' COLUMNS (ord FOR ORDINALITY,
+                       aggregate_type varchar(64) {BINARY} PATH '$[0]',
+                       aggregate_id varchar(255) {BINARY} PATH '$[1]',
+                       aggregate_sequence bigint PATH '$[2]')) j"
+                ),
+                index: "j.ord",
+                aggregate_type: "j.aggregate_type",
+                aggregate_id: "j.aggregate_id",
+                sequence: "j.aggregate_sequence",
+            },
+            Dialect::Sqlite => Self {
+                table: "json_each($2) j".into(),
+                index: "j.key",
+                aggregate_type: "(j.value ->> 0)",
+                aggregate_id: "(j.value ->> 1)",
+                sequence: "(j.value ->> 2)",
+            },
+        }
+    }
+
+    fn encode(positions: &[AggregatePosition<'_>]) -> Value {
+        json_list(positions.iter().map(|((ty, id), sequence)| json!([ty, id, sequence])))
+    }
 }

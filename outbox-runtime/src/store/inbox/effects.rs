@@ -1,31 +1,34 @@
-//! What became of a consumer's calls to others: one row for each step of an event, written outside of any transaction.
+//! The journal of a consumer's external calls (`consumer_effects`), with one row per step of an event.
+//!
+//! Writes commit immediately, because a call cannot be rolled back with the handler's transaction.
 
 use std::time::Duration;
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, SqlErr, Value};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, SqlErr, Statement, Value};
 use uuid::Uuid;
 
+use super::scope::ConsumerScope;
 use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::{Dialect, millis},
+    db::{Dialect, StoreError, autocommit, dialect::millis},
     telemetry::metrics,
 };
 
-/// How far a step has come.
+/// Matches the row whose key is bound by [`EffectJournal::step_statement`].
+const MATCH_STEP: &str = "consumer_name = $1 AND event_id = $2 AND part = $3 AND step = $4";
+
+/// The state of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EffectState {
-    /// The call was about to be made: perhaps it was.
+    /// No outcome is recorded. The call may or may not have been made.
     Started,
     Succeeded,
-    /// The destination has said no.
+    /// The destination rejected the call.
     Failed,
-    /// No answer has come.
+    /// The call ended without a definite response and may have taken effect.
     Unknown,
 }
 
 impl EffectState {
-    const ALL: [Self; 4] = [Self::Started, Self::Succeeded, Self::Failed, Self::Unknown];
-
     fn as_str(self) -> &'static str {
         match self {
             Self::Started => "started",
@@ -34,137 +37,178 @@ impl EffectState {
             Self::Unknown => "unknown",
         }
     }
+
+    fn parse(text: &str) -> Option<Self> {
+        [Self::Started, Self::Succeeded, Self::Failed, Self::Unknown].into_iter().find(|state| state.as_str() == text)
+    }
 }
 
-/// A step that was begun before.
+/// The journal entry of a step.
 #[derive(Debug)]
-pub(crate) struct Effect {
+pub(crate) struct EffectRow {
     pub(crate) state: EffectState,
+    /// Identifies the latest call.
     pub(crate) call_id: Uuid,
     pub(crate) attempts: i32,
-    /// Whoever began it last may still be at it for so long.
+    /// The time until the latest call times out, or zero if it has.
     pub(crate) busy_for: Duration,
-    pub(crate) response: Stored,
+    pub(crate) response: StoredResponse,
 }
 
-/// The response of a step that has succeeded: its JSON, or why it was not kept.
-pub(crate) type Stored = Result<String, String>;
+/// The JSON response of a successful step, or the reason why it could not be stored.
+pub(crate) type StoredResponse = Result<String, String>;
 
-/// Which step of an event, by part and name.
-pub(crate) type Place<'a> = (i32, &'a str);
+/// A step's part and name. The part distinguishes events that were decoded from the same stored event.
+pub(crate) type StepKey<'a> = (i32, &'a str);
 
-/// The calls that one consumer makes for one event.
-#[derive(Clone, Debug)]
-pub(crate) struct Effects {
-    dialect: Dialect,
-    consumer: String,
+/// The external calls that one consumer makes for one event.
+#[derive(Debug)]
+pub(crate) struct EffectJournal {
+    scope: ConsumerScope,
     event_id: Uuid,
 }
 
-impl Effects {
-    pub(crate) fn new(dialect: Dialect, consumer: String, event_id: Uuid) -> Self {
-        Self { dialect, consumer, event_id }
+impl EffectJournal {
+    pub(super) fn new(scope: ConsumerScope, event_id: Uuid) -> Self {
+        Self { scope, event_id }
     }
 
-    /// Writes that the call is about to be made, for the first time. `false`: the step was begun before.
-    pub(crate) async fn begin(
+    /// Records that a step's first call is about to be made. Returns `false` if the step was started before.
+    pub(crate) async fn start(
         &self,
         db: &DatabaseConnection,
-        place: Place<'_>,
-        call: Uuid,
-        longest: Duration,
+        step: StepKey<'_>,
+        call_id: Uuid,
+        timeout: Duration,
     ) -> Result<bool, StoreError> {
-        let more = [self.dialect.uuid(call), millis(longest).into()];
-        match self.run(db, self.dialect.effects().begin, place, more).await {
-            // `MariaDB`: another run has begun it at this instant.
+        let dialect = self.scope.dialect();
+        let row = format!("$1, $2, $3, $4, 'started', $5, {} + {}", dialect.now(), dialect.interval("$6"));
+        let source = match dialect {
+            Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
+            Dialect::MySql => format!(
+                "SELECT {row} FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM consumer_effects e
+                   WHERE e.consumer_name = $1 AND e.event_id = $2 AND e.part = $3 AND e.step = $4)"
+            ),
+        };
+        let sql = format!(
+            "INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until) {source}"
+        );
+        let statement = self.step_statement(sql, step, [dialect.uuid(call_id), millis(timeout).into()]);
+        match autocommit::execute(db, &statement).await {
+            // On MySQL, two instances can both pass the `NOT EXISTS` check.
             Err(StoreError::Db(error)) if matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_))) => {
                 Ok(false)
             }
-            changed => Ok(changed? == 1),
+            inserted => Ok(inserted? == 1),
         }
     }
 
-    pub(crate) async fn look(&self, db: &DatabaseConnection, place: Place<'_>) -> Result<Option<Effect>, StoreError> {
-        let look = self.dialect.statement(self.dialect.effects().look, self.at(place, []));
-        let Some(row) = autocommit::query_one(db, &look).await? else { return Ok(None) };
-        let state: String = row.try_get("", "state")?;
-        let known = EffectState::ALL.into_iter().find(|known| known.as_str() == state);
-        let busy_for: i64 = row.try_get("", "busy_for")?;
-        Ok(Some(Effect {
-            state: known.ok_or(StoreError::Corrupt { table: "consumer_effects", found: state })?,
-            call_id: self.dialect.get_uuid(&row, "call_id")?,
-            attempts: row.try_get("", "attempt_count")?,
-            busy_for: Duration::from_millis(u64::try_from(busy_for).unwrap_or(0)),
-            response: response(&row)?,
-        }))
-    }
-
-    /// As [`begin`](Self::begin), after the call `before`. `false`: that is not the last any more, or it has succeeded.
-    pub(crate) async fn repeat(
+    /// Records that another call is about to be made. Returns `false` if the step has succeeded or `previous_call_id`
+    /// is no longer its latest call.
+    pub(crate) async fn restart(
         &self,
         db: &DatabaseConnection,
-        place: Place<'_>,
-        call: Uuid,
-        longest: Duration,
-        before: Uuid,
+        step: StepKey<'_>,
+        call_id: Uuid,
+        timeout: Duration,
+        previous_call_id: Uuid,
     ) -> Result<bool, StoreError> {
-        let more = [self.dialect.uuid(call), millis(longest).into(), self.dialect.uuid(before)];
-        Ok(self.run(db, self.dialect.effects().repeat, place, more).await? == 1)
+        let dialect = self.scope.dialect();
+        let (now, interval) = (dialect.now(), dialect.interval("$6"));
+        let sql = format!(
+            "UPDATE consumer_effects
+             SET state = 'started', attempt_count = attempt_count + 1, call_id = $5, busy_until = {now} + {interval}
+             WHERE {MATCH_STEP} AND call_id = $7 AND state <> 'succeeded'"
+        );
+        let values = [dialect.uuid(call_id), millis(timeout).into(), dialect.uuid(previous_call_id)];
+        Ok(autocommit::execute(db, &self.step_statement(sql, step, values)).await? == 1)
     }
 
-    /// Whoever hears of a success writes it down, whatever others have tried meanwhile.
-    pub(crate) async fn succeed(
+    /// Records a success, even if another call has started since. The first recorded response is kept.
+    pub(crate) async fn record_success(
         &self,
         db: &DatabaseConnection,
-        place: Place<'_>,
-        response: &Stored,
+        step: StepKey<'_>,
+        response: &StoredResponse,
     ) -> Result<(), StoreError> {
-        let more = [response.as_ref().ok().cloned().into(), response.as_ref().err().cloned().into()];
-        self.run(db, self.dialect.effects().succeed, place, more).await?;
-        metrics::count_call(&self.consumer, EffectState::Succeeded.as_str());
+        let now = self.scope.dialect().now();
+        let sql = format!(
+            "UPDATE consumer_effects SET state = 'succeeded', response = $5, last_error = $6, ended_at = {now}
+             WHERE {MATCH_STEP} AND state <> 'succeeded'"
+        );
+        let values: [Value; 2] = [response.as_ref().ok().cloned().into(), response.as_ref().err().cloned().into()];
+        autocommit::execute(db, &self.step_statement(sql, step, values)).await?;
+        metrics::count_call(self.scope.consumer(), EffectState::Succeeded.as_str());
         Ok(())
     }
 
-    /// Writes what else has become of the call, if it is still the last.
-    pub(crate) async fn fail(
+    /// Records a failed or unknown outcome, unless the step has succeeded or another call has started since.
+    pub(crate) async fn record_failure(
         &self,
         db: &DatabaseConnection,
-        place: Place<'_>,
-        call: Uuid,
+        step: StepKey<'_>,
+        call_id: Uuid,
         state: EffectState,
         error: &str,
     ) -> Result<(), StoreError> {
-        let more = [self.dialect.uuid(call), state.as_str().into(), error.into()];
-        self.run(db, self.dialect.effects().fail, place, more).await?;
-        metrics::count_call(&self.consumer, state.as_str());
+        let dialect = self.scope.dialect();
+        let now = dialect.now();
+        let sql = format!(
+            "UPDATE consumer_effects SET state = $6, last_error = $7, ended_at = {now}
+             WHERE {MATCH_STEP} AND call_id = $5 AND state = 'started'"
+        );
+        let values = [dialect.uuid(call_id), state.as_str().into(), error.into()];
+        autocommit::execute(db, &self.step_statement(sql, step, values)).await?;
+        metrics::count_call(self.scope.consumer(), state.as_str());
         Ok(())
     }
 
-    /// All that have succeeded, by part and name.
-    pub(crate) async fn succeeded(&self, tx: &impl ConnectionTrait) -> Result<Vec<(i32, String, Stored)>, DbErr> {
-        let values = [(&self.consumer).into(), self.dialect.uuid(self.event_id)];
-        let rows = tx.query_all_raw(self.dialect.statement(self.dialect.effects().succeeded, values)).await?;
-        rows.iter().map(|row| Ok((row.try_get("", "part")?, row.try_get("", "step")?, response(row)?))).collect()
-    }
-
-    fn at<const N: usize>(&self, (part, step): Place<'_>, more: [Value; N]) -> Vec<Value> {
-        let mut values = vec![(&self.consumer).into(), self.dialect.uuid(self.event_id), part.into(), step.into()];
-        values.extend(more);
-        values
-    }
-
-    async fn run<const N: usize>(
+    pub(crate) async fn get(
         &self,
         db: &DatabaseConnection,
-        text: &str,
-        place: Place<'_>,
-        more: [Value; N],
-    ) -> Result<u64, StoreError> {
-        autocommit::execute(db, &self.dialect.statement(text, self.at(place, more))).await
+        step: StepKey<'_>,
+    ) -> Result<Option<EffectRow>, StoreError> {
+        let dialect = self.scope.dialect();
+        let remaining = dialect.millis_until("busy_until");
+        let sql = format!(
+            "SELECT state, call_id, attempt_count, response, last_error, {remaining} AS busy_for
+             FROM consumer_effects WHERE {MATCH_STEP}"
+        );
+        let Some(row) = autocommit::query_one(db, &self.step_statement(sql, step, [])).await? else { return Ok(None) };
+        let state: String = row.try_get("", "state")?;
+        let busy_for: i64 = row.try_get("", "busy_for")?;
+        Ok(Some(EffectRow {
+            state: EffectState::parse(&state).ok_or(StoreError::Corrupt { table: "consumer_effects", found: state })?,
+            call_id: dialect.get_uuid(&row, "call_id")?,
+            attempts: row.try_get("", "attempt_count")?,
+            busy_for: Duration::from_millis(u64::try_from(busy_for).unwrap_or(0)),
+            response: decode_response(&row)?,
+        }))
+    }
+
+    /// Returns the part, name and response of each successful step.
+    pub(crate) async fn responses(
+        &self,
+        tx: &impl ConnectionTrait,
+    ) -> Result<Vec<(i32, String, StoredResponse)>, DbErr> {
+        let sql = "SELECT part, step, response, last_error FROM consumer_effects
+                   WHERE consumer_name = $1 AND event_id = $2 AND state = 'succeeded'";
+        let rows = tx.query_all_raw(self.scope.event_statement(sql, self.event_id, [])).await?;
+        rows.iter().map(|row| Ok((row.try_get("", "part")?, row.try_get("", "step")?, decode_response(row)?))).collect()
+    }
+
+    /// Binds the step's primary key to `$1` to `$4`, and `values` from `$5` onwards.
+    fn step_statement(
+        &self,
+        sql: String,
+        (part, name): StepKey<'_>,
+        values: impl IntoIterator<Item = Value>,
+    ) -> Statement {
+        self.scope.event_statement(sql, self.event_id, [Value::from(part), Value::from(name)].into_iter().chain(values))
     }
 }
 
-fn response(row: &QueryResult) -> Result<Stored, DbErr> {
+fn decode_response(row: &QueryResult) -> Result<StoredResponse, DbErr> {
     let response: Option<String> = row.try_get("", "response")?;
     let error: Option<String> = row.try_get("", "last_error")?;
     Ok(response.ok_or_else(|| error.unwrap_or_default()))

@@ -1,209 +1,368 @@
-//! Repairs of parked events: their reason and time change, or the envelope that is stored with them.
+//! Events that a consumer has acknowledged but cannot apply yet (`consumer_parked`).
 
-use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Value};
+use std::time::Duration;
+
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
-use super::{Inbox, storable, stored};
+use super::{
+    envelope,
+    scope::{AggregateRef, ConsumerScope},
+};
 use crate::{
-    db::{Begun, StoreError, TxError, autocommit, begin},
+    db::{
+        Dialect, StoreError, TxError, autocommit, begin,
+        dialect::{millis, mysql},
+        read_committed,
+    },
     event::Envelope,
-    store::{dialect::Dialect, outbox::holds::read_committed},
 };
 
-/// A parked event.
-#[derive(Clone, Debug)]
-pub(crate) struct ParkedRow {
-    pub(crate) event_id: Uuid,
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) aggregate_sequence: i64,
-    /// Or what is wrong with it.
-    pub(crate) envelope: Result<Envelope, String>,
-    pub(crate) reason: String,
-    pub(crate) attempts: u32,
-    pub(crate) error: Option<String>,
-    pub(crate) since: DateTime<Utc>,
-    /// The last sequence of its aggregate that was applied.
-    pub(crate) applied: Option<i64>,
-}
-
-/// Parked events that wait for something else than one before them, in the order of their ids.
-pub(crate) async fn list(
-    db: &DatabaseConnection,
-    consumer: &str,
-    after: Option<Uuid>,
-    most: u32,
-) -> Result<Vec<ParkedRow>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let values: [Value; 3] = [consumer.into(), dialect.uuid(after.unwrap_or_default()), i64::from(most).into()];
-    let statement = dialect.statement(dialect.parked().list, values);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| parked_row(dialect, row)).collect()
-}
-
-fn parked_row(dialect: Dialect, row: &QueryResult) -> Result<ParkedRow, StoreError> {
-    let attempts: i32 = row.try_get("", "attempt_count")?;
-    Ok(ParkedRow {
-        event_id: dialect.get_uuid(row, "event_id")?,
-        aggregate_type: row.try_get("", "aggregate_type")?,
-        aggregate_id: row.try_get("", "aggregate_id")?,
-        aggregate_sequence: row.try_get("", "aggregate_sequence")?,
-        envelope: stored(row),
-        reason: row.try_get("", "reason")?,
-        attempts: u32::try_from(attempts).unwrap_or(0),
-        error: row.try_get("", "last_error")?,
-        since: dialect.get_timestamp(row, "since")?,
-        applied: row.try_get("", "applied")?,
-    })
-}
-
-/// Makes all quarantined events due now, of this aggregate type where it is given; their number.
-pub(crate) async fn retry_all(
-    db: &DatabaseConnection,
-    consumer: &str,
-    aggregate_type: Option<&str>,
-) -> Result<u64, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let values = vec![consumer.into(), aggregate_type.map(str::to_owned).into()];
-    dialect.make_due(db, dialect.parked().retry_all, values).await
-}
-
-/// A parked event whose aggregate is locked for this consumer until the repair is written: nothing is applied meanwhile.
-pub(crate) struct ParkedRepair {
-    tx: Begun,
-    dialect: Dialect,
-    inbox: Inbox,
-    consumer: String,
-    pub(crate) row: ParkedRow,
-    /// The last sequence applied.
-    pub(crate) mark: i64,
-}
-
-/// Why there is nothing to repair.
+/// Why an event is parked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotOpened {
-    /// It is not parked, or waits for one before it.
-    NotParked,
-    /// A rebuild has the consumer.
-    BeingRebuilt,
+pub(crate) enum ParkReason {
+    /// The consumer must be upgraded to decode the event.
+    NewerVersion,
+    /// An earlier event of the aggregate has not arrived.
+    Gap,
+    /// The handler failed and will be retried.
+    Failing,
+    /// The event is undecodable, was rejected or has no attempts left. It needs a repair.
+    Quarantined,
+    /// The event is blocked by an earlier parked event or by a rebuild.
+    BehindParked,
+    /// The event is not recorded as processed, but its sequence is already taken.
+    SequenceConflict,
 }
 
-impl ParkedRepair {
-    pub(crate) async fn open(
-        db: &DatabaseConnection,
-        consumer: &str,
-        event_id: Uuid,
-    ) -> Result<Result<Self, NotOpened>, StoreError> {
-        let dialect = Dialect::of(db)?;
-        let inbox = Inbox::new(db, consumer.to_owned())?;
-        inbox.gate.ensure(db).await?;
-        let tx = begin(db, read_committed(dialect)).await?;
-        if inbox.gate.shut_by(&tx).await?.is_some() {
-            tx.rollback().await?;
-            return Ok(Err(NotOpened::BeingRebuilt));
+impl ParkReason {
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::NewerVersion => "newer_version",
+            Self::Gap => "gap",
+            Self::Failing => "failing",
+            Self::Quarantined => "quarantined",
+            Self::BehindParked => "behind_parked",
+            Self::SequenceConflict => "sequence_conflict",
         }
-        let found = dialect.statement(dialect.parked().get, [consumer.into(), dialect.uuid(event_id)]);
-        if let Some(row) = tx.query_one_raw(found.clone()).await? {
-            let row = parked_row(dialect, &row)?;
-            let aggregate = (&*row.aggregate_type, &*row.aggregate_id);
-            let mark = inbox.lock_position(&tx, aggregate, row.aggregate_sequence.saturating_sub(1)).await?;
-            // As it is under the lock.
-            if let Some(row) = tx.query_one_raw(found).await? {
-                let row = parked_row(dialect, &row)?;
-                return Ok(Ok(Self { tx, dialect, inbox, consumer: consumer.to_owned(), row, mark }));
-            }
-        }
-        tx.rollback().await?;
-        Ok(Err(NotOpened::NotParked))
     }
 
-    /// With all attempts before it.
-    pub(crate) async fn retry(self) -> Result<(), StoreError> {
-        self.run(self.dialect.parked().retry, []).await?;
-        self.commit().await
+    fn parse(text: &str) -> Option<Self> {
+        [Self::NewerVersion, Self::Gap, Self::Failing, Self::Quarantined, Self::BehindParked, Self::SequenceConflict]
+            .into_iter()
+            .find(|reason| reason.as_str() == text)
+    }
+}
+
+/// The retry state to store with a parked event.
+#[derive(Clone, Debug)]
+pub(crate) struct ParkState {
+    pub(crate) reason: ParkReason,
+    pub(crate) attempts: u32,
+    /// The delay until the event is due, or `None` to schedule no retry.
+    pub(crate) retry_after: Option<Duration>,
+    pub(crate) error: Option<String>,
+}
+
+impl ParkState {
+    fn values(&self) -> [Value; 4] {
+        let attempts = i32::try_from(self.attempts).unwrap_or(i32::MAX);
+        [self.reason.as_str().into(), attempts.into(), self.retry_after.map(millis).into(), self.error.clone().into()]
+    }
+}
+
+/// A parked event, with the columns needed to retry it.
+#[derive(Clone, Debug)]
+pub(crate) struct ParkedEntry {
+    pub(crate) event_id: Uuid,
+    pub(crate) sequence: i64,
+    /// `None` if a newer version of the library stored an unknown reason.
+    pub(crate) reason: Option<ParkReason>,
+    pub(crate) attempts: u32,
+    pub(crate) is_due: bool,
+    /// The envelope, or the error from decoding it.
+    pub(crate) envelope: Result<Envelope, String>,
+}
+
+/// The order in which the parked events of an aggregate are retried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetryOrder {
+    /// Only the event with the lowest sequence is eligible.
+    Sequence,
+    /// Each event is retried when it is due, regardless of earlier ones.
+    DueTime,
+}
+
+/// The parked events of one consumer.
+#[derive(Debug)]
+pub(crate) struct ParkedEvents {
+    scope: ConsumerScope,
+    order: RetryOrder,
+}
+
+impl ParkedEvents {
+    pub(super) fn new(scope: ConsumerScope, order: RetryOrder) -> Self {
+        Self { scope, order }
     }
 
-    /// Something else stands in its place from now on.
-    pub(crate) async fn replace(
-        self,
-        kind: &'static str,
-        envelope: &Envelope,
-        who: &str,
-        why: &str,
-    ) -> Result<(), StoreError> {
-        let json = json_of(envelope)?;
-        self.note(kind, Some(json.clone()), who, why).await?;
-        self.run(self.dialect.parked().replace, [json.into()]).await?;
-        self.commit().await
-    }
-
-    /// As if it had been applied, without a trace in the order of its aggregate: it is behind the mark, or another event has
-    /// its number.
-    pub(crate) async fn take_away(self, marker: &Envelope, who: &str, why: &str) -> Result<(), StoreError> {
-        self.note("skip", Some(json_of(marker)?), who, why).await?;
-        self.inbox.claim(&self.tx, self.row.event_id).await?;
-        self.inbox.unpark(&self.tx, self.row.event_id).await?;
-        self.inbox.wake_first(&self.tx, self.aggregate(), self.mark).await?;
-        self.commit().await
-    }
-
-    /// Another parked event has the same number.
-    pub(crate) async fn has_twin(&self) -> Result<bool, StoreError> {
-        let (consumer, event_id) = (self.consumer.as_str().into(), self.dialect.uuid(self.row.event_id));
-        let (aggregate_type, aggregate_id) = self.aggregate();
-        let values =
-            [consumer, event_id, aggregate_type.into(), aggregate_id.into(), self.row.aggregate_sequence.into()];
-        let twin = self.dialect.statement(self.dialect.parked().twin, values);
-        Ok(self.tx.query_one_raw(twin).await?.is_some())
-    }
-
-    /// No parked event of its aggregate is before it.
-    pub(crate) async fn is_first(&self) -> Result<bool, StoreError> {
-        let first = self.inbox.first_parked(&self.tx, self.aggregate()).await?;
-        Ok(first.is_some_and(|first| first.event_id == self.row.event_id))
-    }
-
-    /// What is missing before it is waited for no longer.
-    pub(crate) async fn accept_gap(self, who: &str, why: &str) -> Result<(), StoreError> {
-        self.note("accept_gap", None, who, why).await?;
-        self.inbox.advance(&self.tx, self.aggregate(), self.row.aggregate_sequence - 1).await?;
-        self.run(self.dialect.parked().retry, []).await?;
-        self.commit().await
-    }
-
-    fn aggregate(&self) -> (&str, &str) {
-        (&self.row.aggregate_type, &self.row.aggregate_id)
-    }
-
-    pub(crate) async fn give_up(self) -> Result<(), StoreError> {
-        Ok(self.tx.rollback().await?)
-    }
-
-    async fn note(
+    /// Parks an event with its whole envelope, so that the delivery can be acknowledged. Returns `false` and changes
+    /// nothing if the event is already parked.
+    ///
+    /// On MySQL, a concurrent insert of the same event causes a unique constraint violation.
+    pub(crate) async fn insert(
         &self,
-        kind: &'static str,
-        replacement: Option<serde_json::Value>,
-        who: &str,
-        why: &str,
-    ) -> Result<(), StoreError> {
-        let repair_id = self.dialect.uuid(Uuid::now_v7());
-        let values = [repair_id, kind.into(), who.into(), why.into(), replacement.into()];
-        self.run(self.dialect.parked().note, values).await
+        tx: &impl ConnectionTrait,
+        event: &Envelope,
+        state: &ParkState,
+    ) -> Result<bool, DbErr> {
+        let dialect = self.scope.dialect();
+        let row = format!("$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10", dialect.now(), dialect.interval("$9"));
+        let source = match dialect {
+            Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
+            Dialect::MySql => format!(
+                "SELECT {row} FROM DUAL
+                 WHERE NOT EXISTS (SELECT 1 FROM consumer_parked p WHERE p.consumer_name = $1 AND p.event_id = $2)"
+            ),
+        };
+        let sql = format!(
+            "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence,
+               envelope, reason, attempt_count, retry_at, last_error) {source}"
+        );
+        let context = &event.context;
+        let mut values: Vec<Value> = vec![
+            (&context.aggregate_type).into(),
+            (&context.aggregate_id).into(),
+            context.aggregate_sequence.into(),
+            envelope::encode(event)?.into(),
+        ];
+        values.extend(state.values());
+        Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 
-    async fn run<const N: usize>(&self, text: &str, more: [Value; N]) -> Result<(), StoreError> {
-        let mut values: Vec<Value> = vec![self.consumer.as_str().into(), self.dialect.uuid(self.row.event_id)];
-        values.extend(more);
-        self.tx.execute_raw(self.dialect.statement(text, values)).await?;
-        Ok(())
+    pub(crate) async fn update(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_id: Uuid,
+        state: &ParkState,
+    ) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let (now, delay) = (dialect.now(), dialect.interval("$5"));
+        let sql = format!(
+            "UPDATE consumer_parked SET reason = $3, attempt_count = $4, retry_at = {now} + {delay}, last_error = $6
+             WHERE consumer_name = $1 AND event_id = $2"
+        );
+        tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await.map(drop)
     }
 
-    async fn commit(self) -> Result<(), StoreError> {
-        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
+    pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
-}
 
-fn json_of(envelope: &Envelope) -> Result<serde_json::Value, DbErr> {
-    storable(envelope).map_err(|error| DbErr::Json(error.to_string()))
+    pub(crate) async fn get(
+        &self,
+        tx: &impl ConnectionTrait,
+        event_id: Uuid,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let sql = self.select_entry("event_id = $2");
+        self.fetch_entry(tx, self.scope.event_statement(sql, event_id, [])).await
+    }
+
+    /// Returns the aggregate's parked event with the lowest sequence.
+    pub(crate) async fn head(
+        &self,
+        tx: &impl ConnectionTrait,
+        aggregate: AggregateRef<'_>,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let sql = self
+            .select_entry("aggregate_type = $2 AND aggregate_id = $3 ORDER BY aggregate_sequence, event_id LIMIT 1");
+        self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
+    }
+
+    /// Returns the aggregate's parked event that has been due the longest, regardless of its sequence.
+    pub(crate) async fn earliest_due(
+        &self,
+        tx: &impl ConnectionTrait,
+        aggregate: AggregateRef<'_>,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let now = self.scope.dialect().now();
+        let sql = self.select_entry(&format!(
+            "aggregate_type = $2 AND aggregate_id = $3 AND retry_at <= {now} ORDER BY retry_at, event_id LIMIT 1"
+        ));
+        self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
+    }
+
+    fn select_entry(&self, filter: &str) -> String {
+        let now = self.scope.dialect().now();
+        format!(
+            "SELECT event_id, aggregate_sequence, envelope, reason, attempt_count,
+               COALESCE(retry_at <= {now}, 1 = 0) AS is_due
+             FROM consumer_parked WHERE consumer_name = $1 AND {filter}"
+        )
+    }
+
+    async fn fetch_entry(
+        &self,
+        tx: &impl ConnectionTrait,
+        statement: Statement,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let Some(row) = tx.query_one_raw(statement).await? else { return Ok(None) };
+        Ok(Some(ParkedEntry {
+            event_id: self.scope.dialect().get_uuid(&row, "event_id")?,
+            sequence: row.try_get("", "aggregate_sequence")?,
+            reason: ParkReason::parse(&row.try_get::<String>("", "reason")?),
+            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
+            is_due: row.try_get("", "is_due")?,
+            envelope: envelope::from_row(&row).map_err(|error| format!("envelope: {error}")),
+        }))
+    }
+
+    /// Makes the aggregate's [head](Self::head) due if it was waiting for another parked event, or for a gap that
+    /// `position` has closed. Returns whether the head is now due.
+    ///
+    /// Call this in the transaction that resolves the predecessor, so that a crash cannot lose the retry.
+    pub(crate) async fn unblock_head(
+        &self,
+        tx: &impl ConnectionTrait,
+        aggregate: AggregateRef<'_>,
+        position: i64,
+    ) -> Result<bool, StoreError> {
+        let Some(head) = self.head(tx, aggregate).await? else { return Ok(false) };
+        let reason = match head.reason {
+            // There may be a gap before this event, which the retry will detect.
+            Some(reason @ ParkReason::BehindParked) => reason,
+            Some(reason @ ParkReason::Gap) if head.sequence <= position.saturating_add(1) => reason,
+            _ => return Ok(head.is_due),
+        };
+        let state = ParkState { reason, attempts: head.attempts, retry_after: Some(Duration::ZERO), error: None };
+        self.update(tx, head.event_id, &state).await?;
+        Ok(true)
+    }
+
+    /// Returns the type and ID of up to `limit` aggregates with an event to retry, most overdue first.
+    pub(crate) async fn due_aggregates(
+        &self,
+        db: &DatabaseConnection,
+        limit: u32,
+    ) -> Result<Vec<(String, String)>, StoreError> {
+        let (now, eligible) = (self.scope.dialect().now(), self.eligible_for_retry());
+        let order = match self.order {
+            RetryOrder::Sequence => "ORDER BY retry_at",
+            RetryOrder::DueTime => "GROUP BY aggregate_type, aggregate_id ORDER BY min(retry_at)",
+        };
+        let sql = format!(
+            "SELECT aggregate_type, aggregate_id FROM consumer_parked p
+             WHERE consumer_name = $1 AND retry_at <= {now} AND {eligible} {order} LIMIT $2"
+        );
+        let statement = self.scope.statement(sql, [i64::from(limit).into()]);
+        let rows = autocommit::query_all(db, || statement.clone()).await?;
+        let decode = |row: &QueryResult| Ok((row.try_get("", "aggregate_type")?, row.try_get("", "aggregate_id")?));
+        rows.iter().map(decode).collect()
+    }
+
+    /// Returns the time until the next retry by the database clock, or `None` if no retry is scheduled.
+    pub(crate) async fn next_due(&self, db: &DatabaseConnection) -> Result<Option<Duration>, StoreError> {
+        let (remaining, eligible) = (self.scope.dialect().millis_until("min(retry_at)"), self.eligible_for_retry());
+        let sql = format!(
+            "SELECT {remaining} AS wait FROM consumer_parked p
+             WHERE consumer_name = $1 AND retry_at IS NOT NULL AND {eligible}"
+        );
+        let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else { return Ok(None) };
+        let wait: Option<i64> = row.try_get("", "wait")?;
+        Ok(wait.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))))
+    }
+
+    /// Returns the condition that the parked event `p` is blocked by neither a rebuild nor the retry order.
+    fn eligible_for_retry(&self) -> String {
+        let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
+        match self.order {
+            RetryOrder::Sequence => format!(
+                "{no_rebuild} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = p.consumer_name
+                   AND q.aggregate_type = p.aggregate_type AND q.aggregate_id = p.aggregate_id
+                   AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id))"
+            ),
+            RetryOrder::DueTime => no_rebuild.to_owned(),
+        }
+    }
+
+    /// Makes events due that a new deployment may be able to apply: it may decode newer versions, or it may no longer
+    /// enforce order.
+    pub(crate) async fn reschedule_on_startup(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        if self.order == RetryOrder::DueTime {
+            self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')").await?;
+        }
+        self.make_due(db, "reason = 'newer_version'").await.map(drop)
+    }
+
+    /// Resets the attempts of quarantined events and makes them due. Returns the number of events.
+    pub(super) async fn retry_quarantined(
+        &self,
+        db: &DatabaseConnection,
+        aggregate_type: Option<&str>,
+    ) -> Result<u64, StoreError> {
+        let dialect = self.scope.dialect();
+        let values = vec![Value::from(aggregate_type.map(str::to_owned))];
+        if dialect == Dialect::MySql {
+            let filter = "reason = 'quarantined' AND (CAST($2 AS char) IS NULL OR aggregate_type = $2)";
+            return self.make_due_mysql(db, filter, values).await;
+        }
+        let now = dialect.now();
+        let sql = format!(
+            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now}, reason = 'failing'
+             WHERE consumer_name = $1 AND reason = 'quarantined' AND (CAST($2 AS text) IS NULL OR aggregate_type = $2)"
+        );
+        autocommit::execute(db, &self.scope.statement(sql, values)).await
+    }
+
+    /// Makes the events matching `filter` due. Skips locked rows, because a retry locks its row until the handler ends.
+    async fn make_due(&self, db: &DatabaseConnection, filter: &str) -> Result<u64, StoreError> {
+        let now = self.scope.dialect().now();
+        let sql = match self.scope.dialect() {
+            Dialect::Postgres => format!(
+                "WITH unlocked AS MATERIALIZED (
+                   SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED)
+                 UPDATE consumer_parked SET retry_at = {now}
+                 WHERE consumer_name = $1 AND event_id IN (SELECT event_id FROM unlocked)"
+            ),
+            Dialect::MySql => return self.make_due_mysql(db, filter, Vec::new()).await,
+            Dialect::Sqlite => {
+                format!("UPDATE consumer_parked SET retry_at = {now} WHERE consumer_name = $1 AND {filter}")
+            }
+        };
+        autocommit::execute(db, &self.scope.statement(sql, [])).await
+    }
+
+    /// Makes the unlocked events matching `filter` due and takes them out of quarantine.
+    ///
+    /// A MySQL `UPDATE` waits for every locked row that it scans, so this selects the rows first and updates by key.
+    async fn make_due_mysql(
+        &self,
+        db: &DatabaseConnection,
+        filter: &str,
+        values: Vec<Value>,
+    ) -> Result<u64, StoreError> {
+        // The server closes the connection if a statement exceeds `max_allowed_packet` (16 MiB on MariaDB).
+        const IDS_PER_STATEMENT: usize = 10_000;
+
+        let dialect = self.scope.dialect();
+        let (now, id_table) = (dialect.now(), mysql::uuid_table("$2"));
+        let select = format!(
+            "SELECT event_id FROM consumer_parked WHERE consumer_name = $1 AND {filter} FOR UPDATE SKIP LOCKED"
+        );
+        let update = format!(
+            "UPDATE {id_table} j
+             STRAIGHT_JOIN consumer_parked p FORCE INDEX (PRIMARY) ON p.consumer_name = $1 AND p.event_id = j.event_id
+             SET p.retry_at = {now},
+               p.attempt_count = CASE p.reason WHEN 'quarantined' THEN 0 ELSE p.attempt_count END,
+               p.reason = CASE p.reason WHEN 'quarantined' THEN 'failing' ELSE p.reason END"
+        );
+        let tx = begin(db, read_committed(db)).await?;
+        let rows = tx.query_all_raw(self.scope.statement(select, values)).await?;
+        let ids = rows.iter().map(|row| dialect.get_uuid(row, "event_id")).collect::<Result<Vec<_>, _>>()?;
+        for chunk in ids.chunks(IDS_PER_STATEMENT) {
+            tx.execute_raw(self.scope.statement(update.as_str(), [dialect.uuids(chunk)])).await?;
+        }
+        tx.commit().await.map_err(TxError::Commit)?;
+        Ok(u64::try_from(ids.len()).unwrap_or(u64::MAX))
+    }
 }

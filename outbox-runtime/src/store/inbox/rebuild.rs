@@ -1,221 +1,344 @@
-//! Whether a consumer's state may be changed by its deliveries, or is being built anew.
+//! The lock that keeps live deliveries from changing a consumer's state during a rebuild.
 //!
-//! Every delivery shares a lock on the consumer's gate until it ends. A rebuild first says that it wants the gate
-//! (`consumer_rebuilds`): deliveries from then on park their events without touching the lock, so that those in work are
-//! the last. Then it closes the gate, for which it waits for these, and clears in the same transaction.
+//! Every delivery holds a shared lock on the consumer's row in `consumer_rebuild_locks` until its transaction ends.
+//! A rebuild has three steps:
+//!
+//! 1. It inserts a request into `consumer_rebuilds`. New deliveries then park their events without taking the shared
+//!    lock, so they cannot starve the rebuild.
+//! 2. It locks the row exclusively, which waits for running deliveries. The same transaction sets `locked_by`, saves
+//!    the consumer's progress and clears the inbox.
+//! 3. After replaying the log, it resets `locked_by` and deletes the request. The parked events are then retried.
+//!
+//! A rebuild is identified by its replay ID, which these tables store as text on all databases.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult};
 use uuid::Uuid;
 
-use super::{Aggregate, envelope_of};
+use super::{
+    envelope,
+    scope::{AggregateRef, ConsumerScope},
+};
 use crate::{
-    db::{StoreError, Tx, autocommit},
+    db::{Dialect, StoreError, Tx, autocommit},
     event::Envelope,
-    store::dialect::Dialect,
 };
 
-/// The gate of one consumer.
-#[derive(Clone, Debug)]
-pub(crate) struct Gate {
-    dialect: Dialect,
-    consumer: String,
-}
+/// A PostgreSQL expression that limits the transaction's idle time, unless the session already has a limit.
+///
+/// Otherwise a frozen or unreachable instance would keep its locks until TCP times out, which can take hours. Sharing
+/// the rebuild lock is the first statement of every delivery, so setting the limit there saves a round trip.
+pub(super) const SET_IDLE_TIMEOUT: &str = "set_config('idle_in_transaction_session_timeout',
+    COALESCE(NULLIF(current_setting('idle_in_transaction_session_timeout'), '0'), '60s'), true)";
 
-/// What a rebuild finds behind the gate once it is alone.
+const SELECT_REQUEST: &str = "SELECT replay_id FROM consumer_rebuilds WHERE consumer_name = $1";
+
+/// The condition that no rebuild owns the lock.
+const IS_UNLOCKED: &str =
+    "EXISTS (SELECT 1 FROM consumer_rebuild_locks l WHERE l.consumer_name = $1 AND l.locked_by IS NULL)";
+
+/// How far a rebuild has progressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
-    /// Nobody has closed it, or another whose turn is over.
-    Uncleared,
-    /// This rebuild has closed it before.
+pub(crate) enum RebuildPhase {
+    /// The rebuild owns the request but has not cleared the consumer's state.
+    Requested,
+    /// The rebuild owns the lock and has cleared the state.
     Cleared,
-    /// This rebuild has opened it again.
+    /// The rebuild has released the lock.
     Finished,
-    /// Another wants it.
-    Lost,
+    /// Another rebuild has taken over, or the request or lock row was deleted.
+    Superseded,
 }
 
-/// What is known of an event that a rebuild applies.
+/// An event's status from before the rebuild.
 #[derive(Clone, Debug)]
-pub(crate) struct History {
-    /// Whether the consumer had applied it before its state was cleared; `None`: it is from before the consumer's time.
+pub(crate) struct EventHistory {
+    /// Whether the consumer had applied the event, or `None` if the event predates all events it had processed.
     pub(crate) was_applied: Option<bool>,
-    /// It is behind all that the consumer had applied.
-    pub(crate) is_beyond: bool,
-    /// What a repair has put in its place.
+    /// Whether the sequence exceeds the aggregate's former position, or there was no position.
+    pub(crate) is_past_former_position: bool,
+    /// The envelope that the latest repair substituted for the event.
     pub(crate) replacement: Option<Envelope>,
 }
 
-impl Gate {
-    pub(crate) fn new(dialect: Dialect, consumer: String) -> Self {
-        Self { dialect, consumer }
+#[derive(FromQueryResult)]
+struct HistoryRow {
+    first_event: Option<String>,
+    former_position: Option<i64>,
+    replacement: Option<serde_json::Value>,
+    parked_before_rebuild: bool,
+}
+
+impl HistoryRow {
+    fn into_history(self, sequence: i64, event_id: Uuid) -> Result<EventHistory, StoreError> {
+        let was_applied = if self.parked_before_rebuild {
+            // The position is no proof here: the event may have been overtaken, or may share its sequence with another.
+            Some(false)
+        } else if let Some(position) = self.former_position {
+            Some(sequence <= position)
+        } else {
+            // The aggregate was unknown. IDs increase over time, so an event newer than the first processed one was
+            // still in transit.
+            let first_event = self.first_event.and_then(|id| id.parse::<Uuid>().ok());
+            first_event.is_some_and(|first| event_id > first).then_some(false)
+        };
+        let replacement = self.replacement.map(envelope::decode).transpose();
+        Ok(EventHistory {
+            was_applied,
+            is_past_former_position: self.former_position.is_none_or(|position| sequence > position),
+            replacement: replacement.map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })?,
+        })
+    }
+}
+
+/// The rebuild lock of one consumer.
+#[derive(Debug)]
+pub(crate) struct RebuildLock {
+    scope: ConsumerScope,
+}
+
+impl RebuildLock {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope }
     }
 
-    /// Makes it, if it is not there.
-    pub(crate) async fn ensure(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
-        let texts = self.dialect.rebuild();
-        let find = self.dialect.statement(texts.find_gate, [(&self.consumer).into()]);
-        if autocommit::query_one(db, &find).await?.is_none() {
-            autocommit::execute(db, &self.dialect.statement(texts.make_gate, [(&self.consumer).into()])).await?;
+    /// Creates the lock row if it is missing.
+    pub(crate) async fn ensure_exists(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let sql = "SELECT consumer_name FROM consumer_rebuild_locks WHERE consumer_name = $1";
+        if autocommit::query_one(db, &self.scope.statement(sql, [])).await?.is_none() {
+            let sql = self.insert_if_absent("consumer_rebuild_locks (consumer_name) VALUES ($1)");
+            autocommit::execute(db, &self.scope.statement(sql, [])).await?;
         }
         Ok(())
     }
 
-    /// The rebuild that keeps a delivery from changing anything. `None`: it may, and nobody closes the gate before the
-    /// transaction ends.
-    pub(crate) async fn shut_by(&self, tx: &impl ConnectionTrait) -> Result<Option<String>, DbErr> {
+    /// Shares the lock until the transaction ends, or returns the ID of the rebuild that has requested or acquired it.
+    /// The caller may only apply events if this returns `None`.
+    pub(crate) async fn try_share(&self, tx: &impl ConnectionTrait) -> Result<Option<String>, DbErr> {
+        // If neither query finds a row, a rebuild ended between them. If that happens twice, assume that the lock row
+        // was deleted.
         for _ in 0..2 {
-            if let Some(row) = self.one(tx, self.dialect.rebuild().pass_gate).await? {
-                return row.try_get("", "closed_by");
+            let sql = self.select_shared(
+                "locked_by",
+                "consumer_name = $1 AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)",
+            );
+            if let Some(row) = tx.query_one_raw(self.scope.statement(sql, [])).await? {
+                return row.try_get("", "locked_by");
             }
-            if let Some(row) = self.one(tx, self.dialect.rebuild().wanted).await? {
+            if let Some(row) = tx.query_one_raw(self.scope.statement(SELECT_REQUEST, [])).await? {
                 return row.try_get("", "replay_id").map(Some);
             }
-            // A rebuild has ended in between; or somebody has deleted the row, and with it what kept rebuilds away.
         }
         Ok(None)
     }
 
-    /// What is known of the event, if this rebuild has closed the gate. Then nobody else does before the transaction ends.
-    pub(crate) async fn hold(
+    /// Shares the lock, which prevents a takeover until the transaction ends, and returns the event's history.
+    /// Returns `None` if `rebuild` no longer owns the lock.
+    pub(crate) async fn share_as_owner(
         &self,
         tx: &impl ConnectionTrait,
         rebuild: Uuid,
-        (aggregate_type, aggregate_id): Aggregate<'_>,
-        (sequence, event_id): (i64, Uuid),
-    ) -> Result<Option<History>, StoreError> {
-        let event = self.dialect.uuid(event_id);
-        let values = [(&self.consumer).into(), aggregate_type.into(), aggregate_id.into(), event];
-        let found = tx.query_one_raw(self.dialect.statement(self.dialect.rebuild().hold_gate, values)).await?;
-        let Some(row) = found else { return Ok(None) };
-        if row.try_get::<Option<String>>("", "closed_by")? != Some(rebuild.to_string()) {
+        aggregate: AggregateRef<'_>,
+        sequence: i64,
+        event_id: Uuid,
+    ) -> Result<Option<EventHistory>, StoreError> {
+        let sql = self.select_shared(
+            "locked_by, first_event,
+             (SELECT f.last_sequence FROM consumer_former_positions f
+              WHERE f.consumer_name = $1 AND f.aggregate_type = $2 AND f.aggregate_id = $3) AS former_position,
+             (SELECT r.replacement FROM consumer_repairs r
+              WHERE r.consumer_name = $1 AND r.event_id = $4 AND r.replacement IS NOT NULL
+              ORDER BY r.repair_id DESC LIMIT 1) AS replacement,
+             EXISTS (SELECT 1 FROM consumer_parked p
+               WHERE p.consumer_name = $1 AND p.event_id = $4 AND p.parked_before_rebuild) AS parked_before_rebuild",
+            "consumer_name = $1",
+        );
+        let statement = self.scope.aggregate_statement(sql, aggregate, [self.scope.dialect().uuid(event_id)]);
+        let Some(row) = tx.query_one_raw(statement).await? else { return Ok(None) };
+        if row.try_get::<Option<String>>("", "locked_by")? != Some(rebuild.to_string()) {
             return Ok(None);
         }
-        let first: Option<String> = row.try_get("", "first_event")?;
-        let former: Option<i64> = row.try_get("", "former")?;
-        let was_applied = match former {
-            // At or below the mark stand also those that were passed over, and those with a number that was given twice.
-            _ if row.try_get("", "was_waiting")? => Some(false),
-            Some(former) => Some(sequence <= former),
-            // Ids grow with time. What is younger than the consumer, and of an aggregate that it had not seen, was on its way.
-            None => first.and_then(|first| first.parse().ok()).filter(|first: &Uuid| event_id > *first).map(|_| false),
-        };
-        let replacement: Option<serde_json::Value> = row.try_get("", "replacement")?;
-        let replacement = replacement.map(envelope_of).transpose();
-        let replacement = replacement.map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })?;
-        Ok(Some(History { was_applied, is_beyond: former.is_none_or(|former| sequence > former), replacement }))
+        HistoryRow::from_query_result(&row, "")?.into_history(sequence, event_id).map(Some)
     }
 
-    /// The effects outside of what the consumer does next take place now: another rebuild in the place of this one must not
-    /// repeat them.
-    pub(crate) async fn remember(
+    /// Records that the rebuild applies `sequence` for the first time, so that a rebuild that takes over does not
+    /// repeat its external effects.
+    pub(crate) async fn set_former_position(
         &self,
         tx: &impl ConnectionTrait,
-        (aggregate_type, aggregate_id): Aggregate<'_>,
+        aggregate: AggregateRef<'_>,
         sequence: i64,
     ) -> Result<(), DbErr> {
-        let texts = self.dialect.rebuild();
-        let mut values = vec![(&self.consumer).into(), aggregate_type.into(), aggregate_id.into()];
-        tx.execute_raw(self.dialect.statement(texts.forget_one, values.clone())).await?;
-        values.push(sequence.into());
-        tx.execute_raw(self.dialect.statement(texts.remember_one, values)).await.map(drop)
+        let sql = "DELETE FROM consumer_former_positions
+                   WHERE consumer_name = $1 AND aggregate_type = $2 AND aggregate_id = $3";
+        tx.execute_raw(self.scope.aggregate_statement(sql, aggregate, [])).await?;
+        let sql = "INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+                   VALUES ($1, $2, $3, $4)";
+        tx.execute_raw(self.scope.aggregate_statement(sql, aggregate, [sequence.into()])).await.map(drop)
     }
 
-    /// The event is parked anew, and not applied yet: another rebuild in the place of this one must know.
-    pub(crate) async fn still_waits(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let values = [(&self.consumer).into(), self.dialect.uuid(event_id)];
-        tx.execute_raw(self.dialect.statement(self.dialect.rebuild().still_waits, values)).await.map(drop)
+    /// Records that an event parked by the rebuild has never been applied, in case another rebuild takes over.
+    pub(crate) async fn mark_unapplied(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_parked SET parked_before_rebuild = TRUE WHERE consumer_name = $1 AND event_id = $2";
+        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
     }
 
-    /// The rebuild that wants it.
-    pub(crate) async fn wanted_by(&self, db: &DatabaseConnection) -> Result<Option<Uuid>, StoreError> {
-        let wanted = self.dialect.statement(self.dialect.rebuild().wanted, [(&self.consumer).into()]);
-        let Some(row) = autocommit::query_one(db, &wanted).await? else { return Ok(None) };
+    /// Returns the rebuild that has requested the lock. The request remains until the lock is released.
+    pub(crate) async fn requested_by(&self, db: &DatabaseConnection) -> Result<Option<Uuid>, StoreError> {
+        let statement = self.scope.statement(SELECT_REQUEST, []);
+        let Some(row) = autocommit::query_one(db, &statement).await? else { return Ok(None) };
         let text: String = row.try_get("", "replay_id")?;
         let id = text.parse().map_err(|error| DbErr::Type(format!("consumer_rebuilds holds no UUID: {error}")))?;
         Ok(Some(id))
     }
 
-    /// This rebuild was the last to come to its end.
-    pub(crate) async fn was_last(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<bool, StoreError> {
-        let last = self.dialect.statement(self.dialect.rebuild().last, [(&self.consumer).into()]);
-        let Some(row) = autocommit::query_one(db, &last).await? else { return Ok(false) };
+    /// Returns whether `rebuild` is the most recent one to have finished.
+    pub(crate) async fn is_last_finished(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<bool, StoreError> {
+        let sql = "SELECT last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = $1";
+        let Some(row) = autocommit::query_one(db, &self.scope.statement(sql, [])).await? else { return Ok(false) };
         Ok(row.try_get::<Option<String>>("", "last_rebuild")? == Some(rebuild.to_string()))
     }
 
-    /// From now on live events are parked. Somebody else's claim stands: its id.
-    pub(crate) async fn want(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<Option<Uuid>, StoreError> {
-        if self.wanted_by(db).await?.is_none() {
-            let values = [(&self.consumer).into(), rebuild.to_string().into()];
-            autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().want, values)).await?;
+    /// Requests the lock, so that new deliveries park their events. If another rebuild was first, returns its ID.
+    pub(crate) async fn request(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<Option<Uuid>, StoreError> {
+        if self.requested_by(db).await?.is_none() {
+            let sql = self.insert_if_absent("consumer_rebuilds (consumer_name, replay_id) VALUES ($1, $2)");
+            autocommit::execute(db, &self.scope.statement(sql, [rebuild.to_string().into()])).await?;
         }
-        Ok(self.wanted_by(db).await?.filter(|other| *other != rebuild))
+        Ok(self.requested_by(db).await?.filter(|other| *other != rebuild))
     }
 
-    /// Takes over the claim of another rebuild; what that has built is cleared again.
-    pub(crate) async fn want_instead(
+    /// Transfers the request to `rebuild` if it still belongs to `previous`.
+    pub(crate) async fn take_over(
         &self,
         db: &DatabaseConnection,
         rebuild: Uuid,
-        former: Uuid,
+        previous: Uuid,
     ) -> Result<(), StoreError> {
-        let values = [(&self.consumer).into(), rebuild.to_string().into(), former.to_string().into()];
-        autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().want_instead, values)).await.map(drop)
+        let sql = "UPDATE consumer_rebuilds SET replay_id = $2 WHERE consumer_name = $1 AND replay_id = $3";
+        let statement = self.scope.statement(sql, [rebuild.to_string().into(), previous.to_string().into()]);
+        autocommit::execute(db, &statement).await.map(drop)
     }
 
-    /// Wants it no longer, unless something is cleared behind it.
-    pub(crate) async fn give_back(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<(), StoreError> {
-        let values = [(&self.consumer).into(), rebuild.to_string().into()];
-        autocommit::execute(db, &self.dialect.statement(self.dialect.rebuild().give_back, values)).await.map(drop)
+    /// Withdraws the request, unless the consumer's state has been cleared and is still incomplete.
+    pub(crate) async fn cancel_request(&self, db: &DatabaseConnection, rebuild: Uuid) -> Result<(), StoreError> {
+        let sql =
+            format!("DELETE FROM consumer_rebuilds WHERE consumer_name = $1 AND replay_id = $2 AND {IS_UNLOCKED}");
+        autocommit::execute(db, &self.scope.statement(sql, [rebuild.to_string().into()])).await.map(drop)
     }
 
-    /// Waits until no delivery is in work, and keeps all away until the transaction ends.
-    pub(crate) async fn lock(&self, tx: &Tx, rebuild: Uuid) -> Result<Found, DbErr> {
-        let Some(row) = self.one(tx, self.dialect.rebuild().lock_gate).await? else { return Ok(Found::Lost) };
-        let wanted = self.one(tx, self.dialect.rebuild().wanted).await?;
-        let wanted: Option<String> = wanted.map(|row| row.try_get("", "replay_id")).transpose()?;
-        let me = Some(rebuild.to_string());
-        Ok(if row.try_get::<Option<String>>("", "closed_by")? == me {
-            Found::Cleared
-        } else if row.try_get::<Option<String>>("", "last_rebuild")? == me {
-            Found::Finished
-        } else if wanted == me {
-            Found::Uncleared
+    /// Waits for running deliveries, locks the row until the transaction ends and returns the phase of `rebuild`.
+    ///
+    /// The transaction must be `READ COMMITTED`, so that later statements see the writes of those deliveries.
+    pub(crate) async fn lock_exclusive(&self, tx: &Tx, rebuild: Uuid) -> Result<RebuildPhase, DbErr> {
+        let for_update = self.scope.dialect().for_update();
+        let sql =
+            format!("SELECT locked_by, last_rebuild FROM consumer_rebuild_locks WHERE consumer_name = $1 {for_update}");
+        let Some(row) = tx.query_one_raw(self.scope.statement(sql, [])).await? else {
+            return Ok(RebuildPhase::Superseded);
+        };
+        let request = tx.query_one_raw(self.scope.statement(SELECT_REQUEST, [])).await?;
+        let requested_by: Option<String> = request.map(|row| row.try_get("", "replay_id")).transpose()?;
+        let rebuild = Some(rebuild.to_string());
+        Ok(if row.try_get::<Option<String>>("", "locked_by")? == rebuild {
+            RebuildPhase::Cleared
+        } else if row.try_get::<Option<String>>("", "last_rebuild")? == rebuild {
+            RebuildPhase::Finished
+        } else if requested_by == rebuild {
+            RebuildPhase::Requested
         } else {
-            Found::Lost
+            RebuildPhase::Superseded
         })
     }
 
-    /// Under [`lock`](Self::lock): the types of the aggregates that the consumer knows.
-    pub(crate) async fn known_types(&self, tx: &Tx) -> Result<Vec<String>, DbErr> {
-        let types = self.dialect.statement(self.dialect.rebuild().types, [(&self.consumer).into()]);
-        tx.query_all_raw(types).await?.iter().map(|row| row.try_get("", "aggregate_type")).collect()
+    /// Returns the aggregate types whose positions [`acquire_and_clear`](Self::acquire_and_clear) would delete.
+    pub(crate) async fn aggregate_types(&self, tx: &Tx) -> Result<Vec<String>, DbErr> {
+        let sql = "SELECT DISTINCT aggregate_type FROM consumer_positions WHERE consumer_name = $1";
+        let rows = tx.query_all_raw(self.scope.statement(sql, [])).await?;
+        rows.iter().map(|row| row.try_get("", "aggregate_type")).collect()
     }
 
-    /// Under [`lock`](Self::lock): closes the gate and clears inbox and positions, of which the latter are kept
-    /// aside. What is parked stays, and waits.
-    pub(crate) async fn close(&self, tx: &Tx, rebuild: Uuid) -> Result<(), DbErr> {
-        let texts = self.dialect.rebuild();
-        for text in texts.remember {
-            tx.execute_raw(self.dialect.statement(text, [(&self.consumer).into()])).await?;
-        }
-        tx.execute_raw(self.dialect.statement(texts.close_gate, [(&self.consumer).into(), rebuild.to_string().into()]))
-            .await?;
-        for text in texts.clear {
-            tx.execute_raw(self.dialect.statement(text, [(&self.consumer).into()])).await?;
+    /// Makes `rebuild` the owner and deletes all positions and processed events. Parked events are reset, to be
+    /// retried after the rebuild. Requires [`lock_exclusive`](Self::lock_exclusive).
+    pub(crate) async fn acquire_and_clear(&self, tx: &Tx, rebuild: Uuid) -> Result<(), DbErr> {
+        self.save_progress(tx).await?;
+        let sql = "UPDATE consumer_rebuild_locks SET locked_by = $2 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into()])).await?;
+        self.execute(tx, "DELETE FROM consumer_positions WHERE consumer_name = $1").await?;
+        self.execute(tx, "DELETE FROM processed_events WHERE consumer_name = $1").await?;
+        let now = self.scope.dialect().now();
+        let sql = format!(
+            "UPDATE consumer_parked SET reason = 'behind_parked', attempt_count = 0, last_error = NULL, retry_at = {now}
+             WHERE consumer_name = $1"
+        );
+        self.execute(tx, &sql).await
+    }
+
+    /// Saves the data for [`EventHistory`].
+    ///
+    /// Changes nothing during a takeover: the inbox is then half rebuilt, and the data saved earlier still applies.
+    async fn save_progress(&self, tx: &Tx) -> Result<(), DbErr> {
+        let text = if self.scope.dialect() == Dialect::MySql { "char" } else { "text" };
+        let statements = [
+            format!("DELETE FROM consumer_former_positions WHERE consumer_name = $1 AND {IS_UNLOCKED}"),
+            format!(
+                "INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+                 SELECT consumer_name, aggregate_type, aggregate_id, last_sequence FROM consumer_positions
+                 WHERE consumer_name = $1 AND {IS_UNLOCKED}"
+            ),
+            format!(
+                "UPDATE consumer_rebuild_locks SET first_event = (
+                   SELECT CAST(e.event_id AS {text}) FROM processed_events e
+                   WHERE e.consumer_name = $1 ORDER BY e.event_id LIMIT 1)
+                 WHERE locked_by IS NULL AND consumer_name = $1"
+            ),
+            // Parked duplicates of applied events are excluded. Cleanup may have deleted the original's row, so a
+            // sequence conflict also counts as a duplicate if it is older than all processed events and was parked
+            // after at least one of them was processed.
+            format!(
+                "UPDATE consumer_parked SET parked_before_rebuild = TRUE
+                 WHERE consumer_name = $1 AND {IS_UNLOCKED}
+                   AND NOT EXISTS (SELECT 1 FROM processed_events e
+                     WHERE e.consumer_name = $1 AND e.event_id = consumer_parked.event_id)
+                   AND (reason <> 'sequence_conflict'
+                     OR EXISTS (SELECT 1 FROM processed_events e
+                       WHERE e.consumer_name = $1 AND e.event_id < consumer_parked.event_id)
+                     OR NOT EXISTS (SELECT 1 FROM processed_events e
+                       WHERE e.consumer_name = $1 AND e.processed_at <= consumer_parked.since))"
+            ),
+        ];
+        for sql in statements {
+            self.execute(tx, &sql).await?;
         }
         Ok(())
     }
 
-    /// Under [`lock`](Self::lock): opens the gate. What is parked is due.
-    pub(crate) async fn open(&self, tx: &Tx, rebuild: Uuid) -> Result<(), DbErr> {
-        let texts = self.dialect.rebuild();
-        let values = [(&self.consumer).into(), rebuild.to_string().into()];
-        tx.execute_raw(self.dialect.statement(texts.open_gate, values)).await?;
-        tx.execute_raw(self.dialect.statement(texts.forget, [(&self.consumer).into()])).await?;
-        tx.execute_raw(self.dialect.statement(texts.unwant, [(&self.consumer).into()])).await.map(drop)
+    /// Finishes the rebuild, so that deliveries and retries resume. Requires [`lock_exclusive`](Self::lock_exclusive).
+    pub(crate) async fn release(&self, tx: &Tx, rebuild: Uuid) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_rebuild_locks SET locked_by = NULL, last_rebuild = $2 WHERE consumer_name = $1";
+        tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into()])).await?;
+        self.execute(tx, "DELETE FROM consumer_former_positions WHERE consumer_name = $1").await?;
+        self.execute(tx, "DELETE FROM consumer_rebuilds WHERE consumer_name = $1").await
     }
 
-    async fn one(&self, db: &impl ConnectionTrait, text: &str) -> Result<Option<QueryResult>, DbErr> {
-        db.query_one_raw(self.dialect.statement(text, [(&self.consumer).into()])).await
+    async fn execute(&self, tx: &Tx, sql: &str) -> Result<(), DbErr> {
+        tx.execute_raw(self.scope.statement(sql, [])).await.map(drop)
+    }
+
+    /// Returns a query that takes a shared lock on the matching lock row.
+    fn select_shared(&self, columns: &str, filter: &str) -> String {
+        let from = "FROM consumer_rebuild_locks l";
+        match self.scope.dialect() {
+            Dialect::Postgres => format!("SELECT {columns}, {SET_IDLE_TIMEOUT} {from} WHERE {filter} FOR SHARE OF l"),
+            Dialect::MySql => format!("SELECT {columns} {from} WHERE {filter} LOCK IN SHARE MODE"),
+            // SQLite allows one writer at a time.
+            Dialect::Sqlite => format!("SELECT {columns} {from} WHERE {filter}"),
+        }
+    }
+
+    fn insert_if_absent(&self, table_and_values: &str) -> String {
+        match self.scope.dialect() {
+            Dialect::Postgres | Dialect::Sqlite => format!("INSERT INTO {table_and_values} ON CONFLICT DO NOTHING"),
+            Dialect::MySql => format!("INSERT IGNORE INTO {table_and_values}"),
+        }
     }
 }

@@ -1,72 +1,251 @@
-//! Numbering and storing events, inside the transaction of their row.
+//! Assigns sequence numbers to events and inserts them into the log and the pending queue.
 
-use chrono::{DateTime, Utc};
-use sea_orm::{DatabaseConnection, DatabaseTransaction, DbErr};
+use std::collections::HashMap;
+
+use chrono::{DateTime, Datelike as _, Utc};
+use sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, DbErr};
+use serde_json::json;
 use uuid::Uuid;
 
 use crate::{
-    db::{StoreError, autocommit},
+    db::{
+        Dialect, StoreError, database_error,
+        dialect::{
+            json_list,
+            mysql::{BINARY, UUID},
+        },
+        mysql_number,
+    },
     event::Headers,
-    store::dialect::Dialect,
 };
 
-/// An event ready to be stored.
+/// An event that is ready to be stored.
 #[derive(Clone, Debug)]
 pub(crate) struct NewEvent {
     pub(crate) event_id: Uuid,
+    /// The aggregate's original name, which identifies its sequence even after a rename.
     pub(crate) sequence_name: &'static str,
     pub(crate) aggregate_type: &'static str,
     pub(crate) aggregate_id: String,
-    /// Of the sequence name, so that a renamed aggregate stays in its lane.
+    /// Computed from the sequence name, so that a renamed aggregate stays in its lane.
     pub(crate) lane_hash: i64,
     pub(crate) event_type: &'static str,
     pub(crate) schema_version: u16,
     pub(crate) payload: serde_json::Value,
     pub(crate) headers: Headers,
     pub(crate) occurred_at: DateTime<Utc>,
-    /// Not published before this instant of the database's clock.
+    /// The earliest time of publication, by the database clock.
     pub(crate) available_at: Option<DateTime<Utc>>,
 }
 
 impl NewEvent {
-    /// The name that its sequence is counted under, where the log does not say so.
-    #[cfg(any(feature = "sqlite", feature = "mysql"))]
-    pub(crate) fn former_name(&self) -> Option<&'static str> {
-        (self.sequence_name != self.aggregate_type).then_some(self.sequence_name)
+    fn sequence_key(&self) -> (String, String) {
+        (self.sequence_name.to_owned(), self.aggregate_id.clone())
     }
 
-    pub(crate) fn headers_json(&self) -> serde_json::Value {
-        self.headers
-            .iter()
-            .map(|(name, value)| (name.clone(), value.clone().into()))
-            .collect::<serde_json::Map<_, _>>()
-            .into()
+    fn missing_sequence(&self) -> DbErr {
+        DbErr::Custom(format!("the database returned no sequence number for event {}", self.event_id))
     }
 }
 
-/// Stores `events` and returns their sequences in the same order.
+/// Stores `events` and returns their sequence numbers in the same order.
 ///
-/// Each aggregate's sequence row stays locked until the transaction ends: sequence order is commit order,
-/// without holes, and a rollback leaves nothing (INV-1, INV-2).
+/// Each aggregate's sequence row stays locked until the transaction ends. Sequence order is therefore commit order, and
+/// a rollback leaves no gap (INV-1, INV-2).
 pub(crate) async fn append(tx: &DatabaseTransaction, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
-    if events.is_empty() {
-        return Ok(Vec::new());
+    match (dialect_of(tx)?, events) {
+        (_, []) => Ok(Vec::new()),
+        (Dialect::Postgres, [event]) => Ok(vec![append_one_postgres(tx, event).await?]),
+        (Dialect::Postgres, _) => append_postgres(tx, events).await,
+        (dialect, _) => {
+            let sequences = assign_sequences(events, advance_sequences(tx, dialect, events).await?)?;
+            insert_log(tx, dialect, events, &sequences).await?;
+            insert_pending(tx, dialect, events).await?;
+            Ok(sequences)
+        }
     }
-    let dialect = dialect_of(tx)?;
-    dialect.append(tx, events).await
 }
 
-/// From the last event backwards, each takes the number that is free below the one after it.
-#[cfg(any(feature = "mysql", feature = "sqlite"))]
-pub(crate) fn share_out(
+/// Like [`Dialect::of`], for callers that return [`DbErr`].
+pub(crate) fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
+    Dialect::of(db).map_err(|_: StoreError| DbErr::BackendNotSupported {
+        db: db.get_database_backend().as_str(),
+        ctx: "this build of outbox-runtime; enable the database's Cargo feature",
+    })
+}
+
+/// Returns whether an append failed on a duplicate event ID, as opposed to a duplicate sequence number.
+pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
+    let Some(details) = database_error(error) else { return false };
+    match backend {
+        // All unique keys share one error number. The message contains the key's name in every locale.
+        DbBackend::MySql => mysql_number(error) == Some(1062) && !details.message().contains("outbox_events_sequence'"),
+        // PostgreSQL adds a digit to the constraint's name if a renamed table still uses it.
+        DbBackend::Postgres => {
+            details.code().is_some_and(|code| code == "23505")
+                && details.constraint().is_some_and(|key| key.starts_with("outbox_events_pkey"))
+        }
+        // `SQLITE_CONSTRAINT_PRIMARYKEY`
+        _ => details.code().is_some_and(|code| code == "1555"),
+    }
+}
+
+/// Appends a single event, in three quarters of the server time of [`APPEND`].
+///
+/// The sequence row is locked before a position is drawn, so an aggregate's positions follow its sequence. If
+/// `outbox_meta` is empty, the lane is null and the statement fails. The log is written before the queue because
+/// [`is_duplicate_event`] recognizes the log's constraint.
+const APPEND_ONE: &str = "\
+WITH seq AS (
+  INSERT INTO outbox_sequences AS s (aggregate_type, aggregate_id, last_sequence) VALUES ($1, $2, 1)
+  ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = s.last_sequence + 1
+  RETURNING s.last_sequence
+), log AS (
+  INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+                             payload, headers, occurred_at)
+  SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz FROM seq
+  RETURNING event_id
+), queue AS (
+  INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)
+  SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id, $11::timestamptz,
+         NULLIF($1::text, $4::text) FROM log
+)
+SELECT last_sequence FROM seq";
+
+async fn append_one_postgres(tx: &DatabaseTransaction, event: &NewEvent) -> Result<i64, DbErr> {
+    let values = [
+        event.sequence_name.into(),
+        (&event.aggregate_id).into(),
+        event.event_id.into(),
+        event.aggregate_type.into(),
+        event.event_type.into(),
+        i32::from(event.schema_version).into(),
+        event.payload.clone().into(),
+        json!(event.headers).into(),
+        event.occurred_at.into(),
+        event.lane_hash.into(),
+        event.available_at.into(),
+    ];
+    let row = tx.query_one_raw(Dialect::Postgres.statement(APPEND_ONE, values)).await?;
+    row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence")
+}
+
+/// Like [`APPEND_ONE`], for any number of events. Locks the sequence rows in key order to avoid deadlocks.
+const APPEND: &str = "\
+WITH input AS (
+  SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::integer[],
+                       $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::bigint[])
+  WITH ORDINALITY AS t (event_id, sequence_name, aggregate_type, aggregate_id, lane_hash, event_type, schema_version,
+                        payload, headers, occurred_at, available_at, ord)
+), numbered AS (
+  SELECT input.*, row_number() OVER (PARTITION BY sequence_name, aggregate_id ORDER BY ord) AS nth,
+         count(*) OVER (PARTITION BY sequence_name, aggregate_id) AS of
+  FROM input
+), seq AS (
+  INSERT INTO outbox_sequences AS s (aggregate_type, aggregate_id, last_sequence)
+  SELECT sequence_name, aggregate_id, count(*) FROM input GROUP BY 1, 2 ORDER BY 1, 2
+  ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
+  RETURNING s.aggregate_type AS sequence_name, s.aggregate_id, s.last_sequence
+), log AS (
+  INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+                             payload, headers, occurred_at)
+  SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
+         n.schema_version, n.payload, n.headers, n.occurred_at
+  FROM numbered n JOIN seq USING (sequence_name, aggregate_id) ORDER BY n.ord
+  RETURNING event_id, aggregate_sequence
+), queue AS (
+  INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)
+  SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id,
+         timestamptz 'epoch' + NULLIF(i.available_at, 0) * interval '1 microsecond',
+         NULLIF(i.sequence_name, i.aggregate_type)
+  FROM log JOIN input i USING (event_id) ORDER BY i.ord
+)
+SELECT event_id, aggregate_sequence FROM log";
+
+async fn append_postgres(tx: &DatabaseTransaction, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+    let dialect = Dialect::Postgres;
+    let values = [
+        dialect.list(events.iter().map(|event| event.event_id)),
+        dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
+        dialect.list(events.iter().map(|event| event.aggregate_type.to_owned())),
+        dialect.list(events.iter().map(|event| event.aggregate_id.clone())),
+        dialect.list(events.iter().map(|event| event.lane_hash)),
+        dialect.list(events.iter().map(|event| event.event_type.to_owned())),
+        dialect.list(events.iter().map(|event| i32::from(event.schema_version))),
+        dialect.list(events.iter().map(|event| event.payload.clone())),
+        dialect.list(events.iter().map(|event| json!(event.headers))),
+        dialect.list(events.iter().map(|event| event.occurred_at)),
+        // Arrays of optional timestamps cannot be bound, so 0 stands for null.
+        dialect.list(events.iter().map(|event| event.available_at.map_or(0, |at| at.timestamp_micros()))),
+    ];
+    let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
+    for row in tx.query_all_raw(dialect.statement(APPEND, values)).await? {
+        sequences.insert(row.try_get("", "event_id")?, row.try_get("", "aggregate_sequence")?);
+    }
+    events.iter().map(|event| sequences.get(&event.event_id).copied().ok_or_else(|| event.missing_sequence())).collect()
+}
+
+/// The last assigned number, by sequence name and aggregate ID.
+type LastSequences = HashMap<(String, String), i64>;
+
+/// Locks the sequence rows on SQLite or MySQL and advances each by its number of events.
+async fn advance_sequences(
+    tx: &DatabaseTransaction,
+    dialect: Dialect,
     events: &[NewEvent],
-    mut last: std::collections::HashMap<(String, String), i64>,
-) -> Result<Vec<i64>, DbErr> {
+) -> Result<LastSequences, DbErr> {
+    const INSERT: &str = "INSERT INTO outbox_sequences (aggregate_type, aggregate_id, last_sequence)";
+
+    // MySQL has no `RETURNING`, but `LAST_INSERT_ID` returns the number of a single aggregate without another query.
+    if let (Dialect::MySql, [first, rest @ ..]) = (dialect, events)
+        && rest
+            .iter()
+            .all(|event| event.sequence_name == first.sequence_name && event.aggregate_id == first.aggregate_id)
+    {
+        let sql = format!(
+            "{INSERT} VALUES ($1, $2, LAST_INSERT_ID($3))
+             ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + $3)"
+        );
+        let count = i64::try_from(events.len()).unwrap_or(i64::MAX);
+        let values = [first.sequence_name.into(), (&first.aggregate_id).into(), count.into()];
+        let last = tx.execute_raw(dialect.statement(sql, values)).await?.last_insert_id();
+        return Ok(HashMap::from([(first.sequence_key(), last.cast_signed())]));
+    }
+
+    let keys = json_list(events.iter().map(|event| json!([event.sequence_name, event.aggregate_id])));
+    let sql = if dialect == Dialect::MySql {
+        let input = format!(
+            "JSON_TABLE($1, '$[*]' COLUMNS (aggregate_type varchar(64) {BINARY} PATH '$[0]',
+                                            aggregate_id varchar(255) {BINARY} PATH '$[1]'))"
+        );
+        let advance = format!(
+            "{INSERT} SELECT j.aggregate_type, j.aggregate_id, count(*) FROM {input} j
+             GROUP BY j.aggregate_type, j.aggregate_id ORDER BY j.aggregate_type, j.aggregate_id
+             ON DUPLICATE KEY UPDATE last_sequence = outbox_sequences.last_sequence + VALUES(last_sequence)"
+        );
+        tx.execute_raw(dialect.statement(advance, [keys.clone()])).await?;
+        format!(
+            "SELECT s.aggregate_type, s.aggregate_id, s.last_sequence FROM {input} j STRAIGHT_JOIN outbox_sequences s
+               ON s.aggregate_type = j.aggregate_type AND s.aggregate_id = j.aggregate_id"
+        )
+    } else {
+        // Without `WHERE`, SQLite would parse `ON` as part of a join.
+        format!(
+            "{INSERT} SELECT value ->> 0, value ->> 1, count(*) FROM json_each($1) WHERE true GROUP BY 1, 2
+             ON CONFLICT (aggregate_type, aggregate_id)
+             DO UPDATE SET last_sequence = last_sequence + excluded.last_sequence
+             RETURNING aggregate_type, aggregate_id, last_sequence"
+        )
+    };
+    let rows = tx.query_all_raw(dialect.statement(sql, [keys])).await?;
+    rows.iter().map(|row| Ok(((row.try_get_by(0)?, row.try_get_by(1)?), row.try_get_by(2)?))).collect()
+}
+
+/// Numbers the events backwards from each aggregate's last sequence number.
+fn assign_sequences(events: &[NewEvent], mut last: LastSequences) -> Result<Vec<i64>, DbErr> {
     let mut sequences = Vec::with_capacity(events.len());
     for event in events.iter().rev() {
-        let last = last
-            .get_mut(&(event.sequence_name.to_owned(), event.aggregate_id.clone()))
-            .ok_or_else(|| DbErr::Custom(format!("event {} was appended without a sequence", event.event_id)))?;
+        let last = last.get_mut(&event.sequence_key()).ok_or_else(|| event.missing_sequence())?;
         sequences.push(*last);
         *last -= 1;
     }
@@ -74,21 +253,81 @@ pub(crate) fn share_out(
     Ok(sequences)
 }
 
-/// As [`Dialect::of`], where the answer must be a [`DbErr`].
-pub(crate) fn dialect_of(db: &impl sea_orm::ConnectionTrait) -> Result<Dialect, DbErr> {
-    Dialect::of(db).map_err(|error| match error {
-        StoreError::Db(error) => error,
-        StoreError::Backend(backend) => DbErr::BackendNotSupported {
-            db: backend.as_str(),
-            ctx: "this build of outbox-runtime: switch on its feature",
-        },
-        other => DbErr::Custom(other.to_string()),
-    })
+async fn insert_log(
+    tx: &DatabaseTransaction,
+    dialect: Dialect,
+    events: &[NewEvent],
+    sequences: &[i64],
+) -> Result<(), DbErr> {
+    const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
+        payload, headers, occurred_at";
+    let sql = if dialect == Dialect::MySql {
+        format!(
+            "INSERT INTO outbox_events ({COLUMNS})
+             SELECT {COLUMNS} FROM JSON_TABLE($1, '$[*]' COLUMNS (
+               ord FOR ORDINALITY, event_id {UUID} PATH '$[0]', aggregate_type varchar(64) {BINARY} PATH '$[1]',
+               aggregate_id varchar(255) {BINARY} PATH '$[2]', aggregate_sequence bigint PATH '$[3]',
+               event_type varchar(128) {BINARY} PATH '$[4]', schema_version int PATH '$[5]',
+               payload longtext CHARACTER SET utf8mb4 PATH '$[6]', headers longtext CHARACTER SET utf8mb4 PATH '$[7]',
+               occurred_at datetime(6) PATH '$[8]')) j
+             ORDER BY ord"
+        )
+    } else {
+        format!(
+            "INSERT INTO outbox_events ({COLUMNS})
+             SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6,
+                    value ->> 7, value ->> 8
+             FROM json_each($1)"
+        )
+    };
+    let rows = json_list(events.iter().zip(sequences).map(|(event, sequence)| {
+        json!([
+            event.event_id,
+            event.aggregate_type,
+            event.aggregate_id,
+            sequence,
+            event.event_type,
+            event.schema_version,
+            event.payload.to_string(),
+            json!(event.headers).to_string(),
+            json_timestamp(dialect, event.occurred_at),
+        ])
+    }));
+    tx.execute_raw(dialect.statement(sql, [rows])).await.map(drop)
 }
 
-/// Whether this event was stored and committed.
-pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let statement = dialect.statement(dialect.texts().event_exists, [dialect.uuid(event_id)]);
-    Ok(autocommit::query_one(db, &statement).await?.is_some())
+async fn insert_pending(tx: &DatabaseTransaction, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
+    const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)";
+    let sql = if dialect == Dialect::MySql {
+        format!(
+            "{INSERT} SELECT j.lane_hash % m.lanes, j.event_id, j.available_at, j.sequence_name
+             FROM JSON_TABLE($1, '$[*]' COLUMNS (
+               ord FOR ORDINALITY, event_id {UUID} PATH '$[0]', lane_hash bigint PATH '$[1]',
+               available_at datetime(6) PATH '$[2]', sequence_name varchar(64) {BINARY} PATH '$[3]')) j
+             CROSS JOIN outbox_meta m ORDER BY j.ord"
+        )
+    } else {
+        format!(
+            "{INSERT} SELECT (value ->> 1) % (SELECT lanes FROM outbox_meta), value ->> 0, value ->> 2, value ->> 3
+             FROM json_each($1) ORDER BY key"
+        )
+    };
+    let rows = json_list(events.iter().map(|event| {
+        let former_name = (event.sequence_name != event.aggregate_type).then_some(event.sequence_name);
+        json!([event.event_id, event.lane_hash, event.available_at.map(|at| json_timestamp(dialect, at)), former_name])
+    }));
+    let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
+    if dialect == Dialect::MySql && inserted != events.len() as u64 {
+        return Err(DbErr::Custom("outbox_meta is empty: run the migrations of outbox_runtime".into()));
+    }
+    Ok(())
+}
+
+/// Encodes a timestamp inside a JSON parameter. MySQL's range ends with the year 9999.
+fn json_timestamp(dialect: Dialect, at: DateTime<Utc>) -> serde_json::Value {
+    match dialect {
+        Dialect::MySql if at.year() > 9999 => "9999-12-31 23:59:59".into(),
+        Dialect::MySql => at.format("%Y-%m-%d %H:%M:%S%.6f").to_string().into(),
+        _ => at.timestamp_micros().into(),
+    }
 }

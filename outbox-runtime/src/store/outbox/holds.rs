@@ -1,41 +1,66 @@
-//! Aggregates whose head was not taken: the head is tried again later, and what follows it waits.
+//! Holds: aggregates whose next event, the *head*, cannot be published yet.
 //!
-//! Only the owner of the lane writes here, one operation after the other; each locks the lane's row first and does
-//! nothing if its fence has moved. Repair verbs change no more than a hold's state and time, by which the owner sees them.
+//! The head and the events that it blocks are flagged (`outbox_pending.held`), which hides them from scans. Only the
+//! lane's owner creates and releases holds, one operation at a time and under a lock on the lane.
+//!
+//! Every repair changes the hold's `retry_at`, which therefore serves as its version. The relay remembers the version
+//! that it read with a head, so that the result of publishing an outdated payload never overwrites a repair.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, IsolationLevel, QueryResult, TransactionOptions};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbErr, QueryResult, Statement};
 use uuid::Uuid;
 
 use super::{
-    lanes::Lease,
-    pending::{PendingRow, pending_row},
+    completion::LeasedEvent,
+    lanes::{Lease, lock_owned},
+    pending::{BLOCKS, MYSQL_NAMES, PendingRow, SAME_AGGREGATE, WITH_NAMES, pending_row},
+    repair::{self, Repair, SKIP_MARKER_VERSION},
 };
 use crate::{
-    db::{StoreError, TxError, autocommit, begin, plans},
+    db::{
+        Dialect, StoreError, TxError, autocommit, begin,
+        dialect::{millis, mysql::uuid_table},
+        plans, read_committed,
+    },
     fault::{FaultPoint, reach},
-    store::dialect::{Dialect, millis},
 };
 
-/// What a hold waits for.
+/// Identifies a sequence of events that must be published in order. Renaming an aggregate does not change its key.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct OrderingKey {
+    pub(crate) lane: i16,
+    /// The aggregate's original name.
+    pub(crate) name: Arc<str>,
+    pub(crate) aggregate_id: Arc<str>,
+}
+
+impl OrderingKey {
+    pub(crate) fn new(lane: i16, name: &str, aggregate_id: &str) -> Self {
+        Self { lane, name: name.into(), aggregate_id: aggregate_id.into() }
+    }
+
+    /// Returns parameters `$1` and `$2`, the primary key of `outbox_holds`.
+    fn values(&self) -> std::array::IntoIter<sea_orm::Value, 2> {
+        [(&*self.name).into(), (&*self.aggregate_id).into()].into_iter()
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoldState {
-    /// Its head was rejected and is tried again.
+    /// Publishing the head failed and will be retried.
     Retrying,
-    /// Its head is not to be published before its time.
+    /// The head has a publication time in the future.
     Scheduled,
-    /// Its head was rejected often enough, or for good: waits for a repair.
+    /// The head needs a repair.
     Quarantined,
-    /// Its head was published: what followed it is let go, in sequence.
+    /// The head was published, and the blocked events are being unflagged in sequence order.
     Releasing,
 }
 
 impl HoldState {
-    const ALL: [Self; 4] = [Self::Retrying, Self::Scheduled, Self::Quarantined, Self::Releasing];
-
-    pub(crate) fn as_str(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Retrying => "retrying",
             Self::Scheduled => "scheduled",
@@ -44,284 +69,508 @@ impl HoldState {
         }
     }
 
-    fn parse(text: &str) -> Result<Self, StoreError> {
-        let known = Self::ALL.into_iter().find(|state| state.as_str() == text);
-        known.ok_or_else(|| StoreError::Corrupt { table: "outbox_holds", found: format!("state = {text}") })
+    fn from_row(row: &QueryResult) -> Result<Self, StoreError> {
+        let text: String = row.try_get("", "state")?;
+        [Self::Retrying, Self::Scheduled, Self::Quarantined, Self::Releasing]
+            .into_iter()
+            .find(|state| state.as_str() == text)
+            .ok_or_else(|| StoreError::Corrupt { table: "outbox_holds", found: format!("state = {text}") })
     }
 }
 
-/// A hold to be written.
+/// The head of a hold, as the relay read it.
 #[derive(Clone, Debug)]
-pub(crate) struct Hold {
-    /// The name that the aggregate's sequence is counted under.
-    pub(crate) name: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) lane: i16,
+pub(crate) struct Head {
+    pub(crate) key: OrderingKey,
+    pub(crate) lease: Lease,
     pub(crate) event_id: Uuid,
+    /// The hold's version at that time, or `None` if the event had no hold that could be repaired.
+    pub(crate) version: Option<DateTime<Utc>>,
+}
+
+/// A hold to insert or replace.
+#[derive(Clone, Debug)]
+pub(crate) struct NewHold {
+    pub(crate) head: Head,
     pub(crate) sequence: i64,
     pub(crate) state: HoldState,
     pub(crate) attempts: u32,
-    /// `None`: when the event itself says, or never.
+    /// The time until the hold is due. A scheduled hold stores its event's `available_at` instead.
     pub(crate) retry_after: Option<Duration>,
     pub(crate) error: Option<String>,
-    /// The relay replaces the event by a marker: why.
-    pub(crate) skip: Option<serde_json::Value>,
-    /// The time of the hold that stood there when its head was sent: with another it was repaired since, and stays.
-    pub(crate) seen: Option<DateTime<Utc>>,
+    /// The payload of a skip marker to publish in place of the head.
+    pub(crate) skip_marker: Option<serde_json::Value>,
+    /// The events to flag: the head and its successors in the relay's buffer.
+    pub(crate) events: Vec<Uuid>,
 }
 
-/// A head that the broker has taken.
-#[derive(Clone, Debug)]
-pub(crate) struct TakenHead {
-    pub(crate) name: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) event_id: Uuid,
-    /// As [`Hold::seen`].
-    pub(crate) seen: DateTime<Utc>,
+impl NewHold {
+    /// Returns whether a stored hold of another version could result from an earlier write of this hold whose reply
+    /// was lost. Otherwise it results from a repair, which never leaves a hold quarantined.
+    pub(crate) fn matches_earlier_write(&self, stored: HoldState) -> bool {
+        stored == self.state && (self.head.version.is_none() || stored == HoldState::Quarantined)
+    }
 }
 
-/// What became of holds that were to be written.
+/// The result of [`write`].
 #[derive(Debug, Default)]
-pub(crate) struct Written {
-    /// Lanes whose lease still stood.
-    pub(crate) lanes: Vec<i16>,
-    /// Heads that were repaired meanwhile: their holds stand as the repair has left them.
+pub(crate) struct WriteResult {
+    /// The lanes that the relay still owns.
+    pub(crate) owned: Vec<i16>,
+    /// The heads whose holds were left unchanged because of a repair.
     pub(crate) repaired: Vec<Uuid>,
 }
 
-/// A hold whose time has come.
+/// A hold whose `retry_at` has passed.
 #[derive(Debug)]
 pub(crate) struct DueHold {
-    pub(crate) name: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) lane: i16,
-    pub(crate) attempts: u32,
+    pub(crate) key: OrderingKey,
     pub(crate) event_id: Uuid,
+    pub(crate) state: HoldState,
+    pub(crate) attempts: u32,
     pub(crate) retry_at: DateTime<Utc>,
-    /// Repairs may change it.
-    pub(crate) is_repairable: bool,
-    /// The head to be sent again. `None`: it was published, so what follows it can go.
+    /// The head's row, or `None` if it was completed and the hold can be released.
     pub(crate) head: Option<PendingRow>,
 }
 
-/// How far a release has come.
+/// The result of [`release`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Released {
-    /// The lane is not ours any more.
-    Lost,
-    /// There are more events to let go.
-    More,
-    /// The hold is gone, or its head is pending again.
+pub(crate) enum ReleaseProgress {
+    LeaseLost,
+    /// Flagged events remain.
+    Partial,
+    /// The hold was deleted, or has a new head.
     Done,
 }
 
-/// Writes holds and flags their heads and `followers`, lane by lane only where the lease still stands; those lanes.
+/// Writes `holds` and flags their events and the `blocked` ones, in the lanes that `relay` still owns.
 ///
-/// A hold is written only where its head's pending row still exists, a follower is flagged only where a hold does.
+/// A hold is only written if its head is pending, and an event is only flagged if a hold blocks it.
 pub(crate) async fn write(
     db: &DatabaseConnection,
     relay: &str,
-    leases: &[Lease],
-    holds: &[Hold],
-    followers: &[(i16, Uuid)],
-) -> Result<Written, StoreError> {
+    holds: &[&NewHold],
+    blocked: &[LeasedEvent],
+) -> Result<WriteResult, StoreError> {
     let dialect = Dialect::of(db)?;
-    let tx = begin(db, read_committed(dialect)).await?;
-    let held = lock(&tx, dialect, relay, leases).await?;
-    let mut repaired = Vec::new();
-    let mut flagged: Vec<Uuid> = followers.iter().filter(|(lane, _)| held.contains(lane)).map(|(_, id)| *id).collect();
-    let (scheduled, others): (Vec<&Hold>, Vec<&Hold>) =
-        holds.iter().filter(|hold| held.contains(&hold.lane)).partition(|hold| hold.state == HoldState::Scheduled);
-    if !scheduled.is_empty() {
-        let heads: Vec<Uuid> = scheduled.iter().map(|hold| hold.event_id).collect();
-        plans::execute(&tx, dialect.statement(dialect.schedule(), [dialect.uuids(&heads)])).await?;
-        flagged.extend(heads);
-    }
-    for hold in others {
-        if let Some((changed, state)) = standing(&tx, dialect, hold).await?
-            && hold.seen != Some(changed)
-        {
-            // It may be our own: written before, and the answer was lost. A repair may have changed it since, but puts nothing into
-            // quarantine.
-            let is_ours = hold.seen.is_none() || hold.state == HoldState::Quarantined;
-            if !is_ours || state != hold.state.as_str() {
-                repaired.push(hold.event_id);
-            }
+    let leases: BTreeSet<_> =
+        holds.iter().map(|hold| hold.head.lease).chain(blocked.iter().map(|event| event.lease)).collect();
+    let tx = begin(db, read_committed(db)).await?;
+    let owned = lock_owned(&tx, relay, &Vec::from_iter(leases)).await?;
+    let mut flagged: Vec<_> =
+        blocked.iter().filter(|event| owned.contains(&event.lease.lane)).map(|event| event.event_id).collect();
+    let (mut scheduled, mut repaired) = (Vec::new(), Vec::new());
+    for hold in holds {
+        if !owned.contains(&hold.head.lease.lane) {
             continue;
         }
-        if let Some(marker) = &hold.skip {
-            repair(
-                &tx,
-                dialect,
-                hold.event_id,
-                "skip",
-                marker,
-                SKIP_MARKER_VERSION,
-                relay,
-                hold.error.as_deref().unwrap_or(""),
-            )
-            .await?;
+        flagged.extend(&hold.events);
+        if hold.state == HoldState::Scheduled {
+            scheduled.push(hold.head.event_id);
+        } else if let Some(stored) = state_if_changed(&tx, dialect, &hold.head).await? {
+            if !hold.matches_earlier_write(stored) {
+                repaired.push(hold.head.event_id);
+            }
+        } else {
+            write_failure(&tx, dialect, relay, hold).await?;
         }
-        let values = [
-            (&hold.name).into(),
-            (&hold.aggregate_id).into(),
-            hold.lane.into(),
-            dialect.uuid(hold.event_id),
-            hold.sequence.into(),
-            hold.state.as_str().into(),
-            i32::try_from(hold.attempts).unwrap_or(i32::MAX).into(),
-            hold.retry_after.map(millis).into(),
-            hold.error.clone().into(),
-        ];
-        plans::execute(&tx, dialect.statement(dialect.texts().hold, values)).await?;
-        flagged.push(hold.event_id);
+    }
+    if !scheduled.is_empty() {
+        plans::execute(&tx, schedule(dialect, &scheduled)).await?;
     }
     if !flagged.is_empty() {
-        plans::execute(&tx, dialect.statement(dialect.texts().flag, [dialect.uuids(&flagged)])).await?;
+        plans::execute(&tx, flag(dialect, &flagged)).await?;
     }
     reach(FaultPoint::DuringHold).await?;
     tx.commit().await.map_err(TxError::Commit)?;
     reach(FaultPoint::AfterHold).await?;
-    Ok(Written { lanes: held, repaired })
+    Ok(WriteResult { owned, repaired })
 }
 
-/// When the hold with this head was last changed, and its state, locked until the transaction ends.
-async fn standing(
-    tx: &impl ConnectionTrait,
+/// Locks the hold of `head`, and returns its state if its version differs from the one that the relay read.
+async fn state_if_changed(
+    tx: &DatabaseTransaction,
     dialect: Dialect,
-    hold: &Hold,
-) -> Result<Option<(DateTime<Utc>, String)>, DbErr> {
-    let values = [(&hold.name).into(), (&hold.aggregate_id).into(), dialect.uuid(hold.event_id)];
-    let row = tx.query_one_raw(dialect.statement(dialect.heads().standing, values)).await?;
-    row.map(|row| Ok((dialect.get_timestamp(&row, "retry_at")?, row.try_get("", "state")?))).transpose()
+    head: &Head,
+) -> Result<Option<HoldState>, StoreError> {
+    let sql = format!(
+        "SELECT COALESCE(retry_at, since) AS version, state FROM outbox_holds
+         WHERE aggregate_type = $1 AND aggregate_id = $2 AND event_id = $3 AND state <> 'scheduled' {}",
+        dialect.for_update()
+    );
+    match tx.query_one_raw(dialect.statement(sql, head.key.values().chain([dialect.uuid(head.event_id)]))).await? {
+        Some(row) if head.version != Some(dialect.get_timestamp(&row, "version")?) => {
+            HoldState::from_row(&row).map(Some)
+        }
+        _ => Ok(None),
+    }
 }
 
-/// Says of a hold that its head was published, so that it cannot be repaired any more. `false`: it was repaired before.
-pub(crate) async fn settle(db: &DatabaseConnection, head: &TakenHead) -> Result<bool, StoreError> {
+async fn write_failure(tx: &DatabaseTransaction, dialect: Dialect, relay: &str, hold: &NewHold) -> Result<(), DbErr> {
+    let Head { ref key, event_id, .. } = hold.head;
+    if let Some(payload) = &hold.skip_marker {
+        let reason = hold.error.as_deref().unwrap_or_default();
+        let skip =
+            Repair { event_id, kind: "skip", payload, schema_version: SKIP_MARKER_VERSION, actor: relay, reason };
+        repair::record(tx, dialect, &skip).await?;
+    }
+    let (now, delay) = (dialect.now(), dialect.interval("$8"));
+    let select = format!(
+        "SELECT $1, $2, $3, p.event_id, $5, $6, $7, {now} + {delay}, $9
+         FROM outbox_pending p WHERE p.event_id = $4 AND p.lane = $3"
+    );
+    let values = key.values().chain([
+        key.lane.into(),
+        dialect.uuid(event_id),
+        hold.sequence.into(),
+        hold.state.as_str().into(),
+        i32::try_from(hold.attempts).unwrap_or(i32::MAX).into(),
+        hold.retry_after.map(millis).into(),
+        hold.error.clone().into(),
+    ]);
+    plans::execute(tx, dialect.statement(upsert(dialect, &select), values)).await.map(drop)
+}
+
+/// Holds any number of scheduled events in one statement, so that a burst of them does not delay their lanes.
+fn schedule(dialect: Dialect, heads: &[Uuid]) -> Statement {
+    let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let select = format!(
+        "SELECT COALESCE(p.sequence_name, e.aggregate_type), e.aggregate_id, p.lane, p.event_id, e.aggregate_sequence,
+                'scheduled', 0, p.available_at, NULL
+         FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
+         {join} outbox_events e ON e.event_id = p.event_id WHERE true"
+    );
+    dialect.statement(upsert(dialect, &select), [dialect.uuids(heads)])
+}
+
+/// Inserts or replaces the holds that `select` yields.
+fn upsert(dialect: Dialect, select: &str) -> String {
+    const COLUMNS: [&str; 7] =
+        ["lane", "event_id", "aggregate_sequence", "state", "attempt_count", "retry_at", "last_error"];
+    let columns = COLUMNS.join(", ");
+    let assignments = COLUMNS.map(|column| format!("{column} = {}", dialect.excluded(column))).join(", ");
+    let on_conflict = dialect.upsert("aggregate_type, aggregate_id", &[]);
+    let (now, new_head, new_state) = (dialect.now(), dialect.excluded("event_id"), dialect.excluded("state"));
+    // A scheduled event that fails has been stuck since it became due. `since` comes first because on MySQL an
+    // assignment sees the preceding ones.
+    format!(
+        "INSERT INTO outbox_holds (aggregate_type, aggregate_id, {columns}) {select} {on_conflict}
+         since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now}
+                      WHEN outbox_holds.state = 'scheduled' AND {new_state} <> 'scheduled' THEN outbox_holds.retry_at
+                      ELSE outbox_holds.since END,
+         released_through = NULL, {assignments}"
+    )
+}
+
+fn flag(dialect: Dialect, ids: &[Uuid]) -> Statement {
+    let sql = if dialect == Dialect::MySql {
+        format!(
+            "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id
+             STRAIGHT_JOIN outbox_events e FORCE INDEX (PRIMARY) ON e.event_id = p.event_id
+             STRAIGHT_JOIN outbox_holds h FORCE INDEX (PRIMARY) ON {SAME_AGGREGATE}
+             SET p.held = 1 WHERE p.held = 0 AND {BLOCKS}",
+            uuid_table("$1")
+        )
+    } else {
+        format!(
+            "UPDATE outbox_pending AS p SET held = true WHERE NOT held AND {} AND EXISTS (
+               SELECT 1 FROM outbox_events e JOIN outbox_holds h ON {SAME_AGGREGATE}
+               WHERE e.event_id = p.event_id AND {BLOCKS})",
+            dialect.in_list("p.event_id", "$1")
+        )
+    };
+    dialect.statement(sql, [dialect.uuids(ids)])
+}
+
+/// Records that `head` was published, after which repairs are rejected. Returns `false` if a repair came first.
+pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool, StoreError> {
     let dialect = Dialect::of(db)?;
+    let (with, from) = match dialect {
+        Dialect::Postgres => {
+            ("WITH settings AS MATERIALIZED (SELECT set_config('lock_timeout', '3s', true)) ", "FROM settings")
+        }
+        Dialect::MySql | Dialect::Sqlite => ("", ""),
+    };
+    let sql = format!(
+        "{with}UPDATE outbox_holds SET state = 'releasing', released_through = aggregate_sequence, retry_at = {} {from}
+         WHERE aggregate_type = $1 AND aggregate_id = $2 AND event_id = $3 AND retry_at = $4
+           AND state IN ('retrying', 'releasing')",
+        dialect.now()
+    );
     let values =
-        [(&head.name).into(), (&head.aggregate_id).into(), dialect.uuid(head.event_id), dialect.instant(head.seen)];
-    Ok(autocommit::execute(db, &dialect.statement(dialect.heads().settle, values)).await? > 0)
+        head.key.values().chain([dialect.uuid(head.event_id), dialect.timestamp(head.version.unwrap_or_default())]);
+    Ok(autocommit::execute(db, &dialect.statement(sql, values)).await? > 0)
 }
 
-/// Holds of these lanes whose time has come, at most `most`, in the order of their times and heads, behind `after`.
+/// Returns up to `limit` due holds in the lanes of `leases`, ordered by `(retry_at, event_id)` and following `after`.
 pub(crate) async fn due(
     db: &DatabaseConnection,
-    lanes: &[i16],
-    most: usize,
+    leases: &[Lease],
+    limit: usize,
     after: Option<(DateTime<Utc>, Uuid)>,
 ) -> Result<Vec<DueHold>, StoreError> {
     let dialect = Dialect::of(db)?;
+    let (holds, range, integer) = if dialect == Dialect::MySql {
+        (
+            "JSON_TABLE($1, '$[*]' COLUMNS (lane smallint PATH '$')) l STRAIGHT_JOIN outbox_holds h ON h.lane = l.lane",
+            "h.retry_at >= $3 AND (h.retry_at > $3 OR h.event_id > $4)".into(),
+            "SIGNED",
+        )
+    } else {
+        ("outbox_holds h", dialect.in_list("h.lane", "$1") + " AND (h.retry_at, h.event_id) > ($3, $4)", "bigint")
+    };
+    // The leading columns are those of a scan. They fall back to the hold's, so that an event that is missing from
+    // the log can still be skipped.
+    let sql = format!(
+        "SELECT h.lane, COALESCE(p.position, 0), h.event_id, COALESCE(e.aggregate_type, h.aggregate_type),
+           CASE WHEN r.kind = 'skip' THEN h.aggregate_id ELSE e.aggregate_id END, h.aggregate_sequence,
+           CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+           COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}'),
+           COALESCE(e.occurred_at, h.since), p.sequence_name, false, CAST(NULL AS {integer}),
+           h.aggregate_type AS hold_name, h.aggregate_id AS hold_id, h.state, h.attempt_count, h.retry_at,
+           p.event_id IS NOT NULL AS is_pending
+         FROM {holds} LEFT JOIN outbox_pending p ON p.event_id = h.event_id
+         LEFT JOIN outbox_events e ON e.event_id = h.event_id
+         LEFT JOIN outbox_repairs r ON r.event_id = h.event_id
+         WHERE {range} AND h.retry_at <= {} AND h.state <> 'quarantined'
+         ORDER BY h.retry_at, h.event_id LIMIT $2",
+        dialect.now()
+    );
     let (time, event_id) = after.unwrap_or_default();
-    let most = i64::try_from(most).unwrap_or(i64::MAX);
-    let values = [dialect.lanes(lanes), most.into(), dialect.instant(time), dialect.uuid(event_id)];
-    let statement = dialect.statement(dialect.heads().due, values);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| due_hold(dialect, row)).collect()
+    let lanes = dialect.list(leases.iter().map(|lease| lease.lane));
+    let values =
+        [lanes, i64::try_from(limit).unwrap_or(i64::MAX).into(), dialect.timestamp(time), dialect.uuid(event_id)];
+    let decode = |row: &QueryResult| {
+        let (name, id): (String, String) = (row.try_get("", "hold_name")?, row.try_get("", "hold_id")?);
+        Ok(DueHold {
+            key: OrderingKey::new(row.try_get_by_index(0)?, &name, &id),
+            event_id: dialect.get_uuid(row, 2)?,
+            state: HoldState::from_row(row)?,
+            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
+            retry_at: dialect.get_timestamp(row, "retry_at")?,
+            head: row.try_get::<bool>("", "is_pending")?.then(|| pending_row(dialect, row)).transpose()?,
+        })
+    };
+    autocommit::query_all(db, || dialect.statement(&sql, values.clone())).await?.iter().map(decode).collect()
 }
 
-/// Lets up to `most` of the events go that wait behind a published head; the last step ends the hold.
+/// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.
+const RELEASE_BATCH: i64 = 1_000;
+
+/// The condition that `h` is the hold of `$1` and `$2`, and is being released.
+const RELEASING: &str = "h.aggregate_type = $1 AND h.aggregate_id = $2 AND h.state = 'releasing'";
+
+/// The condition that event `e`, stored under one of `names`, follows those that `h` has released.
+const UNRELEASED: &str =
+    "e.aggregate_type = names.name AND e.aggregate_id = h.aggregate_id AND e.aggregate_sequence > h.released_through";
+
+/// The condition that `p` is the flagged pending row of `e`, in sequence `$1`.
+const FLAGGED: &str = "p.event_id = e.event_id AND p.held AND COALESCE(p.sequence_name, e.aggregate_type) = $1";
+
+/// Unflags the next batch of events after a completed head, and deletes the hold if none remain.
 pub(crate) async fn release(
     db: &DatabaseConnection,
     relay: &str,
     lease: Lease,
-    (name, aggregate_id): (&str, &str),
-    most: i64,
-) -> Result<Released, StoreError> {
+    key: &OrderingKey,
+) -> Result<ReleaseProgress, StoreError> {
     let dialect = Dialect::of(db)?;
-    let texts = dialect.texts();
-    let tx = begin(db, read_committed(dialect)).await?;
-    if lock(&tx, dialect, relay, &[lease]).await?.is_empty() {
+    let tx = begin(db, read_committed(db)).await?;
+    if lock_owned(&tx, relay, &[lease]).await?.is_empty() {
         tx.rollback().await?;
-        return Ok(Released::Lost);
+        return Ok(ReleaseProgress::LeaseLost);
     }
-    let key = || [name.into(), aggregate_id.into()];
-    if tx.query_one_raw(dialect.statement(dialect.heads().is_pending, key())).await?.is_some() {
-        // The next of its aggregate is held already: whoever asks for this has heard late of the last one.
+    // A retried release may find that a later event has become the head. Only the hold keeps that event visible.
+    let head_is_pending = "SELECT 1 FROM outbox_holds h JOIN outbox_pending p ON p.event_id = h.event_id
+        WHERE h.aggregate_type = $1 AND h.aggregate_id = $2";
+    if tx.query_one_raw(dialect.statement(head_is_pending, key.values())).await?.is_some() {
         tx.rollback().await?;
-        return Ok(Released::Done);
+        return Ok(ReleaseProgress::Done);
     }
-    let chunk = || [name.into(), aggregate_id.into(), most.into()];
-    tx.execute_raw(dialect.statement(texts.begin_release, key())).await?;
-    dialect.unflag(&tx, chunk().into()).await?;
-    let goes_on = tx.execute_raw(dialect.statement(texts.advance_release, chunk())).await?.rows_affected() > 0;
-    let ended = dialect.end_release(&tx, key().into()).await?;
+    let start = format!(
+        "UPDATE outbox_holds SET state = 'releasing', released_through = aggregate_sequence, retry_at = {}
+         WHERE aggregate_type = $1 AND aggregate_id = $2 AND state IN ('retrying', 'scheduled')
+           AND NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = outbox_holds.event_id)",
+        dialect.now()
+    );
+    tx.execute_raw(dialect.statement(start, key.values())).await?;
+    let values = || key.values().chain([RELEASE_BATCH.into()]);
+    unflag(&tx, dialect, dialect.statement(next_batch(dialect), values())).await?;
+    let advance = format!("UPDATE outbox_holds AS h SET released_through = released_through + $3 WHERE {RELEASING}");
+    let advanced = tx.execute_raw(dialect.statement(advance, values())).await?.rows_affected() > 0;
+    let deleted = delete_if_released(&tx, dialect, key).await?;
     reach(FaultPoint::DuringRelease).await?;
     tx.commit().await.map_err(TxError::Commit)?;
-    Ok(if goes_on && !ended { Released::More } else { Released::Done })
+    Ok(if advanced && !deleted { ReleaseProgress::Partial } else { ReleaseProgress::Done })
 }
 
-/// Frees flagged rows of these lanes that no hold stands for, which only a hand in the tables can leave; their number.
+/// Returns the [`unflag`] statement for the next `$3` events. Sequences have no gaps, so these form a range.
+fn next_batch(dialect: Dialect) -> String {
+    const IN_BATCH: &str = "e.aggregate_sequence <= h.released_through + $3";
+    match dialect {
+        // The array and `LATERAL` stop the planner from scanning the whole queue for each batch.
+        Dialect::Postgres => format!(
+            "{WITH_NAMES} UPDATE outbox_pending p SET held = false WHERE held AND event_id = ANY (ARRAY(
+               SELECT batch.event_id FROM outbox_holds h CROSS JOIN names CROSS JOIN LATERAL (
+                 SELECT e.event_id FROM outbox_events e WHERE {UNRELEASED} AND {IN_BATCH}
+                 ORDER BY e.aggregate_sequence LIMIT $3) batch
+               WHERE {RELEASING}))
+             AND COALESCE(sequence_name,
+                          (SELECT e.aggregate_type FROM outbox_events e WHERE e.event_id = p.event_id)) = $1"
+        ),
+        Dialect::MySql => format!("{} AND {IN_BATCH}", select_flagged(dialect)),
+        Dialect::Sqlite => format!(
+            "UPDATE outbox_pending SET held = false WHERE event_id IN ({} AND {IN_BATCH})",
+            select_flagged(dialect)
+        ),
+    }
+}
+
+/// Returns a query, for MySQL or SQLite, for the events that a hold has yet to release.
+fn select_flagged(dialect: Dialect) -> String {
+    let (with, names) = if dialect == Dialect::MySql { ("", MYSQL_NAMES) } else { (WITH_NAMES, "names") };
+    let join = dialect.ordered_join();
+    format!(
+        "{with} SELECT p.event_id FROM outbox_holds h {join} {names} {join} outbox_events e ON {UNRELEASED}
+         {join} outbox_pending p ON {FLAGGED} WHERE {RELEASING}"
+    )
+}
+
+/// Deletes the hold unless it has flagged events left. Returns whether it was deleted.
+async fn delete_if_released(tx: &DatabaseTransaction, dialect: Dialect, key: &OrderingKey) -> Result<bool, DbErr> {
+    let sql = if dialect == Dialect::Postgres {
+        format!(
+            "{WITH_NAMES} DELETE FROM outbox_holds h WHERE {RELEASING} AND NOT EXISTS (
+               SELECT 1 FROM names CROSS JOIN LATERAL (
+                 SELECT 1 FROM outbox_events e
+                 CROSS JOIN LATERAL (SELECT 1 FROM outbox_pending p WHERE {FLAGGED} OFFSET 0) flagged
+                 WHERE {UNRELEASED} ORDER BY e.aggregate_sequence LIMIT 1) first)"
+        )
+    } else if tx.query_one_raw(dialect.statement(select_flagged(dialect) + " LIMIT 1", key.values())).await?.is_some() {
+        return Ok(false);
+    } else {
+        "DELETE FROM outbox_holds WHERE aggregate_type = $1 AND aggregate_id = $2 AND state = 'releasing'".into()
+    };
+    Ok(plans::execute(tx, dialect.statement(sql, key.values())).await?.rows_affected() > 0)
+}
+
+/// Unflags rows that have no hold, which only manual changes can cause. Returns their number.
 pub(crate) async fn sweep(db: &DatabaseConnection, relay: &str, leases: &[Lease]) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let tx = begin(db, read_committed(dialect)).await?;
-    let held = lock(&tx, dialect, relay, leases).await?;
-    let freed = dialect.sweep(&tx, vec![dialect.lanes(&held)]).await?;
+    let is_orphaned = format!(
+        "NOT EXISTS (SELECT 1 FROM outbox_events e {} outbox_holds h ON {SAME_AGGREGATE}
+                     WHERE e.event_id = p.event_id)",
+        dialect.ordered_join()
+    );
+    let sql = if dialect == Dialect::MySql {
+        format!(
+            "SELECT p.event_id FROM JSON_TABLE($1, '$[*]' COLUMNS (lane smallint PATH '$')) l
+             STRAIGHT_JOIN outbox_pending p ON p.lane = l.lane AND p.held = 1 WHERE {is_orphaned}"
+        )
+    } else {
+        let in_lanes = dialect.in_list("lane", "$1");
+        format!("UPDATE outbox_pending AS p SET held = false WHERE held AND {in_lanes} AND {is_orphaned}")
+    };
+    let tx = begin(db, read_committed(db)).await?;
+    let owned = lock_owned(&tx, relay, leases).await?;
+    let unflagged = unflag(&tx, dialect, dialect.statement(sql, [dialect.list(owned)])).await?;
     tx.commit().await.map_err(TxError::Commit)?;
-    Ok(freed)
+    Ok(unflagged)
 }
 
-/// Puts a repaired payload over the event's own, which stays in the log, and notes who did so for good.
-#[expect(clippy::too_many_arguments, reason = "the columns of one row")]
-pub(crate) async fn repair(
-    tx: &impl ConnectionTrait,
-    dialect: Dialect,
-    event_id: Uuid,
-    kind: &'static str,
-    payload: &serde_json::Value,
-    schema_version: u16,
-    who: &str,
-    why: &str,
-) -> Result<(), DbErr> {
-    let values = [
-        dialect.uuid(event_id),
-        kind.into(),
-        payload.clone().into(),
-        i32::from(schema_version).into(),
-        who.into(),
-        why.into(),
-    ];
-    tx.execute_raw(dialect.statement(dialect.repairs().lay_over, values)).await?;
-    let note = [dialect.uuid(Uuid::now_v7()), dialect.uuid(event_id), kind.into(), who.into(), why.into()];
-    tx.execute_raw(dialect.statement(dialect.repairs().note, note)).await.map(drop)
+/// Runs an update that unflags rows, and returns their number.
+///
+/// On MySQL, `statement` selects the IDs instead. An update there waits for every locked row that it examines, such as
+/// an uncommitted append. The selection stays valid because only the lane's owner changes flags.
+async fn unflag(tx: &DatabaseTransaction, dialect: Dialect, mut statement: Statement) -> Result<u64, DbErr> {
+    if dialect == Dialect::MySql {
+        let rows = tx.query_all_raw(statement).await?;
+        let ids = rows.iter().map(|row| dialect.get_uuid(row, 0)).collect::<Result<Vec<_>, _>>()?;
+        if ids.is_empty() {
+            return Ok(0);
+        }
+        let sql = format!(
+            "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id
+             SET p.held = 0",
+            uuid_table("$1")
+        );
+        statement = dialect.statement(sql, [dialect.uuids(&ids)]);
+    }
+    Ok(plans::execute(tx, statement).await?.rows_affected())
 }
 
-/// The version of the marker that stands for a skipped event.
-pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
+/// Repeats operations as a relay does after a lost reply.
+#[cfg(all(test, feature = "sqlite"))]
+mod tests {
+    use sea_orm::Database;
+    use sea_orm_migration::SchemaManager;
 
-/// Later statements of a transaction must see what was committed before the lane was locked.
-pub(crate) fn read_committed(dialect: Dialect) -> TransactionOptions {
-    let isolation_level = dialect.has_isolation_levels().then_some(IsolationLevel::ReadCommitted);
-    TransactionOptions { isolation_level, ..TransactionOptions::default() }
-}
+    use super::*;
+    use crate::{
+        event::BoxError,
+        store::{outbox::completion::complete, outbox_migrations},
+    };
 
-/// Locks the lane rows against claims until the transaction ends; the lanes whose lease still stands.
-async fn lock(
-    tx: &impl ConnectionTrait,
-    dialect: Dialect,
-    relay: &str,
-    leases: &[Lease],
-) -> Result<Vec<i16>, StoreError> {
-    let [lanes, fences] = dialect.leases(leases);
-    let rows = tx.query_all_raw(dialect.statement(dialect.texts().lock_lanes, [relay.into(), lanes, fences])).await?;
-    Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
-}
+    const RELAY: &str = "relay";
+    const LEASE: Lease = Lease { lane: 0, fence: 1 };
 
-/// The first columns are those of a read, so that a head can be sent like any other event.
-fn due_hold(dialect: Dialect, row: &QueryResult) -> Result<DueHold, StoreError> {
-    let attempts: i32 = row.try_get("", "attempt_count")?;
-    let state = HoldState::parse(&row.try_get::<String>("", "state")?)?;
-    let is_pending: bool = row.try_get("", "is_pending")?;
-    // Also of one that was published and not marked: the relay has ended in between.
-    let head = is_pending.then(|| pending_row(dialect, row)).transpose()?;
-    Ok(DueHold {
-        name: row.try_get("", "hold_name")?,
-        aggregate_id: row.try_get("", "hold_id")?,
-        lane: row.try_get_by_index(0)?,
-        attempts: u32::try_from(attempts).unwrap_or(0),
-        event_id: dialect.get_uuid(row, 2)?,
-        retry_at: dialect.get_timestamp(row, "retry_at")?,
-        is_repairable: state != HoldState::Scheduled,
-        head,
-    })
+    /// Creates an outbox with three pending events of one aggregate.
+    async fn outbox() -> Result<DatabaseConnection, DbErr> {
+        let db = Database::connect("sqlite::memory:").await?;
+        for migration in outbox_migrations(1) {
+            migration.up(&SchemaManager::new(&db)).await?;
+        }
+        let fill = "UPDATE outbox_lanes SET claimed_by = 'relay', fence = 1;
+            INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
+                                       schema_version, payload, occurred_at)
+            SELECT '00000000-0000-0000-0000-00000000000' || value, 'order', '7', value, 'order.paid', 1, '{}', 0
+            FROM json_each('[1, 2, 3]');
+            INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events";
+        db.execute_unprepared(fill).await?;
+        Ok(db)
+    }
+
+    fn hold(sequence: u8, state: HoldState) -> NewHold {
+        let (key, event_id) = (OrderingKey::new(0, "order", "7"), Uuid::from_u128(sequence.into()));
+        NewHold {
+            head: Head { key, lease: LEASE, event_id, version: None },
+            sequence: sequence.into(),
+            state,
+            attempts: 1,
+            retry_after: (state == HoldState::Retrying).then_some(Duration::ZERO),
+            error: None,
+            skip_marker: None,
+            events: (sequence.into()..=3).map(Uuid::from_u128).collect(),
+        }
+    }
+
+    #[tokio::test]
+    async fn repeated_write_keeps_a_repair() -> Result<(), BoxError> {
+        let (db, hold) = (outbox().await?, hold(1, HoldState::Quarantined));
+        for _ in 0..2 {
+            assert!(write(&db, RELAY, &[&hold], &[]).await?.repaired.is_empty());
+        }
+        db.execute_unprepared("UPDATE outbox_holds SET state = 'retrying', retry_at = 1, attempt_count = 0").await?;
+
+        let result = write(&db, RELAY, &[&hold], &[]).await?;
+        assert_eq!(due(&db, &[LEASE], 9, None).await?.len(), 1, "the repaired event was quarantined again");
+        assert_eq!(result.repaired, [hold.head.event_id]);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn repeated_release_keeps_the_hold_of_a_pending_head() -> Result<(), BoxError> {
+        let (db, first, second) = (outbox().await?, hold(1, HoldState::Retrying), hold(2, HoldState::Retrying));
+        write(&db, RELAY, &[&first], &[]).await?;
+        complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None).await?;
+        release(&db, RELAY, LEASE, &first.head.key).await?;
+        // The second event is held, retried and confirmed, but not completed.
+        write(&db, RELAY, &[&second], &[]).await?;
+        let version = due(&db, &[LEASE], 9, None).await?.first().map(|hold| hold.retry_at);
+        assert!(confirm(&db, &Head { version, ..second.head }).await?);
+
+        release(&db, RELAY, LEASE, &first.head.key).await?;
+        assert_eq!(due(&db, &[LEASE], 9, None).await?.len(), 1, "the flagged head can no longer be found");
+        Ok(())
+    }
 }

@@ -1,51 +1,108 @@
-//! What was answered to requests that may be repeated.
+//! Idempotency keys and the responses stored with them.
 
 use std::time::Duration;
 
 use sea_orm::{ConnectionTrait, DatabaseConnection};
 
-use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::{Dialect, millis},
+use crate::db::{
+    Dialect, StoreError, autocommit,
+    dialect::{json_list, millis, mysql::BINARY},
 };
 
-/// The request and its answer, committed before.
+/// The committed result of an earlier request with the same key.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct StoredResponse {
     pub(crate) fingerprint: String,
-    pub(crate) answer: String,
+    /// JSON text.
+    pub(crate) response: String,
 }
 
-/// Takes the key until the transaction ends, and waits for another that has it. `Some`: that, or an earlier one, has
-/// answered.
+/// Locks `key` until the transaction ends, waiting for any other transaction that holds it.
+///
+/// Returns `None` if the key is new. The caller must then call [`store_response`] before committing.
 pub(crate) async fn claim(
     tx: &impl ConnectionTrait,
     key: &str,
     fingerprint: &str,
-) -> Result<Option<Answered>, StoreError> {
-    let Some(row) = Dialect::of(tx)?.claim_request(tx, key, fingerprint).await? else { return Ok(None) };
-    let answer: Option<String> = row.try_get("", "answer")?;
-    // Nobody commits a key without an answer, so a row without one is our own.
-    let Some(answer) = answer else { return Ok(None) };
-    Ok(Some(Answered { fingerprint: row.try_get("", "fingerprint")?, answer }))
+) -> Result<Option<StoredResponse>, StoreError> {
+    let dialect = Dialect::of(tx)?;
+    if dialect == Dialect::Postgres {
+        // If this host disappears, retries of the request would otherwise block until TCP times out.
+        tx.execute_unprepared("SET LOCAL idle_in_transaction_session_timeout = '60s'").await?;
+    }
+    let sql = match dialect {
+        // `DO NOTHING` would not lock an existing row, which could then be deleted before it is read below.
+        Dialect::Postgres => {
+            "INSERT INTO outbox_idempotency_keys AS k (idempotency_key, fingerprint) VALUES ($1, $2)
+             ON CONFLICT (idempotency_key) DO UPDATE SET fingerprint = k.fingerprint WHERE false"
+        }
+        Dialect::MySql => {
+            "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2)
+             ON DUPLICATE KEY UPDATE idempotency_key = idempotency_key"
+        }
+        Dialect::Sqlite => {
+            "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint) VALUES ($1, $2)
+             ON CONFLICT (idempotency_key) DO NOTHING"
+        }
+    };
+    let inserted = tx.execute_raw(dialect.statement(sql, [key.into(), fingerprint.into()])).await?.rows_affected();
+    // MySQL may also count an existing row, depending on the connection's flags.
+    if dialect != Dialect::MySql && inserted == 1 {
+        return Ok(None);
+    }
+
+    // On MySQL, a non-locking read would establish the transaction's snapshot before the caller's work starts.
+    let lock = if dialect == Dialect::MySql { "FOR UPDATE" } else { "" };
+    let sql = format!("SELECT fingerprint, response FROM outbox_idempotency_keys WHERE idempotency_key = $1 {lock}");
+    let Some(row) = tx.query_one_raw(dialect.statement(sql, [key.into()])).await? else { return Ok(None) };
+    // Keys are never committed without a response, so such a row was inserted by this transaction.
+    let Some(response) = row.try_get::<Option<String>>("", "response")? else { return Ok(None) };
+    Ok(Some(StoredResponse { fingerprint: row.try_get("", "fingerprint")?, response }))
 }
 
-/// Stores the answer beside the key that was claimed in this transaction.
-pub(crate) async fn answer(tx: &impl ConnectionTrait, key: &str, answer: &str) -> Result<(), StoreError> {
+/// Stores the response for a key that this transaction has claimed.
+pub(crate) async fn store_response(tx: &impl ConnectionTrait, key: &str, response: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(tx)?;
-    tx.execute_raw(dialect.statement(dialect.requests().answer, [key.into(), answer.into()])).await?;
+    let sql = "UPDATE outbox_idempotency_keys SET response = $2 WHERE idempotency_key = $1";
+    tx.execute_raw(dialect.statement(sql, [key.into(), response.into()])).await?;
     Ok(())
 }
 
-/// Deletes the oldest thousand of those that were recorded longer ago; how many.
-pub(crate) async fn forget(db: &DatabaseConnection, age: Duration) -> Result<u64, StoreError> {
+/// Deletes up to 1,000 keys older than `retention`, oldest first, and returns the number deleted.
+pub(crate) async fn delete_expired(db: &DatabaseConnection, retention: Duration) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
-    let (texts, age) = (dialect.requests(), millis(age));
-    let old = autocommit::query_all(db, || dialect.statement(texts.old, [age.into()])).await?;
-    if old.is_empty() {
+    let retention = millis(retention);
+    let cutoff = format!("{} - {}", dialect.now(), dialect.interval("$1"));
+
+    // PostgreSQL's clock is volatile, so it can only bound an index scan from inside a subquery. The limit is a
+    // literal because a generic plan assumes that a parameter selects a tenth of the rows.
+    let bound = if dialect == Dialect::Postgres { format!("(SELECT {cutoff})") } else { cutoff.clone() };
+    let select = format!(
+        "SELECT idempotency_key FROM outbox_idempotency_keys WHERE recorded_at < {bound}
+         ORDER BY recorded_at LIMIT 1000"
+    );
+    let rows = autocommit::query_all(db, || dialect.statement(&select, [retention.into()])).await?;
+    if rows.is_empty() {
         return Ok(0);
     }
-    let keys = old.iter().map(|row| row.try_get("", "idempotency_key")).collect::<Result<Vec<String>, _>>()?;
-    let keys = serde_json::Value::from(keys).to_string();
-    autocommit::execute(db, &dialect.statement(texts.forget, [age.into(), keys.into()])).await
+    let keys = rows.iter().map(|row| row.try_get("", "idempotency_key")).collect::<Result<Vec<String>, _>>()?;
+    let keys = json_list(keys.into_iter().map(serde_json::Value::String));
+
+    // Check the age again: a key may have been deleted and reused since it was selected.
+    let delete = match dialect {
+        Dialect::Postgres => format!(
+            "DELETE FROM outbox_idempotency_keys WHERE recorded_at < {cutoff}
+               AND idempotency_key = ANY (ARRAY(SELECT json_array_elements_text(CAST($2 AS json))))"
+        ),
+        Dialect::MySql => format!(
+            "DELETE k FROM JSON_TABLE($2, '$[*]' COLUMNS (idempotency_key varchar(255) {BINARY} PATH '$')) j
+             STRAIGHT_JOIN outbox_idempotency_keys k FORCE INDEX (PRIMARY) ON k.idempotency_key = j.idempotency_key
+             WHERE k.recorded_at < {cutoff}"
+        ),
+        Dialect::Sqlite => format!(
+            "DELETE FROM outbox_idempotency_keys WHERE recorded_at < {cutoff}
+               AND idempotency_key IN (SELECT value FROM json_each($2))"
+        ),
+    };
+    autocommit::execute(db, &dialect.statement(delete, [retention.into(), keys])).await
 }

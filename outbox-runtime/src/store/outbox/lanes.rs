@@ -1,30 +1,55 @@
-//! Who may publish which lane, until when. Only the database's clock decides.
+//! Lanes, their leases and relay heartbeats. Expiry uses the database clock.
 
 use std::time::Duration;
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult, QueryResult, Value};
+use serde_json::json;
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    db::{StoreError, autocommit},
+    db::{
+        Dialect, StoreError, TxError, autocommit, begin,
+        dialect::{json_list, millis},
+        read_committed,
+    },
     fault::{FaultPoint, reach},
-    store::dialect::{Dialect, millis},
 };
 
-/// A lane held by a relay. The fence rises with every claim: a lease with an older one is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+/// Returns the hash from which [`lane_of`] derives a lane.
+///
+/// The append statement applies the modulo, so a producer cannot use a stale lane count.
+pub(crate) fn lane_hash(aggregate_type: &str, aggregate_id: &str) -> i64 {
+    (xxh3_64(&[aggregate_type.as_bytes(), aggregate_id.as_bytes()].join(&0)) & 0x7fff_ffff).cast_signed()
+}
+
+/// Returns the lane of an aggregate, or `None` if `lanes` is 0.
+///
+/// The lane is the low 31 bits of `xxh3_64(aggregate_type ‖ 0x00 ‖ aggregate_id)` modulo `lanes`. This is part of the
+/// stored format and is stable across versions and platforms. For an aggregate renamed with `formerly`, pass its
+/// original name.
+///
+/// ```
+/// assert_eq!(outbox_runtime::lane_of("order", "42", 64), Some(28));
+/// ```
+pub fn lane_of(aggregate_type: &str, aggregate_id: &str, lanes: u16) -> Option<u16> {
+    u16::try_from(lane_hash(aggregate_type, aggregate_id).checked_rem(i64::from(lanes))?).ok()
+}
+
+/// A relay's ownership of a lane. Every claim increments the fencing token, which invalidates earlier leases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, FromQueryResult)]
 pub(crate) struct Lease {
     pub(crate) lane: i16,
     pub(crate) fence: i64,
 }
 
-/// The lease table, seen by one relay.
+/// One relay's access to `outbox_lanes` and `outbox_relays`.
 #[derive(Clone, Debug)]
 pub(crate) struct Lanes {
     db: DatabaseConnection,
     dialect: Dialect,
     relay_id: String,
     ttl: Duration,
-    /// How long this relay wants the log kept, in ms, if it has an opinion.
+    /// The log retention that this relay advertises, if it has one configured.
     retention_ms: Option<i64>,
 }
 
@@ -35,79 +60,178 @@ impl Lanes {
         ttl: Duration,
         retention_ms: Option<i64>,
     ) -> Result<Self, StoreError> {
-        let dialect = Dialect::of(&db)?;
-        Ok(Self { db, dialect, relay_id, ttl, retention_ms })
+        Ok(Self { dialect: Dialect::of(&db)?, db, relay_id, ttl, retention_ms })
     }
 
-    /// How many lanes there are.
-    pub(crate) async fn count(&self) -> Result<u16, StoreError> {
-        let texts = self.dialect.texts();
-        // A missing table has no error code of its own on SQLite: ask.
-        if autocommit::query_one(&self.db, &self.dialect.statement(texts.find_meta, [])).await?.is_none() {
-            return Err(StoreError::NotMigrated);
-        }
-        let row = autocommit::query_one(&self.db, &self.dialect.statement(texts.meta, [])).await?;
-        let lanes: i32 = row.ok_or(StoreError::NotMigrated)?.try_get("", "lanes")?;
-        u16::try_from(lanes)
-            .map_err(|_| StoreError::Corrupt { table: "outbox_meta", found: format!("lanes = {lanes}") })
-    }
-
-    /// Says that this relay lives and returns how many do, itself included.
+    /// Records a heartbeat and returns the number of live relays, including this one.
     pub(crate) async fn heartbeat(&self) -> Result<u64, StoreError> {
-        let (texts, me) = (self.dialect.texts(), &self.relay_id);
-        let values = [me.into(), millis(self.ttl).into(), self.retention_ms.into()];
-        let beat = self.dialect.statement(texts.heartbeat, values);
-        let row = if self.dialect.heartbeat_counts() {
-            autocommit::query_one(&self.db, &beat).await?
+        let Self { db, dialect, relay_id, .. } = self;
+        let (now, ttl) = (dialect.now(), dialect.interval("$2"));
+        let heartbeat = format!(
+            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms) VALUES ($1, {now} + {ttl}, $3) {}",
+            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms"])
+        );
+        let count =
+            format!("SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > {now} AND relay_id <> $1");
+        let values = [relay_id.into(), millis(self.ttl).into(), self.retention_ms.into()];
+        let query = if *dialect == Dialect::Postgres {
+            dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
         } else {
-            autocommit::execute(&self.db, &beat).await?;
-            autocommit::query_one(&self.db, &self.dialect.statement(texts.live_relays, [me.into()])).await?
+            autocommit::execute(db, &dialect.statement(heartbeat, values)).await?;
+            dialect.statement(count, [relay_id.into()])
         };
-        let beside: i64 = row.map_or(Ok(0), |row| row.try_get("", "live"))?;
-        Ok(u64::try_from(beside).unwrap_or(0) + 1)
+        let others: i64 = autocommit::query_one(db, &query).await?.map_or(Ok(0), |row| row.try_get("", "live"))?;
+        Ok(others.cast_unsigned() + 1)
     }
 
-    /// Removes relays that have been silent for `age`.
-    pub(crate) async fn forget_silent(&self, age: Duration) -> Result<(), StoreError> {
-        let statement = self.dialect.statement(self.dialect.texts().forget_relays, [millis(age).into()]);
-        autocommit::execute(&self.db, &statement).await.map(drop)
+    /// Deletes relays whose heartbeat expired more than `age` ago.
+    pub(crate) async fn delete_stale_relays(&self, age: Duration) -> Result<(), StoreError> {
+        let (now, interval) = (self.dialect.now(), self.dialect.interval("$1"));
+        let sql = format!("DELETE FROM outbox_relays WHERE heartbeat_until < {now} - {interval}");
+        autocommit::execute(&self.db, &self.dialect.statement(sql, [millis(age).into()])).await.map(drop)
     }
 
-    /// Claims up to `most` free or expired lanes, none of `except`.
-    pub(crate) async fn claim(&self, most: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
-        let most = i64::try_from(most).unwrap_or(i64::MAX);
-        let values = [(&self.relay_id).into(), millis(self.ttl).into(), most.into(), self.dialect.lanes(except)];
-        let rows = self.dialect.claim(&self.db, values).await?;
-        let lease =
-            |row: &sea_orm::QueryResult| Ok(Lease { lane: row.try_get("", "lane")?, fence: row.try_get("", "fence")? });
-        rows.iter().map(lease).collect()
+    /// Deletes this relay's heartbeat.
+    pub(crate) async fn deregister(&self) -> Result<(), StoreError> {
+        let sql = "DELETE FROM outbox_relays WHERE relay_id = $1";
+        autocommit::execute(&self.db, &self.dialect.statement(sql, [(&self.relay_id).into()])).await.map(drop)
     }
 
-    /// Prolongs the leases; those still ours. A lane missing in the answer is lost.
+    /// Claims up to `limit` free or expired lanes that are not in `except`.
+    pub(crate) async fn claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
+        let Self { db, dialect, relay_id, .. } = self;
+        let (now, ttl, excluded) = (dialect.now(), dialect.interval("$4"), dialect.in_list("lane", "$2"));
+        let free =
+            format!("WHERE (claimed_by IS NULL OR claim_until < {now}) AND NOT {excluded} ORDER BY lane LIMIT $3");
+        let assign = format!("SET claimed_by = $1, claim_until = {now} + {ttl}");
+        let sql = match dialect {
+            // `MATERIALIZED` stops the planner from running the locking subquery twice.
+            Dialect::Postgres => format!(
+                "WITH free AS MATERIALIZED (SELECT lane FROM outbox_lanes {free} FOR UPDATE SKIP LOCKED)
+                 UPDATE outbox_lanes l {assign}, fence = l.fence + 1
+                 FROM free WHERE l.lane = free.lane RETURNING l.lane, l.fence"
+            ),
+            Dialect::Sqlite => format!(
+                "UPDATE outbox_lanes {assign}, fence = fence + 1
+                 WHERE lane IN (SELECT lane FROM outbox_lanes {free}) RETURNING lane, fence"
+            ),
+            Dialect::MySql => format!(
+                "SELECT lane, fence + 1 AS fence FROM outbox_lanes FORCE INDEX (PRIMARY) {free} FOR UPDATE SKIP LOCKED"
+            ),
+        };
+        let statement = || {
+            let (except, limit) = (dialect.list(except.iter().copied()), i64::try_from(limit).unwrap_or(i64::MAX));
+            dialect.statement(&sql, [relay_id.into(), except, limit.into(), millis(self.ttl).into()])
+        };
+        if *dialect != Dialect::MySql {
+            let rows = autocommit::query_all(db, statement).await?;
+            return Ok(rows.iter().map(|row| Lease::from_query_result(row, "")).collect::<Result<_, _>>()?);
+        }
+
+        // MySQL has no `RETURNING`, so lock the lanes first and then update them.
+        let tx = begin(db, read_committed(db)).await?;
+        let leases = Lease::find_by_statement(statement()).all(&*tx).await?;
+        if !leases.is_empty() {
+            let sql = format!("UPDATE {MYSQL_JOIN} {assign}, l.fence = mine.fence");
+            let values = lease_values(*dialect, relay_id, &leases).chain([millis(self.ttl).into()]);
+            tx.execute_raw(dialect.statement(sql, values)).await?;
+        }
+        tx.commit().await.map_err(TxError::Commit)?;
+        Ok(leases)
+    }
+
+    /// Extends `leases` and returns the lanes that this relay still owns.
     pub(crate) async fn renew(&self, leases: &[Lease]) -> Result<Vec<i16>, StoreError> {
         if leases.is_empty() {
             return Ok(Vec::new());
         }
-        let [lanes, fences] = self.dialect.leases(leases);
-        let values = [(&self.relay_id).into(), millis(self.ttl).into(), lanes, fences];
-        let rows = self.dialect.renew(&self.db, values).await?;
-        Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
+        let Self { db, dialect, relay_id, .. } = self;
+        let update = update_owned(*dialect, &format!("claim_until = {} + {}", dialect.now(), dialect.interval("$4")));
+        let values = || lease_values(*dialect, relay_id, leases).chain([millis(self.ttl).into()]);
+        let rows = if *dialect == Dialect::MySql {
+            // Fences only increase, so a lane that is owned after the update was also owned during it.
+            db.execute_raw(dialect.statement(update, values())).await?;
+            db.query_all_raw(dialect.statement(select_owned(*dialect), values())).await?
+        } else {
+            autocommit::query_all(db, || dialect.statement(format!("{update} RETURNING lane"), values())).await?
+        };
+        lane_numbers(&rows)
     }
 
-    /// Gives lanes back; others may claim them at once.
+    /// Ends `leases`, so that other relays can claim the lanes immediately.
     pub(crate) async fn release(&self, leases: &[Lease]) -> Result<(), StoreError> {
         if leases.is_empty() {
             return Ok(());
         }
         reach(FaultPoint::DuringHandover).await?;
-        let [lanes, fences] = self.dialect.leases(leases);
-        let statement = self.dialect.statement(self.dialect.texts().release, [(&self.relay_id).into(), lanes, fences]);
+        let sql = update_owned(self.dialect, "claimed_by = NULL, claim_until = NULL");
+        let statement = self.dialect.statement(sql, lease_values(self.dialect, &self.relay_id, leases));
         autocommit::execute(&self.db, &statement).await.map(drop)
     }
+}
 
-    /// Says that this relay is gone.
-    pub(crate) async fn deregister(&self) -> Result<(), StoreError> {
-        let statement = self.dialect.statement(self.dialect.texts().deregister, [(&self.relay_id).into()]);
-        autocommit::execute(&self.db, &statement).await.map(drop)
+/// Locks the lanes of `leases` against claims until the transaction ends. Returns those that `relay` still owns.
+pub(super) async fn lock_owned(
+    tx: &impl ConnectionTrait,
+    relay: &str,
+    leases: &[Lease],
+) -> Result<Vec<i16>, StoreError> {
+    let dialect = Dialect::of(tx)?;
+    let sql = match dialect {
+        // The timeouts stop a frozen relay from keeping its lanes locked, and a lock wait from delaying renewal. With
+        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms.
+        Dialect::Postgres => format!(
+            "WITH settings AS MATERIALIZED (
+               SELECT set_config('idle_in_transaction_session_timeout', '10s', true),
+                      set_config('lock_timeout', '3s', true), set_config('jit', 'off', true))
+             SELECT l.lane FROM settings, outbox_lanes l, {POSTGRES_JOIN} FOR SHARE OF l"
+        ),
+        // MySQL rejects a locking clause that covers `JSON_TABLE` (error 3569), and MariaDB does not support `OF`.
+        Dialect::MySql => format!("{} /*M! LOCK IN SHARE MODE */ /*!80001 FOR SHARE OF l */", select_owned(dialect)),
+        Dialect::Sqlite => select_owned(dialect),
+    };
+    lane_numbers(&tx.query_all_raw(dialect.statement(sql, lease_values(dialect, relay, leases))).await?)
+}
+
+const POSTGRES_JOIN: &str = "unnest($2::smallint[], $3::bigint[]) AS mine (number, fence)
+    WHERE l.lane = mine.number AND l.fence = mine.fence AND l.claimed_by = $1";
+
+const MYSQL_JOIN: &str = "JSON_TABLE($2, '$[*]' COLUMNS (lane smallint PATH '$[0]', fence bigint PATH '$[1]')) mine
+    STRAIGHT_JOIN outbox_lanes l FORCE INDEX (PRIMARY) ON l.lane = mine.lane";
+
+/// Returns a query for the lanes whose lease is still valid. Takes [`lease_values`].
+pub(super) fn select_owned(dialect: Dialect) -> String {
+    match dialect {
+        Dialect::Postgres => format!("SELECT l.lane FROM outbox_lanes l, {POSTGRES_JOIN}"),
+        Dialect::MySql => format!("SELECT l.lane FROM {MYSQL_JOIN} AND l.fence = mine.fence WHERE l.claimed_by = $1"),
+        Dialect::Sqlite => "SELECT l.lane FROM json_each($2) mine CROSS JOIN outbox_lanes l
+            ON l.lane = mine.value ->> 0 AND l.fence = mine.value ->> 1 WHERE l.claimed_by = $1"
+            .into(),
     }
+}
+
+/// Returns an update of the lanes whose lease is still valid. Takes [`lease_values`].
+fn update_owned(dialect: Dialect, assignments: &str) -> String {
+    match dialect {
+        Dialect::Postgres => format!("UPDATE outbox_lanes l SET {assignments} FROM {POSTGRES_JOIN}"),
+        Dialect::MySql => {
+            format!("UPDATE {MYSQL_JOIN} AND l.fence = mine.fence AND l.claimed_by = $1 SET {assignments}")
+        }
+        Dialect::Sqlite => format!("UPDATE outbox_lanes SET {assignments} WHERE lane IN ({})", select_owned(dialect)),
+    }
+}
+
+/// Returns parameters `$1` to `$3` of a fenced statement. PostgreSQL takes two arrays, the others a list of pairs.
+pub(super) fn lease_values(dialect: Dialect, relay: &str, leases: &[Lease]) -> std::array::IntoIter<Value, 3> {
+    let leases = leases.iter();
+    if dialect == Dialect::Postgres {
+        let lanes = dialect.list(leases.clone().map(|lease| lease.lane));
+        [relay.into(), lanes, dialect.list(leases.map(|lease| lease.fence))].into_iter()
+    } else {
+        [relay.into(), json_list(leases.map(|lease| json!([lease.lane, lease.fence]))), Value::String(None)].into_iter()
+    }
+}
+
+pub(super) fn lane_numbers(rows: &[QueryResult]) -> Result<Vec<i16>, StoreError> {
+    Ok(rows.iter().map(|row| row.try_get("", "lane")).collect::<Result<_, _>>()?)
 }

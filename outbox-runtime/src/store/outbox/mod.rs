@@ -1,7 +1,7 @@
 //! The producer's tables.
 
 pub(crate) mod append;
-pub(crate) mod confirm;
+pub(crate) mod completion;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;

@@ -1,160 +1,340 @@
-//! The queue: reading what is to be published, deleting what was.
+//! Reads the queue of unpublished events.
 
 use std::time::Duration;
 
-use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult, Statement};
+use serde_json::json;
 use uuid::Uuid;
 
-use super::lanes::Lease;
 use crate::{
-    db::{StoreError, autocommit},
-    event::{Envelope, EventContext, Headers},
-    retention::policy::CompletionOptions,
-    store::dialect::Dialect,
+    db::{
+        Dialect, StoreError, autocommit,
+        dialect::{
+            json_list,
+            mysql::{BINARY, UUID, uuid_table},
+        },
+        plans,
+    },
+    event::{Envelope, EventContext},
 };
 
-/// A pending row with its event.
+/// A pending row and its event, with any repair applied.
 #[derive(Debug)]
 pub(crate) struct PendingRow {
     pub(crate) lane: i16,
     pub(crate) position: i64,
     pub(crate) event_id: Uuid,
-    pub(crate) event: Result<Envelope, Broken>,
-    /// The name that its sequence is counted under, where the log does not say so.
+    pub(crate) event: Result<Envelope, CorruptEvent>,
+    /// The name of the event's sequence, if it differs from the aggregate type.
     pub(crate) sequence_name: Option<String>,
-    /// It stands behind the held head of its aggregate.
+    /// Whether a hold blocks the event.
     pub(crate) is_held: bool,
-    /// Not to be published before this long after the read.
-    pub(crate) wait: Option<Duration>,
+    /// The time until a scheduled event becomes available.
+    pub(crate) delay: Option<Duration>,
 }
 
-/// A pending row that cannot be published as it stands.
+/// An event whose log row is missing or cannot be decoded.
 #[derive(Debug)]
-pub(crate) struct Broken {
-    /// The aggregate's type and id, where the log has the event.
+pub(crate) struct CorruptEvent {
     pub(crate) aggregate_type: Option<String>,
     pub(crate) aggregate_id: Option<String>,
     pub(crate) problem: String,
 }
 
-/// An event that the broker has acknowledged.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Published {
-    pub(crate) event_id: Uuid,
-    #[cfg_attr(not(any(feature = "mysql", feature = "sqlite")), allow(dead_code))]
-    pub(crate) lane: i16,
+/// The parameters of [`scan`].
+#[derive(Debug)]
+pub(crate) struct ScanQuery {
+    pub(crate) lanes: Vec<LaneRange>,
+    /// Events that the relay already has.
+    pub(crate) exclude: Vec<Uuid>,
+    /// The maximum number of rows in total.
+    pub(crate) limit: usize,
+    /// Reads the lanes one after another from their start, ignoring `after` and `depth`. Faster on a short queue.
+    pub(crate) is_short: bool,
 }
 
-/// What to read of one lane.
+/// The part of a lane that a scan covers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LaneRead {
-    pub(crate) number: i16,
-    /// Only positions above this one.
+pub(crate) struct LaneRange {
+    pub(crate) lane: i16,
+    /// The exclusive lower bound on positions.
     pub(crate) after: i64,
-    /// How many rows deep, known ones counted.
-    #[cfg_attr(not(any(feature = "mysql", feature = "postgres")), allow(dead_code))]
-    pub(crate) take: i64,
+    /// The maximum number of rows to examine, including excluded ones.
+    pub(crate) depth: i64,
 }
 
-/// An event that may have to wait for one before it.
+/// The parameters of [`prefetch`].
+#[derive(Debug)]
+pub(crate) struct PrefetchQuery {
+    pub(crate) lane: i16,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    /// The exclusive lower bound on sequence numbers.
+    pub(crate) after: i64,
+    pub(crate) limit: usize,
+}
+
+/// An event whose predecessor may still be pending.
 #[derive(Clone, Debug)]
-pub(crate) struct Doubt {
+pub(crate) struct PredecessorCheck {
     pub(crate) event_id: Uuid,
     pub(crate) lane: i16,
-    /// Under which its aggregate is counted.
-    pub(crate) name: String,
+    pub(crate) sequence_name: String,
     pub(crate) aggregate_id: String,
-    /// The sequence of the event before it, which may stand under a former name of the aggregate.
+    /// The predecessor's sequence number.
     pub(crate) predecessor: i64,
 }
 
-/// Reads the lowest pending rows of each lane above its position, `known` ones left out, at most `most` in all.
+/// The condition that hold `h` belongs to the aggregate of pending row `p` and its log row `e`.
+pub(super) const SAME_AGGREGATE: &str =
+    "h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id";
+
+/// The condition that hold `h` blocks event `e` of its aggregate.
+pub(super) const BLOCKS: &str = "e.aggregate_sequence >= h.aggregate_sequence
+    AND NOT (h.state = 'releasing' AND e.aggregate_sequence <= h.released_through)";
+
+/// Lists the aggregate types in the log as `names`, with one index lookup each.
 ///
-/// One statement, so one snapshot: in a lane read from position 0, when an event of an aggregate is in it, so are
-/// all earlier ones that are neither published nor in `known`. Not so where [`reads_one_snapshot`] says no.
+/// The log stores a renamed aggregate under several types, so a lookup by sequence number must try them all.
+pub(super) const WITH_NAMES: &str = "WITH RECURSIVE names (name) AS (
+    SELECT min(aggregate_type) FROM outbox_events
+    UNION ALL
+    SELECT (SELECT min(e.aggregate_type) FROM outbox_events e WHERE e.aggregate_type > names.name)
+    FROM names WHERE names.name IS NOT NULL)";
+
+/// The MySQL equivalent of [`WITH_NAMES`], which uses a loose index scan.
+pub(super) const MYSQL_NAMES: &str = "(SELECT DISTINCT aggregate_type AS name FROM outbox_events) names";
+
+const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id, q.sequence_name, q.available_at";
+
+/// Returns the select list that [`pending_row`] decodes, over pending row `p` and log row `e`.
+fn columns(dialect: Dialect, repair: &str, is_held: &str) -> String {
+    format!(
+        "p.lane, p.position, p.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
+         CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+         COALESCE({repair}.schema_version, e.schema_version), COALESCE({repair}.payload, e.payload),
+         e.headers, e.occurred_at, p.sequence_name, {is_held}, CASE WHEN p.available_at > {} THEN {} END",
+        dialect.now(),
+        dialect.millis_until("p.available_at")
+    )
+}
+
+/// Returns the first unflagged rows of each lane, ordered by position.
 ///
-/// `is_short`: without a depth per lane, which is quicker where little waits. All must be read from position 0.
-pub(crate) async fn read(
+/// A scan is a single statement. On PostgreSQL and SQLite, a scan from position 0 that returns an event therefore also
+/// returns all of its pending predecessors that are not excluded. MariaDB does not guarantee this: it builds a snapshot
+/// while transactions commit, so it can show a transaction without an earlier one that it waited for.
+///
+/// SQLite has a single writer, so its positions follow commit order. It reads all lanes as one range from the lowest
+/// `after` and ignores `depth`.
+pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<Vec<PendingRow>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    autocommit::query_map(db, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await
+}
+
+fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
+    let ranges = || query.lanes.iter();
+    let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
+    let short_depth = limit.saturating_add(i64::try_from(query.exclude.len()).unwrap_or(i64::MAX));
+    let mut values = vec![dialect.list(ranges().map(|range| range.lane)), dialect.uuids(&query.exclude), limit.into()];
+    // PostgreSQL estimates a bound `LIMIT` as a tenth of the table. Literal powers of two keep both the estimate and
+    // the number of prepared statements small.
+    let literal = |depth: i64| depth.clamp(1, 1 << 40).cast_unsigned().next_power_of_two();
+    let queue = match dialect {
+        Dialect::Postgres if query.is_short => format!(
+            "SELECT {QUEUE_COLUMNS} FROM outbox_pending q
+             WHERE q.lane = ANY ($1::smallint[]) AND NOT q.held ORDER BY q.lane, q.position LIMIT {}",
+            literal(short_depth.max(256))
+        ),
+        Dialect::Postgres => {
+            values.push(dialect.list(ranges().map(|range| range.after)));
+            values.push(dialect.list(ranges().map(|range| range.depth)));
+            format!(
+                "SELECT p.* FROM unnest($1::smallint[], $4::bigint[], $5::bigint[]) AS l (lane, after, depth)
+                 CROSS JOIN LATERAL (SELECT * FROM (
+                   SELECT {QUEUE_COLUMNS} FROM outbox_pending q
+                   WHERE q.lane = l.lane AND q.position > l.after AND NOT q.held ORDER BY q.position LIMIT {}
+                 ) bounded LIMIT l.depth) p",
+                literal(ranges().map(|range| range.depth).max().unwrap_or(0))
+            )
+        }
+        Dialect::MySql if query.is_short => {
+            values.push(short_depth.into());
+            format!(
+                "SELECT {QUEUE_COLUMNS} FROM JSON_TABLE($1, '$[*]' COLUMNS (lane smallint PATH '$')) l
+                 STRAIGHT_JOIN outbox_pending q FORCE INDEX (outbox_pending_reading) ON q.lane = l.lane AND q.held = 0
+                 ORDER BY q.lane, q.position LIMIT $4"
+            )
+        }
+        // MariaDB has no lateral joins. Use a subquery per lane, padded to limit the number of prepared statements.
+        Dialect::MySql => {
+            let padding = std::iter::repeat(&LaneRange { lane: -1, after: 0, depth: 0 });
+            let subqueries = ranges().chain(padding).take(query.lanes.len().next_power_of_two()).map(|range| {
+                let [lane, after, depth] = [1, 2, 3].map(|offset| values.len() + offset);
+                values.extend([range.lane.into(), range.after.into(), range.depth.into()]);
+                format!(
+                    "(SELECT {QUEUE_COLUMNS} FROM outbox_pending q FORCE INDEX (outbox_pending_reading)
+                      WHERE lane = ${lane} AND held = 0 AND position > ${after} ORDER BY position LIMIT ${depth})"
+                )
+            });
+            subqueries.collect::<Vec<_>>().join(" UNION ALL ")
+        }
+        // The unary plus disables the lane index, so that SQLite reads in primary key order.
+        Dialect::Sqlite => {
+            values.push(ranges().map(|range| range.after).min().unwrap_or(0).into());
+            format!(
+                "SELECT {QUEUE_COLUMNS} FROM outbox_pending q
+                 WHERE NOT held AND position > $4 AND +lane IN (SELECT value FROM json_each($1))
+                   AND event_id NOT IN (SELECT value FROM json_each($2))
+                 ORDER BY position LIMIT $3"
+            )
+        }
+    };
+    let sql = join_events(dialect, &queue);
+    if dialect == Dialect::Postgres && !query.is_short {
+        plans::has_much(&sql);
+    }
+    dialect.statement(sql, values)
+}
+
+/// Joins the rows of `queue` to their events, repairs and holds. Applies the exclusions in `$2` and the limit in `$3`.
+fn join_events(dialect: Dialect, queue: &str) -> String {
+    if dialect == Dialect::Postgres {
+        // Sorting before the joins lets the server stream rows. `LIMIT 1` forces a lookup per row instead of a scan
+        // of the log. Repairs and holds are only looked up if there are any.
+        return format!(
+            "SELECT {} FROM (
+               SELECT * FROM ({queue}) head
+               WHERE NOT EXISTS (SELECT 1 FROM unnest($2::uuid[]) AS known (event_id)
+                                 WHERE known.event_id = head.event_id)
+               ORDER BY head.position LIMIT $3) p
+             LEFT JOIN LATERAL (SELECT * FROM outbox_events e WHERE e.event_id = p.event_id LIMIT 1) e ON true
+             LEFT JOIN LATERAL (
+               SELECT (SELECT r FROM outbox_repairs r WHERE r.event_id = p.event_id) AS repair,
+                      EXISTS (SELECT 1 FROM outbox_holds h WHERE {SAME_AGGREGATE} AND {BLOCKS}) AS is_held
+               WHERE (SELECT EXISTS (SELECT 1 FROM outbox_repairs) OR EXISTS (SELECT 1 FROM outbox_holds))) x ON true
+             ORDER BY p.position",
+            columns(dialect, "(x.repair)", "x.is_held IS TRUE")
+        );
+    }
+    let select = format!(
+        "SELECT {} FROM ({queue}) p
+         LEFT JOIN outbox_events e ON e.event_id = p.event_id
+         LEFT JOIN outbox_repairs r ON r.event_id = p.event_id
+         LEFT JOIN outbox_holds h ON {SAME_AGGREGATE} AND {BLOCKS}",
+        columns(dialect, "r", "h.event_id IS NOT NULL")
+    );
+    if dialect == Dialect::Sqlite {
+        return format!("{select} ORDER BY p.position");
+    }
+    let known = uuid_table("$2");
+    format!("{select} WHERE p.event_id NOT IN (SELECT j.event_id FROM {known} j) ORDER BY p.position LIMIT $3")
+}
+
+/// Returns the next pending events of one aggregate in sequence order. The cost is independent of the queue's length.
+pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> Result<Vec<PendingRow>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let joins = if dialect == Dialect::Postgres {
+        "CROSS JOIN LATERAL (SELECT * FROM outbox_pending p WHERE p.event_id = e.event_id LIMIT 1) p
+         LEFT JOIN LATERAL (SELECT * FROM outbox_repairs r WHERE r.event_id = e.event_id LIMIT 1) r ON true"
+            .into()
+    } else {
+        format!(
+            "{} outbox_pending p ON p.event_id = e.event_id LEFT JOIN outbox_repairs r ON r.event_id = e.event_id",
+            dialect.ordered_join()
+        )
+    };
+    let sql = format!(
+        "SELECT {} FROM (
+           SELECT * FROM outbox_events WHERE aggregate_type = $1 AND aggregate_id = $2 AND aggregate_sequence > $3
+           ORDER BY aggregate_sequence LIMIT $4) e
+         {joins} LEFT JOIN outbox_holds h ON {SAME_AGGREGATE} AND {BLOCKS}
+         WHERE p.lane = $5 AND NOT p.held ORDER BY e.aggregate_sequence",
+        columns(dialect, "r", "h.event_id IS NOT NULL")
+    );
+    let PrefetchQuery { aggregate_type, aggregate_id, .. } = query;
+    let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
+    let values = [aggregate_type.into(), aggregate_id.into(), query.after.into(), limit.into(), query.lane.into()];
+    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row)).await
+}
+
+/// Returns an `(event, predecessor)` pair for each checked event whose predecessor is pending.
+pub(crate) async fn pending_predecessors(
     db: &DatabaseConnection,
-    lanes: &[LaneRead],
-    known: &[Uuid],
-    most: i64,
-    is_short: bool,
-) -> Result<Vec<PendingRow>, StoreError> {
+    checks: &[PredecessorCheck],
+) -> Result<Vec<(Uuid, Uuid)>, StoreError> {
     let dialect = Dialect::of(db)?;
-    autocommit::query_map(db, || dialect.read(lanes, known, most, is_short), |row| pending_row(dialect, row)).await
-}
-
-/// The next pending events of an aggregate behind a sequence, in sequence, at most `most`: where the queue is long, this asks the
-/// log by number.
-pub(crate) async fn refill(
-    db: &DatabaseConnection,
-    (aggregate_type, aggregate_id): (&str, &str),
-    after: i64,
-    most: i64,
-    lane: i16,
-) -> Result<Vec<PendingRow>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let values = [aggregate_type.into(), aggregate_id.into(), after.into(), most.into(), lane.into()];
-    let statement = dialect.statement(dialect.refill(), values);
-    autocommit::query_map(db, || statement.clone(), |row| pending_row(dialect, row)).await
-}
-
-/// Whether [`read`] takes all lanes in one order of positions instead of `take` rows of each.
-pub(crate) fn reads_in_one_order(db: &DatabaseConnection) -> bool {
-    Dialect::of(db).is_ok_and(Dialect::reads_in_one_order)
-}
-
-/// Whether a snapshot that shows a transaction shows all that was committed before it. `MariaDB` makes a snapshot by
-/// walking through the open transactions while they end: one that it met as open may be hidden, and one that waited for
-/// it and was met as ended be seen.
-pub(crate) fn reads_one_snapshot(db: &DatabaseConnection) -> bool {
-    Dialect::of(db).is_ok_and(Dialect::reads_one_snapshot)
-}
-
-/// Which of these events have a predecessor that is still pending, and that predecessor.
-pub(crate) async fn blocked(db: &DatabaseConnection, doubts: &[Doubt]) -> Result<Vec<(Uuid, Uuid)>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let mut blocked = Vec::new();
-    for doubts in doubts.chunks(DOUBTS) {
-        for row in autocommit::query_all(db, || dialect.blocked(doubts)).await? {
-            blocked.push((dialect.get_uuid(&row, 0)?, dialect.get_uuid(&row, 1)?));
+    let mut pairs = Vec::new();
+    // Larger chunks trigger PostgreSQL's JIT, which takes longer than the query.
+    for checks in checks.chunks(512) {
+        for row in autocommit::query_all(db, || predecessor_statement(dialect, checks)).await? {
+            pairs.push((dialect.get_uuid(&row, 0)?, dialect.get_uuid(&row, 1)?));
         }
     }
-    Ok(blocked)
+    Ok(pairs)
 }
 
-/// In one statement. For many more at once `PostgreSQL` compiles the statement, which takes longer than running it.
-const DOUBTS: usize = 512;
-
-/// Deletes the pending rows of `published`, lane by lane only where the lease still stands; those lanes.
-pub(crate) async fn mark(
-    db: &DatabaseConnection,
-    relay: &str,
-    leases: &[Lease],
-    published: &[Published],
-    marking: Option<CompletionOptions>,
-) -> Result<Vec<i16>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    match marking {
-        Some(marking) => dialect.mark_with(db, relay, leases, published, marking).await,
-        None => dialect.mark(db, relay, leases, published).await,
+fn predecessor_statement(dialect: Dialect, checks: &[PredecessorCheck]) -> Statement {
+    let sql = match dialect {
+        Dialect::Postgres => format!(
+            "{WITH_NAMES}, every (names) AS MATERIALIZED (SELECT array_agg(name) FROM names WHERE name IS NOT NULL)
+             SELECT c.event_id, found.event_id
+             FROM unnest($1::uuid[], $2::smallint[], $3::text[], $4::bigint[], $5::text[])
+               AS c (event_id, lane, aggregate_id, predecessor, name)
+             CROSS JOIN LATERAL (
+               SELECT e.event_id FROM outbox_events e CROSS JOIN LATERAL (
+                 SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id AND p.lane = c.lane
+                   AND COALESCE(p.sequence_name, e.aggregate_type) = c.name OFFSET 0) pending
+               WHERE e.aggregate_type = ANY ((SELECT names FROM every)::text[]) AND e.aggregate_id = c.aggregate_id
+                 AND e.aggregate_sequence = c.predecessor
+               LIMIT 1) found"
+        ),
+        Dialect::MySql => format!(
+            "SELECT c.event_id, e.event_id FROM JSON_TABLE($1, '$[*]' COLUMNS (
+               event_id {UUID} PATH '$[0]', lane smallint PATH '$[1]', aggregate_id varchar(255) {BINARY} PATH '$[2]',
+               predecessor bigint PATH '$[3]', name varchar(64) {BINARY} PATH '$[4]')) c
+             STRAIGHT_JOIN {MYSQL_NAMES}
+             STRAIGHT_JOIN outbox_events e ON e.aggregate_type = names.name AND e.aggregate_id = c.aggregate_id
+               AND e.aggregate_sequence = c.predecessor
+             STRAIGHT_JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.lane
+               AND COALESCE(p.sequence_name, e.aggregate_type) = c.name"
+        ),
+        Dialect::Sqlite => format!(
+            "{WITH_NAMES} SELECT c.value ->> 0, e.event_id FROM json_each($1) c CROSS JOIN names
+             JOIN outbox_events e ON e.aggregate_type = names.name AND e.aggregate_id = c.value ->> 2
+               AND e.aggregate_sequence = c.value ->> 3
+             JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.value ->> 1
+               AND COALESCE(p.sequence_name, e.aggregate_type) = c.value ->> 4"
+        ),
+    };
+    if dialect != Dialect::Postgres {
+        let rows = checks.iter().map(|c| json!([c.event_id, c.lane, c.aggregate_id, c.predecessor, c.sequence_name]));
+        return dialect.statement(sql, [json_list(rows)]);
     }
+    let values = [
+        dialect.list(checks.iter().map(|check| check.event_id)),
+        dialect.list(checks.iter().map(|check| check.lane)),
+        dialect.list(checks.iter().map(|check| check.aggregate_id.clone())),
+        dialect.list(checks.iter().map(|check| check.predecessor)),
+        dialect.list(checks.iter().map(|check| check.sequence_name.clone())),
+    ];
+    dialect.statement(sql, values)
 }
 
-/// By index and not by name: this is the hot path. The columns stand in the order of `READ`.
-pub(crate) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<PendingRow, StoreError> {
+/// Decodes a row that starts with [`columns`]. Uses column indexes because this is the relay's hot path.
+pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<PendingRow, StoreError> {
     let event_id = dialect.get_uuid(row, 2)?;
-    let aggregate_id: Option<String> = row.try_get_by_index(4)?;
-    let event = match aggregate_id {
-        Some(id) => envelope(dialect, row, event_id, id).map_err(|(id, error)| Broken {
+    let event = match row.try_get_by_index(4)? {
+        Some(id) => envelope(dialect, row, event_id, id).map_err(|(id, error)| CorruptEvent {
             aggregate_type: row.try_get_by_index(3).ok(),
             aggregate_id: Some(id),
             problem: error.to_string(),
         }),
-        None => Err(Broken { aggregate_type: None, aggregate_id: None, problem: "the log has no such event".into() }),
+        None => {
+            Err(CorruptEvent { aggregate_type: None, aggregate_id: None, problem: "the log has no such event".into() })
+        }
     };
-    let wait: Option<i64> = row.try_get_by_index(13)?;
+    let delay_ms: Option<i64> = row.try_get_by_index(13)?;
     Ok(PendingRow {
         lane: row.try_get_by_index(0)?,
         position: row.try_get_by_index(1)?,
@@ -162,35 +342,36 @@ pub(crate) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<Pending
         event,
         sequence_name: row.try_get_by_index(11)?,
         is_held: row.try_get_by_index(12)?,
-        wait: wait.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))),
+        delay: delay_ms.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))),
     })
 }
 
-pub(crate) fn envelope(
+/// Decodes columns 3 to 10 of [`columns`]. Returns `aggregate_id` along with any error.
+pub(super) fn envelope(
     dialect: Dialect,
     row: &QueryResult,
     event_id: Uuid,
     aggregate_id: String,
 ) -> Result<Envelope, (String, DbErr)> {
-    let read = || -> Result<(EventContext, String, u16, serde_json::Value), DbErr> {
+    let decode = || {
         let version: i32 = row.try_get_by_index(7)?;
-        let headers: serde_json::Value = row.try_get_by_index(9)?;
-        let context = EventContext {
-            event_id,
-            aggregate_type: row.try_get_by_index(3)?,
-            aggregate_id: String::new(),
-            aggregate_sequence: row.try_get_by_index(5)?,
-            occurred_at: dialect.get_timestamp(row, 10)?,
-            headers: serde_json::from_value::<Headers>(headers)
-                .map_err(|error| DbErr::Type(format!("headers are no map of text: {error}")))?,
-        };
-        let version = u16::try_from(version).map_err(|_| DbErr::Type(format!("schema_version is {version}")))?;
-        Ok((context, row.try_get_by_index(6)?, version, row.try_get_by_index(8)?))
+        Ok(Envelope {
+            context: EventContext {
+                event_id,
+                aggregate_type: row.try_get_by_index(3)?,
+                aggregate_id: String::new(),
+                aggregate_sequence: row.try_get_by_index(5)?,
+                occurred_at: dialect.get_timestamp(row, 10)?,
+                headers: serde_json::from_value(row.try_get_by_index(9)?)
+                    .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))?,
+            },
+            event_type: row.try_get_by_index(6)?,
+            schema_version: u16::try_from(version).map_err(|_| DbErr::Type(format!("schema_version is {version}")))?,
+            payload: row.try_get_by_index(8)?,
+        })
     };
-    match read() {
-        Ok((context, event_type, schema_version, payload)) => {
-            Ok(Envelope { context: EventContext { aggregate_id, ..context }, event_type, schema_version, payload })
-        }
+    match decode() {
+        Ok(envelope) => Ok(Envelope { context: EventContext { aggregate_id, ..envelope.context }, ..envelope }),
         Err(error) => Err((aggregate_id, error)),
     }
 }

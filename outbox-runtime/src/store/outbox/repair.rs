@@ -1,23 +1,33 @@
-//! Repairs of quarantined events: a hold's state and time change, and a payload is laid over the log.
+//! Listing, retrying and repairing quarantined events.
+//!
+//! A repair never modifies the log. It adds a row to `outbox_repairs`, which readers overlay on the original event,
+//! and a permanent entry to `outbox_audit`.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
 use uuid::Uuid;
 
-use super::holds::{read_committed, repair};
-use crate::{
-    db::{StoreError, TransactionGuard, TxError, autocommit, begin},
-    store::dialect::Dialect,
-};
+use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed};
 
-/// A quarantined event, as it would be published.
+/// The schema version of the marker that is published in place of a skipped event.
+pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
+
+const SELECT_HELD: &str = "\
+    SELECT h.event_id, h.aggregate_type, h.aggregate_id, h.aggregate_sequence, e.event_type,
+      COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload) AS payload,
+      h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced
+    FROM outbox_holds h
+    LEFT JOIN outbox_events e ON e.event_id = h.event_id
+    LEFT JOIN outbox_repairs r ON r.event_id = h.event_id";
+
+/// An event that caused a hold, with any repair applied.
 #[derive(Debug)]
 pub(crate) struct QuarantinedRow {
     pub(crate) event_id: Uuid,
     pub(crate) aggregate_type: String,
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
-    /// What the log says, if it has the event.
+    /// The event type, schema version and payload, or `None` if the event is missing from the log.
     pub(crate) event: Option<(String, i32, serde_json::Value)>,
     pub(crate) attempts: u32,
     pub(crate) error: Option<String>,
@@ -25,107 +35,182 @@ pub(crate) struct QuarantinedRow {
     pub(crate) is_replaced: bool,
 }
 
-/// At most `most` quarantined events with ids above `after`, in the order of their ids.
+impl QuarantinedRow {
+    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
+        let event = match row.try_get::<Option<String>>("", "event_type")? {
+            Some(event_type) => Some((event_type, row.try_get("", "schema_version")?, row.try_get("", "payload")?)),
+            None => None,
+        };
+        Ok(Self {
+            event_id: dialect.get_uuid(row, "event_id")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
+            aggregate_sequence: row.try_get("", "aggregate_sequence")?,
+            event,
+            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
+            error: row.try_get("", "last_error")?,
+            since: dialect.get_timestamp(row, "since")?,
+            is_replaced: row.try_get("", "is_replaced")?,
+        })
+    }
+}
+
+/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID.
 pub(crate) async fn list(
     db: &DatabaseConnection,
     after: Option<Uuid>,
-    most: u32,
+    limit: u32,
 ) -> Result<Vec<QuarantinedRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let values = [dialect.uuid(after.unwrap_or_default()), i64::from(most).into()];
-    let statement = dialect.statement(dialect.repairs().list, values);
+    let sql = format!("{SELECT_HELD} WHERE h.state = 'quarantined' AND h.event_id > $1 ORDER BY h.event_id LIMIT $2");
+    let statement = dialect.statement(sql, [dialect.uuid(after.unwrap_or_default()), i64::from(limit).into()]);
     let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| quarantined_row(dialect, row)).collect()
+    rows.iter().map(|row| QuarantinedRow::decode(dialect, row)).collect()
 }
 
-/// A quarantined event, or one that is being tried again.
+/// Returns the event if it is quarantined or being retried.
 pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let row = autocommit::query_one(db, &dialect.statement(dialect.repairs().find, [dialect.uuid(event_id)])).await?;
-    row.map(|row| quarantined_row(dialect, &row)).transpose()
+    let sql = format!("{SELECT_HELD} WHERE h.state IN ('quarantined', 'retrying') AND h.event_id = $1");
+    let row = autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?;
+    row.map(|row| QuarantinedRow::decode(dialect, &row)).transpose()
 }
 
-fn quarantined_row(dialect: Dialect, row: &QueryResult) -> Result<QuarantinedRow, StoreError> {
-    let event_type: Option<String> = row.try_get("", "event_type")?;
-    let event = match event_type {
-        Some(ty) => Some((ty, row.try_get("", "schema_version")?, row.try_get("", "payload")?)),
-        None => None,
-    };
-    let attempts: i32 = row.try_get("", "attempt_count")?;
-    Ok(QuarantinedRow {
-        event_id: dialect.get_uuid(row, "event_id")?,
-        aggregate_type: row.try_get("", "aggregate_type")?,
-        aggregate_id: row.try_get("", "aggregate_id")?,
-        aggregate_sequence: row.try_get("", "aggregate_sequence")?,
-        event,
-        attempts: u32::try_from(attempts).unwrap_or(0),
-        error: row.try_get("", "last_error")?,
-        since: dialect.get_timestamp(row, "since")?,
-        is_replaced: row.try_get("", "is_replaced")?,
-    })
-}
-
-/// Makes the hold of which this event is the head due now, with all attempts before it. `false`: there is none.
+/// Resets the event's attempt count and makes it due. Returns `false` unless it is quarantined or being retried.
 pub(crate) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let statement = dialect.statement(dialect.texts().retry_hold, [dialect.uuid(event_id)]);
+    let statement = retry_statement(Dialect::of(db)?, event_id);
     Ok(autocommit::execute(db, &statement).await? > 0)
 }
 
-/// Makes every quarantined hold due now, of these types where they are given; their number.
+fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
+    let now = dialect.now();
+    let update = format!("UPDATE outbox_holds SET state = 'retrying', attempt_count = 0, retry_at = {now}");
+    let filter = "event_id = $1 AND state IN ('quarantined', 'retrying')";
+    let sql = match dialect {
+        // The relay waits for this row lock, so limit how long a stalled repair transaction can keep it.
+        Dialect::Postgres => format!(
+            "WITH idle_timeout AS MATERIALIZED (SELECT set_config('idle_in_transaction_session_timeout', '10s', true))
+             {update} FROM idle_timeout WHERE {filter}"
+        ),
+        Dialect::MySql => format!("{update} WHERE {filter}"),
+        // The relay detects a repair by a changed `retry_at`. Add a microsecond if the clock has not advanced.
+        Dialect::Sqlite => format!("{update} + (retry_at IS {now}) WHERE {filter}"),
+    };
+    dialect.statement(sql, [dialect.uuid(event_id)])
+}
+
+/// Retries every quarantined event that matches the given types and returns the number of events.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     aggregate_type: Option<&str>,
     event_type: Option<&str>,
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
+    let now = dialect.now();
+    let sql = match dialect {
+        Dialect::Postgres | Dialect::Sqlite => format!(
+            "UPDATE outbox_holds SET state = 'retrying', retry_at = {now}, attempt_count = 0
+             WHERE state = 'quarantined' AND (CAST($1 AS text) IS NULL OR aggregate_type = $1)
+               AND (CAST($2 AS text) IS NULL OR event_id IN (
+                 SELECT e.event_id FROM outbox_holds h JOIN outbox_events e ON e.event_id = h.event_id
+                 WHERE e.event_type = $2))"
+        ),
+        // MySQL does not allow a subquery on the table being updated.
+        Dialect::MySql => format!(
+            "UPDATE outbox_holds h LEFT JOIN outbox_events e ON e.event_id = h.event_id
+             SET h.state = 'retrying', h.retry_at = {now}, h.attempt_count = 0
+             WHERE h.state = 'quarantined' AND ($1 IS NULL OR h.aggregate_type = $1)
+               AND ($2 IS NULL OR e.event_type = $2)"
+        ),
+    };
     let values = [aggregate_type.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
-    autocommit::execute(db, &dialect.statement(dialect.texts().retry_holds, values)).await
+    autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 
-/// A held event, locked until the repair is written.
-pub(crate) struct Repair {
+/// A payload to publish in place of an event's original payload.
+pub(crate) struct Repair<'a> {
+    pub(crate) event_id: Uuid,
+    /// `replace` or `skip`.
+    pub(crate) kind: &'static str,
+    pub(crate) payload: &'a serde_json::Value,
+    pub(crate) schema_version: u16,
+    pub(crate) actor: &'a str,
+    pub(crate) reason: &'a str,
+}
+
+/// Stores `repair`, overwriting any earlier repair of the event, and appends an audit entry.
+pub(crate) async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: &Repair<'_>) -> Result<(), DbErr> {
+    let Repair { event_id, kind, payload, schema_version, actor, reason } = *repair;
+    let now = dialect.now();
+    let upsert = dialect.upsert("event_id", &["kind", "payload", "schema_version", "actor", "reason"]);
+    let sql = format!(
+        "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason)
+         VALUES ($1, $2, $3, $4, $5, $6) {upsert}, repaired_at = {now}"
+    );
+    let values = [
+        dialect.uuid(event_id),
+        kind.into(),
+        payload.clone().into(),
+        i32::from(schema_version).into(),
+        actor.into(),
+        reason.into(),
+    ];
+    tx.execute_raw(dialect.statement(sql, values)).await?;
+
+    // The outer join yields a row even if the event is missing from the log.
+    let sql = "\
+        INSERT INTO outbox_audit
+          (audit_id, event_id, kind, actor, reason, aggregate_type, aggregate_id, aggregate_sequence, event_type)
+        SELECT $1, $2, $3, $4, $5, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type
+        FROM (SELECT 1 AS one) single_row LEFT JOIN outbox_events e ON e.event_id = $2";
+    let values = [dialect.uuid(Uuid::now_v7()), dialect.uuid(event_id), kind.into(), actor.into(), reason.into()];
+    tx.execute_raw(dialect.statement(sql, values)).await.map(drop)
+}
+
+/// A transaction that locks an event's hold, so that the relay sees the retry and the repair together.
+pub(crate) struct RepairTransaction {
     tx: TransactionGuard,
     dialect: Dialect,
-    event_id: Uuid,
-    /// Its type and version, if the log has it.
-    pub(crate) stored: Option<(String, i32)>,
+    original: Option<(String, i32)>,
 }
 
-impl Repair {
-    /// `None`: no hold has this event as its head, or it was published.
-    pub(crate) async fn open(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Self>, StoreError> {
+impl RepairTransaction {
+    /// Locks the event's hold and makes it due.
+    ///
+    /// Returns `None` if the event has been published, or is neither quarantined nor being retried.
+    pub(crate) async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Self>, StoreError> {
         let dialect = Dialect::of(db)?;
-        let tx = begin(db, read_committed(dialect)).await?;
-        // The update locks the hold, so that the relay does not read half of a repair.
-        let retried = tx.execute_raw(dialect.statement(dialect.texts().retry_hold, [dialect.uuid(event_id)])).await?;
-        if retried.rows_affected() == 0 {
+        let tx = begin(db, read_committed(db)).await?;
+        if tx.execute_raw(retry_statement(dialect, event_id)).await?.rows_affected() == 0 {
             tx.rollback().await?;
             return Ok(None);
         }
-        let row = tx.query_one_raw(dialect.statement(dialect.texts().stored_event, [dialect.uuid(event_id)])).await?;
+        let sql = "SELECT e.event_type, e.schema_version FROM outbox_pending p
+                   LEFT JOIN outbox_events e ON e.event_id = p.event_id WHERE p.event_id = $1";
+        let row = tx.query_one_raw(dialect.statement(sql, [dialect.uuid(event_id)])).await?;
         let Some(row) = row else {
             tx.rollback().await?;
             return Ok(None);
         };
-        let ty: Option<String> = row.try_get("", "event_type")?;
-        let stored = ty.map(|ty| Ok::<_, DbErr>((ty, row.try_get("", "schema_version")?))).transpose()?;
-        Ok(Some(Self { tx, dialect, event_id, stored }))
+        let original = match row.try_get::<Option<String>>("", "event_type")? {
+            Some(event_type) => Some((event_type, row.try_get("", "schema_version")?)),
+            None => None,
+        };
+        Ok(Some(Self { tx, dialect, original }))
     }
 
-    pub(crate) async fn write(
-        self,
-        kind: &'static str,
-        payload: &serde_json::Value,
-        schema_version: u16,
-        who: &str,
-        why: &str,
-    ) -> Result<(), StoreError> {
-        repair(&self.tx, self.dialect, self.event_id, kind, payload, schema_version, who, why).await?;
+    /// Returns the event's original type and schema version, or `None` if it is missing from the log.
+    pub(crate) fn original(&self) -> Option<(&str, i32)> {
+        self.original.as_ref().map(|(event_type, version)| (event_type.as_str(), *version))
+    }
+
+    /// Records `repair`, which must refer to the locked event, and commits.
+    pub(crate) async fn commit(self, repair: &Repair<'_>) -> Result<(), StoreError> {
+        record(&self.tx, self.dialect, repair).await?;
         Ok(self.tx.commit().await.map_err(TxError::Commit)?)
     }
 
-    pub(crate) async fn give_up(self) -> Result<(), StoreError> {
+    pub(crate) async fn rollback(self) -> Result<(), StoreError> {
         Ok(self.tx.rollback().await?)
     }
 }

@@ -1,88 +1,206 @@
-//! How much waits, and for how long.
+//! Size and age of the backlog of unpublished events.
+//!
+//! The queries must stay cheap when the backlog is large, so they sample `outbox_pending` instead of scanning it.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use sea_orm::{DatabaseConnection, QueryResult};
 
-use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::Dialect,
-};
+use super::query::{fetch, fetch_one, get_age, get_unsigned, millis_since};
+use crate::db::{Dialect, StoreError};
 
-/// Rows counted one by one.
-pub(crate) const COUNTED: i64 = 20_000;
-/// Of each lane, so many of the lowest rows are looked at for the oldest: one that is scheduled may stand before it.
-const LOOKED_AT: i64 = 8;
+/// The largest backlog that is counted per lane.
+const COUNT_LIMIT: u32 = 20_000;
+/// Rows sampled at the front of each lane to find its oldest ready event. Scheduled events may precede that event.
+const LANE_SAMPLE: i64 = 8;
 
 #[derive(Debug)]
-pub(crate) struct Waiting {
+pub(crate) struct BacklogStats {
     pub(crate) pending: u64,
     pub(crate) is_estimated: bool,
+    /// Pending events per lane, or `None` if the backlog exceeds [`COUNT_LIMIT`].
     pub(crate) lanes: Option<BTreeMap<u16, u64>>,
-    /// By the type of the aggregate.
-    pub(crate) oldest: BTreeMap<String, Duration>,
-    /// Of events that nothing holds but a time that has come.
-    pub(crate) oldest_free: Option<Duration>,
+    /// The age of the oldest due event of each aggregate type, including failing and quarantined events.
+    pub(crate) oldest_by_type: BTreeMap<String, Duration>,
+    /// The age of the oldest event that a relay could publish now.
+    pub(crate) oldest_ready: Option<Duration>,
+    /// The number of held aggregates, including scheduled and quarantined ones.
     pub(crate) held: u64,
     pub(crate) scheduled: u64,
     pub(crate) quarantined: u64,
 }
 
-/// Each statement by itself: what is published between two of them may be counted by one and not by the other.
-pub(crate) async fn waiting(db: &DatabaseConnection) -> Result<Waiting, StoreError> {
+/// Measures the backlog. The queries share no snapshot, so the numbers may be inconsistent while a relay runs.
+pub(crate) async fn measure(db: &DatabaseConnection) -> Result<BacklogStats, StoreError> {
     let dialect = Dialect::of(db)?;
-    let texts = dialect.backlog();
-    let ask = |text, values: Vec<sea_orm::Value>| {
-        let statement = dialect.statement(text, values);
-        async move { autocommit::query_all(db, || statement.clone()).await }
-    };
-    let mut lanes = BTreeMap::new();
-    let mut counted = 0;
-    for row in ask(texts.lanes, vec![(COUNTED + 1).into()]).await? {
-        let (lane, rows): (i16, i64) = (row.try_get("", "lane")?, row.try_get("", "rows")?);
-        counted += rows;
-        lanes.insert(u16::try_from(lane).unwrap_or(0), unsigned(rows));
-    }
-    let is_all = counted <= COUNTED;
-    let pending = if is_all {
-        unsigned(counted)
-    } else {
-        let row = ask(texts.many, Vec::new()).await?.into_iter().next();
-        // An estimate may be older than the rows that were just seen.
-        row.as_ref().map_or(Ok(0), row_count)?.max(unsigned(counted))
-    };
-    let free = ask(texts.oldest, vec![LOOKED_AT.into()]).await?;
-    let held = ask(texts.oldest_held, Vec::new()).await?;
-    let mut oldest = BTreeMap::new();
-    let mut oldest_free = None;
-    for (row, is_free) in free.iter().map(|row| (row, true)).chain(held.iter().map(|row| (row, false))) {
-        let age: Option<i64> = row.try_get("", "age")?;
-        let age = Duration::from_millis(unsigned(age.unwrap_or(0)));
-        if is_free || row.try_get("", "is_due")? {
-            oldest_free = oldest_free.max(Some(age));
+    let lanes = count_by_lane(db).await?;
+    let counted: u64 = lanes.values().sum();
+    let is_complete = counted <= u64::from(COUNT_LIMIT);
+    // A stale estimate may be lower than the number of rows just counted.
+    let pending = if is_complete { counted } else { estimate_pending(db, dialect).await?.max(counted) };
+
+    let ready = ready_ages(db, dialect).await?;
+    let held = held_ages(db, dialect).await?;
+    let mut oldest_by_type: BTreeMap<String, Duration> = BTreeMap::new();
+    let mut oldest_ready = None;
+    for (row, is_ready) in ready.iter().map(|row| (row, true)).chain(held.iter().map(|row| (row, false))) {
+        let age = get_age(row)?;
+        if is_ready || row.try_get::<bool>("", "is_due")? {
+            oldest_ready = oldest_ready.max(Some(age));
         }
-        let of_type = oldest.entry(row.try_get("", "aggregate_type")?).or_insert(age);
-        *of_type = age.max(*of_type);
+        let oldest = oldest_by_type.entry(row.try_get("", "aggregate_type")?).or_default();
+        *oldest = age.max(*oldest);
     }
-    let row = ask(texts.holds, Vec::new()).await?.into_iter().next().ok_or(StoreError::NotMigrated)?;
-    let number = |column| Ok::<_, StoreError>(unsigned(row.try_get("", column)?));
-    Ok(Waiting {
+
+    let hold_counts = count_holds(db, dialect).await?;
+    Ok(BacklogStats {
         pending,
-        is_estimated: !is_all && !texts.many_is_exact,
-        lanes: is_all.then_some(lanes),
-        oldest,
-        oldest_free,
-        held: number("held")?,
-        scheduled: number("scheduled")?,
-        quarantined: number("quarantined")?,
+        is_estimated: !is_complete && dialect != Dialect::Sqlite,
+        lanes: is_complete.then_some(lanes),
+        oldest_by_type,
+        oldest_ready,
+        held: get_unsigned(&hold_counts, "held")?,
+        scheduled: get_unsigned(&hold_counts, "scheduled")?,
+        quarantined: get_unsigned(&hold_counts, "quarantined")?,
     })
 }
 
-/// Reads the `rows` column, which is unsigned only on `MySQL`.
-fn row_count(row: &QueryResult) -> Result<u64, DbErr> {
-    row.try_get("", "rows").map(unsigned).or_else(|_| row.try_get("", "rows"))
+/// Counts pending events per lane, stopping one row after [`COUNT_LIMIT`].
+async fn count_by_lane(db: &DatabaseConnection) -> Result<BTreeMap<u16, u64>, StoreError> {
+    let sql = "SELECT lane, count(*) AS total FROM (SELECT lane FROM outbox_pending LIMIT $1) sampled GROUP BY lane";
+    let mut lanes = BTreeMap::new();
+    for row in fetch(db, sql, &[i64::from(COUNT_LIMIT + 1).into()]).await? {
+        let lane: i16 = row.try_get("", "lane")?;
+        lanes.insert(u16::try_from(lane).unwrap_or(0), get_unsigned(&row, "total")?);
+    }
+    Ok(lanes)
 }
 
-fn unsigned(number: i64) -> u64 {
-    u64::try_from(number).unwrap_or(0)
+/// Estimates the number of pending events. The result is exact on SQLite.
+async fn estimate_pending(db: &DatabaseConnection, dialect: Dialect) -> Result<u64, StoreError> {
+    let sql = match dialect {
+        // The live tuple count lags by about a second. A crash resets it, so fall back to the row density recorded by
+        // the last VACUUM or ANALYZE.
+        Dialect::Postgres => {
+            "SELECT CAST(GREATEST(
+               pg_stat_get_live_tuples(c.oid),
+               CASE WHEN pg_stat_get_live_tuples(c.oid) = 0 AND c.reltuples > 0 AND c.relpages > 0
+                 THEN c.reltuples / c.relpages * (pg_relation_size(c.oid) / current_setting('block_size')::integer)
+                 ELSE 0 END) AS bigint) AS rows
+             FROM pg_class c WHERE c.oid = to_regclass('outbox_pending')"
+        }
+        // InnoDB's estimate is accurate within a factor of two. MySQL caches `table_rows` for a day
+        // (`information_schema_stats_expiry`), but the planner's estimate is current.
+        Dialect::MySql => {
+            "/*M! SELECT CAST(table_rows AS SIGNED) AS `rows` FROM information_schema.tables
+               WHERE table_schema = DATABASE() AND table_name = 'outbox_pending' */
+             /*!80000 EXPLAIN FORMAT=TRADITIONAL SELECT lane FROM outbox_pending */"
+        }
+        // Scanning the table takes about 25 ms per million rows, which is faster than scanning the event ID index.
+        Dialect::Sqlite => "SELECT count(*) AS rows FROM outbox_pending NOT INDEXED",
+    };
+    let rows = fetch(db, sql, &[]).await?;
+    let Some(row) = rows.first() else { return Ok(0) };
+    // MySQL's EXPLAIN returns an unsigned column.
+    Ok(get_unsigned(row, "rows").or_else(|_| row.try_get::<u64>("", "rows"))?)
+}
+
+/// Returns SQL for the time at which event `e` with pending row `p` became due.
+fn due_at(dialect: Dialect) -> &'static str {
+    match dialect {
+        Dialect::Postgres => "GREATEST(e.recorded_at, p.available_at)",
+        Dialect::MySql => "GREATEST(e.recorded_at, COALESCE(p.available_at, e.recorded_at))",
+        Dialect::Sqlite => "max(e.recorded_at, COALESCE(p.available_at, 0))",
+    }
+}
+
+/// Returns `aggregate_type` and `age_ms` of the oldest ready events at the front of the lanes. Types may repeat.
+async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<QueryResult>, StoreError> {
+    let (now, due) = (dialect.now(), due_at(dialect));
+    let (age, max_age) = (millis_since(dialect, due), millis_since(dialect, &format!("min({due})")));
+    let sql = match dialect {
+        Dialect::Postgres => format!(
+            "SELECT e.aggregate_type, {max_age} AS age_ms
+             FROM outbox_lanes l CROSS JOIN LATERAL (
+               SELECT q.event_id, q.available_at FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
+               ORDER BY q.position LIMIT $1) p
+             JOIN outbox_events e ON e.event_id = p.event_id
+             WHERE p.available_at IS NULL OR p.available_at <= {now} GROUP BY e.aggregate_type"
+        ),
+        // MariaDB has no lateral joins, so take the first ready event of each lane. With a GROUP BY, MariaDB 10.11
+        // returns no rows.
+        Dialect::MySql => format!(
+            "SELECT e.aggregate_type, {age} AS age_ms
+             FROM (SELECT (
+                 SELECT q.position FROM outbox_pending q FORCE INDEX (outbox_pending_reading)
+                 WHERE q.lane = l.lane AND q.held = 0 AND (q.available_at IS NULL OR q.available_at <= {now})
+                 ORDER BY q.position LIMIT 1) AS lowest
+               FROM outbox_lanes l) heads
+             STRAIGHT_JOIN outbox_pending p ON p.position = heads.lowest
+             STRAIGHT_JOIN outbox_events e ON e.event_id = p.event_id"
+        ),
+        Dialect::Sqlite => format!(
+            "SELECT e.aggregate_type, {max_age} AS age_ms
+             FROM outbox_lanes l JOIN outbox_pending p ON p.position IN (
+               SELECT q.position FROM outbox_pending q WHERE q.lane = l.lane AND NOT q.held
+               ORDER BY q.position LIMIT $1)
+             JOIN outbox_events e ON e.event_id = p.event_id
+             WHERE p.available_at IS NULL OR p.available_at <= {now} GROUP BY e.aggregate_type"
+        ),
+    };
+    fetch(db, &sql, &[LANE_SAMPLE.into()]).await
+}
+
+/// Returns `aggregate_type`, `is_due` and `age_ms` of the event under the oldest hold of each aggregate type.
+///
+/// Scheduled events that are due form a separate group, marked by `is_due`, because they only wait for a relay.
+async fn held_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<QueryResult>, StoreError> {
+    let (now, age) = (dialect.now(), millis_since(dialect, due_at(dialect)));
+    let columns = "h.event_id, h.state = 'scheduled' AS is_due";
+    let holds =
+        format!("outbox_holds h WHERE h.state <> 'releasing' AND (h.state <> 'scheduled' OR h.retry_at <= {now})");
+    let group = "h.aggregate_type, h.state = 'scheduled'";
+    let since = "CASE h.state WHEN 'scheduled' THEN h.retry_at ELSE h.since END";
+    let from = match dialect {
+        Dialect::Postgres => format!(
+            "(SELECT DISTINCT ON ({group}) {columns} FROM {holds} ORDER BY {group}, {since}) head
+             JOIN outbox_pending p ON p.event_id = head.event_id
+             JOIN outbox_events e ON e.event_id = head.event_id"
+        ),
+        Dialect::MySql => format!(
+            "(SELECT {columns}, ROW_NUMBER() OVER (PARTITION BY {group} ORDER BY {since}) AS nth FROM {holds}) head
+             STRAIGHT_JOIN outbox_pending p ON p.event_id = head.event_id
+             STRAIGHT_JOIN outbox_events e ON e.event_id = head.event_id
+             WHERE head.nth = 1"
+        ),
+        // SQLite takes bare columns from the row that has the minimum.
+        Dialect::Sqlite => format!(
+            "(SELECT {columns}, min({since}) FROM {holds} GROUP BY {group}) head
+             JOIN outbox_pending p ON p.event_id = head.event_id
+             JOIN outbox_events e ON e.event_id = head.event_id"
+        ),
+    };
+    fetch(db, &format!("SELECT e.aggregate_type, head.is_due, {age} AS age_ms FROM {from}"), &[]).await
+}
+
+async fn count_holds(db: &DatabaseConnection, dialect: Dialect) -> Result<QueryResult, StoreError> {
+    let sql = match dialect {
+        // The table never shrinks. EXISTS can use an index, which avoids scanning it while it is empty.
+        Dialect::Postgres => {
+            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'scheduled') AS scheduled,
+               count(*) FILTER (WHERE state = 'quarantined') AS quarantined
+             FROM outbox_holds WHERE (SELECT EXISTS (SELECT 1 FROM outbox_holds))"
+        }
+        Dialect::MySql => {
+            "SELECT count(*) AS held, CAST(COALESCE(sum(state = 'scheduled'), 0) AS SIGNED) AS scheduled,
+               CAST(COALESCE(sum(state = 'quarantined'), 0) AS SIGNED) AS quarantined
+             FROM outbox_holds"
+        }
+        Dialect::Sqlite => {
+            "SELECT count(*) AS held, count(*) FILTER (WHERE state = 'scheduled') AS scheduled,
+               count(*) FILTER (WHERE state = 'quarantined') AS quarantined
+             FROM outbox_holds"
+        }
+    };
+    fetch_one(db, sql).await
 }

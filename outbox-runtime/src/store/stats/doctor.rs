@@ -1,124 +1,185 @@
-//! What a database tells of itself.
+//! Diagnostic queries about the database itself: catalog, settings, clock, open transactions and privileges.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-use chrono::{DateTime, TimeDelta, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
-use uuid::Uuid;
+use chrono::{TimeDelta, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
-use crate::{
-    db::{StoreError, autocommit},
-    store::dialect::{
-        Dialect,
-        doctor::{INDEXES, PROBES},
-    },
-};
+use super::query::{fetch, fetch_one, get_age, millis_since};
+use crate::db::{Dialect, StoreError};
 
+/// Returns the server settings that affect durability, locking or performance.
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let rows = autocommit::query_all(db, || dialect.statement(dialect.doctor().settings, [])).await?;
-    Ok(rows.iter().map(|row| Ok((row.try_get_by(0)?, row.try_get_by(1)?))).collect::<Result<_, sea_orm::DbErr>>()?)
+    let sql = match Dialect::of(db)? {
+        Dialect::Postgres => {
+            "SELECT name, setting FROM pg_settings WHERE name IN ('autovacuum', 'track_counts', 'fsync',
+               'synchronous_commit', 'default_transaction_isolation', 'transaction_read_only')"
+        }
+        // MariaDB and MySQL name the isolation level differently.
+        Dialect::MySql => {
+            "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation', 'log_bin',
+               'binlog_format', 'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'read_only')"
+        }
+        Dialect::Sqlite => "SELECT 'journal_mode', journal_mode FROM pragma_journal_mode",
+    };
+    let rows = fetch(db, sql, &[]).await?;
+    rows.iter().map(|row| Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))).collect()
 }
 
-/// All tables of the database that this login may see.
-pub(crate) async fn tables(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    names(db, Dialect::of(db)?.doctor().tables).await
+/// Returns the tables that unqualified names resolve to. MySQL omits tables on which the role has no privilege.
+pub(crate) async fn table_names(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    let sql = match Dialect::of(db)? {
+        Dialect::Postgres => {
+            "SELECT CAST(relname AS text) AS name FROM pg_class
+             WHERE relkind IN ('r', 'p') AND pg_table_is_visible(oid)"
+        }
+        Dialect::MySql => {
+            "SELECT CAST(table_name AS CHAR) AS name FROM information_schema.tables WHERE table_schema = DATABASE()"
+        }
+        Dialect::Sqlite => "SELECT name FROM sqlite_master WHERE type = 'table'",
+    };
+    fetch_names(db, sql).await
 }
 
-async fn names(db: &DatabaseConnection, text: &str) -> Result<BTreeSet<String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let rows = autocommit::query_all(db, || dialect.statement(text, [])).await?;
-    Ok(rows.iter().map(|row| row.try_get("", "name")).collect::<Result<_, _>>()?)
-}
-
-/// Tables without an index that they should have, with its name.
+/// Returns `(table, index)` for each performance-critical index of `tables` that is missing or invalid.
 pub(crate) async fn missing_indexes(
     db: &DatabaseConnection,
     tables: &BTreeSet<String>,
 ) -> Result<Vec<(&'static str, &'static str)>, StoreError> {
-    let texts = Dialect::of(db)?.doctor();
-    let there = names(db, texts.indexes).await?;
-    let wanted = INDEXES.into_iter().chain([("outbox_events", texts.age_index)]);
-    Ok(wanted.filter(|(table, index)| tables.contains(*table) && !there.contains(*index)).collect())
-}
-
-/// By how much the database's clock is ahead of this program's, and how exactly that is known.
-pub(crate) async fn clock(db: &DatabaseConnection) -> Result<(TimeDelta, Duration), StoreError> {
     let dialect = Dialect::of(db)?;
-    let (asked, began) = (Utc::now(), Instant::now());
-    let row = autocommit::query_one(db, &dialect.statement(dialect.doctor().now, []))
-        .await?
-        .ok_or(StoreError::NotMigrated)?;
-    let took = began.elapsed();
-    let theirs: DateTime<Utc> = dialect.get_timestamp(&row, "now")?;
-    Ok((theirs - (asked + took / 2), took / 2))
+    let sql = match dialect {
+        Dialect::Postgres => {
+            "SELECT CAST(c.relname AS text) AS name FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
+             WHERE i.indisvalid AND pg_table_is_visible(i.indrelid)"
+        }
+        Dialect::MySql => {
+            "SELECT DISTINCT CAST(index_name AS CHAR) AS name FROM information_schema.statistics
+             WHERE table_schema = DATABASE()"
+        }
+        Dialect::Sqlite => "SELECT name FROM sqlite_master WHERE type = 'index'",
+    };
+    let existing = fetch_names(db, sql).await?;
+    let required = [
+        ("outbox_pending", "outbox_pending_reading"),
+        ("outbox_holds", "outbox_holds_due"),
+        ("outbox_idempotency_keys", "outbox_idempotency_keys_recorded"),
+        ("processed_events", "processed_events_age"),
+        ("consumer_parked", "consumer_parked_order"),
+        ("consumer_parked", "consumer_parked_due"),
+        ("consumer_parked", "consumer_parked_heads"),
+        ("outbox_events", if dialect == Dialect::Postgres { "outbox_events_age" } else { "outbox_events_recorded" }),
+    ];
+    Ok(required.into_iter().filter(|(table, index)| tables.contains(*table) && !existing.contains(*index)).collect())
 }
 
-/// For how long the oldest transaction is open that this login sees, and whether it sees all. VACUUM does not count.
-pub(crate) async fn oldest_transaction(db: &DatabaseConnection) -> Result<(Option<Duration>, bool), StoreError> {
+async fn fetch_names(db: &DatabaseConnection, sql: &str) -> Result<BTreeSet<String>, StoreError> {
+    let rows = fetch(db, sql, &[]).await?;
+    Ok(rows.iter().map(|row| row.try_get("", "name")).collect::<Result<_, _>>()?)
+}
+
+/// Returns how far the database clock is ahead of the local clock, and the margin of error (half the round trip).
+pub(crate) async fn clock_skew(db: &DatabaseConnection) -> Result<(TimeDelta, Duration), StoreError> {
     let dialect = Dialect::of(db)?;
-    let Some(text) = dialect.doctor().oldest_transaction else { return Ok((None, true)) };
-    let Some(row) = autocommit::query_one(db, &dialect.statement(text, [])).await? else { return Ok((None, true)) };
-    let age: Option<i64> = row.try_get("", "age")?;
-    Ok((age.and_then(|age| u64::try_from(age).ok()).map(Duration::from_millis), row.try_get("", "sees_all")?))
+    let sql = format!("SELECT {} AS now", dialect.now());
+    let (local_time, started) = (Utc::now(), Instant::now());
+    let row = fetch_one(db, &sql).await?;
+    let margin = started.elapsed() / 2;
+    Ok((dialect.get_timestamp(&row, "now")? - (local_time + margin), margin))
 }
 
-/// A consumer whose state is being built anew.
+/// The open transactions of other sessions, excluding `VACUUM`.
 #[derive(Debug)]
-pub(crate) struct Rebuilding {
-    pub(crate) consumer: String,
-    pub(crate) replay: Uuid,
-    pub(crate) age: Duration,
-    /// `None`: the replay is known in another database, or this login may not look.
-    pub(crate) is_running: Option<bool>,
+pub(crate) struct OpenTransactions {
+    /// The age of the oldest visible transaction, or zero if there is none.
+    pub(crate) oldest: Duration,
+    /// Whether the transactions of other roles are visible.
+    pub(crate) all_visible: bool,
 }
 
-/// The oldest first; none where this login may not look.
-pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<Rebuilding>, StoreError> {
-    let (dialect, tables) = (Dialect::of(db)?, tables(db).await?);
-    if !tables.contains("consumer_rebuilds") {
-        return Ok(Vec::new());
+/// Inspects open transactions on PostgreSQL. Returns `None` on other databases.
+pub(crate) async fn open_transactions(db: &DatabaseConnection) -> Result<Option<OpenTransactions>, StoreError> {
+    if Dialect::of(db)? != Dialect::Postgres {
+        return Ok(None);
     }
-    let looked = autocommit::query_all(db, || dialect.statement(dialect.doctor().rebuilds, [])).await;
-    let mut rebuilds = Vec::new();
-    for row in StoreError::unless_denied(looked)?.unwrap_or_default() {
-        let (replay, age): (String, i64) = (row.try_get("", "replay_id")?, row.try_get("", "age")?);
-        let replay: Uuid = replay
-            .parse()
-            .map_err(|_| StoreError::Corrupt { table: "consumer_rebuilds", found: format!("replay_id: {replay}") })?;
-        let is_running = if tables.contains("outbox_replays") { is_running(db, replay).await? } else { None };
-        let age = Duration::from_millis(u64::try_from(age).unwrap_or(0));
-        rebuilds.push(Rebuilding { consumer: row.try_get("", "consumer_name")?, replay, age, is_running });
-    }
-    Ok(rebuilds)
+    let age = millis_since(Dialect::Postgres, "min(xact_start)");
+    let sql = format!(
+        "SELECT {age} AS age_ms, pg_has_role('pg_read_all_stats', 'USAGE') AS all_visible
+         FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend'
+           AND pid <> pg_backend_pid() AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)"
+    );
+    let row = fetch_one(db, &sql).await?;
+    Ok(Some(OpenTransactions { oldest: get_age(&row)?, all_visible: row.try_get("", "all_visible")? }))
 }
 
-async fn is_running(db: &DatabaseConnection, replay: Uuid) -> Result<Option<bool>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let looked =
-        autocommit::query_one(db, &dialect.statement(dialect.doctor().is_running, [dialect.uuid(replay)])).await;
-    let row = StoreError::unless_denied(looked)?.flatten();
-    Ok(row.map(|row| row.try_get("", "is_running")).transpose()?)
-}
-
-/// What this login may do, and what it may not with the database's own words.
-pub(crate) async fn abilities(
+/// Tests which activities the role has the privileges for, using statements that match no rows.
+///
+/// Returns each activity that applies to `tables`, with the error of its first failing statement.
+pub(crate) async fn probe_privileges(
     db: &DatabaseConnection,
     tables: &BTreeSet<String>,
-) -> Vec<(&'static str, Option<String>)> {
-    let mut abilities = Vec::new();
-    for (ability, _, probes) in PROBES.into_iter().filter(|(_, table, _)| tables.contains(*table)) {
-        let mut refusal = None;
-        for probe in probes {
-            if let Err(error) = db.execute_unprepared(probe).await {
-                refusal = Some(error.to_string());
+) -> Vec<(&'static str, Option<DbErr>)> {
+    let mut results = Vec::new();
+    for (activity, table, statements) in privilege_probes() {
+        if !tables.contains(table) {
+            continue;
+        }
+        let mut error = None;
+        for sql in statements {
+            error = db.execute_unprepared(&format!("{sql} WHERE 1 = 0")).await.err();
+            if error.is_some() {
                 break;
             }
         }
-        abilities.push((ability, refusal));
+        results.push((activity, error));
     }
-    abilities
+    results
+}
+
+/// Returns each activity, a table that it requires, and its statements without their `WHERE` clause.
+fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
+    // MariaDB requires all columns without a default, even if no row is inserted.
+    let insert = |table: &str, columns: &str| {
+        let nulls = vec!["NULL"; columns.split(',').count()].join(", ");
+        format!("INSERT INTO {table} ({columns}) SELECT {nulls} FROM (SELECT 1 AS one) none")
+    };
+    let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence";
+    let writer = vec![
+        insert("outbox_events", &format!("{event}, event_type, schema_version, payload, occurred_at")),
+        insert("outbox_pending", "lane, event_id"),
+        "UPDATE outbox_sequences SET last_sequence = 0".into(),
+    ];
+    let relay = vec![
+        "UPDATE outbox_lanes SET claim_until = NULL".into(),
+        "UPDATE outbox_pending SET held = held".into(),
+        "DELETE FROM outbox_pending".into(),
+        insert("outbox_holds", &format!("{event}, lane, state")),
+        "UPDATE outbox_holds SET retry_at = NULL".into(),
+        "DELETE FROM outbox_holds".into(),
+        insert("outbox_relays", "relay_id, heartbeat_until"),
+        "UPDATE outbox_relays SET heartbeat_until = heartbeat_until".into(),
+        "DELETE FROM outbox_relays".into(),
+        "SELECT e.event_id FROM outbox_events e JOIN outbox_repairs r ON r.event_id = e.event_id".into(),
+    ];
+    let consumer = vec![
+        insert("processed_events", "consumer_name, event_id"),
+        insert("consumer_parked", &format!("consumer_name, {event}, envelope, reason")),
+        "UPDATE consumer_parked SET retry_at = NULL".into(),
+        "DELETE FROM consumer_parked".into(),
+        insert("consumer_positions", "consumer_name, aggregate_type, aggregate_id, last_sequence"),
+        "UPDATE consumer_positions SET last_sequence = 0".into(),
+        "SELECT schema_version FROM consumer_meta".into(),
+    ];
+    let operator = vec![
+        insert("outbox_repairs", "event_id, kind, actor, reason"),
+        insert("outbox_audit", "audit_id, event_id, kind, actor, reason"),
+    ];
+    [
+        ("save events", "outbox_events", writer),
+        ("run a relay", "outbox_events", relay),
+        ("run a consumer", "processed_events", consumer),
+        ("repair quarantined events", "outbox_events", operator),
+    ]
 }

@@ -2,4 +2,5 @@
 
 pub(crate) mod backlog;
 pub(crate) mod doctor;
-pub(crate) mod survey;
+pub(crate) mod overview;
+mod query;

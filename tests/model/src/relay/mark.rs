@@ -10,7 +10,7 @@ use crate::{
 
 /// A statement that deletes pending rows, whose answer is on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct CompletionOptions {
+pub(crate) struct Completion {
     pub(crate) fence: u8,
     pub(crate) events: Pair<Events>,
     /// The lease stood.
@@ -25,7 +25,7 @@ impl State {
         let lines = &mut relay.lines;
         let events = Pair(std::mem::take(&mut lines.0.acknowledged), std::mem::take(&mut lines.1.acknowledged));
         let has_marked = self.tables.lane.stands(held.fence) || flaw == Some(Flaw::NoFence);
-        relay.marking = Some(CompletionOptions { fence: held.fence, events, has_marked });
+        relay.marking = Some(Completion { fence: held.fence, events, has_marked });
         if !has_marked {
             return;
         }

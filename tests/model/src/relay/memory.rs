@@ -2,7 +2,7 @@
 
 use super::{
     hold::{Holding, Question},
-    mark::CompletionOptions,
+    mark::Completion,
     read::Reading,
     send::Flight,
 };
@@ -114,7 +114,7 @@ pub(crate) struct Relay {
     // Statements that were sent, and whose answers have not been heard.
     pub(crate) round: Option<Round>,
     pub(crate) reading: Option<Reading>,
-    pub(crate) marking: Option<CompletionOptions>,
+    pub(crate) marking: Option<Completion>,
     pub(crate) question: Option<Question>,
 }
 

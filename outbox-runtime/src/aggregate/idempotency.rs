@@ -1,0 +1,234 @@
+//! Deduplicates retried requests by storing their responses under an idempotency key.
+
+use sea_orm::DatabaseConnection;
+use serde::{Serialize, de::DeserializeOwned};
+use sha2::{Digest as _, Sha256};
+
+use super::transact::{TxPolicy, transact};
+use crate::{
+    db::{StoreError, Tx, TxError, may_be_missing_table},
+    store::outbox::idempotency,
+};
+
+/// The maximum length of an idempotency key, in characters.
+pub const MAX_IDEMPOTENCY_KEY: usize = 255;
+/// The maximum size of a response stored by [`transact_once`], in bytes of JSON (1 MiB).
+pub const MAX_STORED_RESPONSE: usize = 1 << 20;
+
+/// An idempotency key and request fingerprint for [`transact_once`].
+///
+/// All keys in a database share one namespace. Prefix a client-supplied key with the client's identity, or one client
+/// could receive another's response.
+///
+/// ```
+/// use outbox_runtime::IdempotencyKey;
+///
+/// let (customer, header, body) = (17, "8e03978e-40d5-43e8-bc93-6894a57f9324", br#"{"item":"tea"}"#);
+/// let request = IdempotencyKey::new(format!("{customer}/{header}"), body);
+/// assert_ne!(request, IdempotencyKey::new(format!("{customer}/{header}"), "something else"));
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdempotencyKey {
+    key: String,
+    fingerprint: String,
+}
+
+impl IdempotencyKey {
+    /// Creates a key for `request`.
+    ///
+    /// `key` must have 1 to [`MAX_IDEMPOTENCY_KEY`] characters and is compared byte by byte. `request` is the content
+    /// that must match on a retry: usually the body, plus the method and path if routes share keys. Only its SHA-256
+    /// hash is stored. The content is not normalized, so reordering JSON fields makes it a different request.
+    pub fn new(key: impl Into<String>, request: impl AsRef<[u8]>) -> Self {
+        Self { key: key.into(), fingerprint: format!("{:x}", Sha256::digest(request.as_ref())) }
+    }
+
+    /// Checks that every supported database can store the key.
+    fn validate(&self) -> Result<(), IdempotencyError> {
+        let characters = self.key.chars().count();
+        if (1..=MAX_IDEMPOTENCY_KEY).contains(&characters) && !self.key.contains('\0') {
+            Ok(())
+        } else {
+            Err(IdempotencyError::Key { characters })
+        }
+    }
+}
+
+/// Runs `work` like [`transact`], but commits it at most once per idempotency key.
+///
+/// The response is stored in the same transaction. A retried request receives the stored response without running
+/// `work`. Use this to implement the `Idempotency-Key` HTTP header.
+///
+/// - A concurrent request with the same key holds a pooled connection while it waits for the first. It then returns the
+///   stored response, or runs `work` if the first request failed.
+/// - Reusing a key for a different request fails with [`IdempotencyError::Reused`].
+/// - Retrying is safe after a crash or a `COMMIT` with an unknown outcome.
+/// - An `Err` from `work` rolls back and is not stored, so a retry runs `work` again. To store a rejection, return it
+///   as the response, for example `Ok(Err(rejection))`.
+///
+/// PostgreSQL ends the transaction if it is idle for one minute, so that an unresponsive host cannot block retries.
+///
+/// Every caller, including the first, receives the response deserialized from its stored JSON, which is limited to
+/// [`MAX_STORED_RESPONSE`] bytes. [`outbox_migrations`](crate::outbox_migrations) creates the table. Keys are kept
+/// until you call [`admin::delete_expired_idempotency_keys`](crate::admin::delete_expired_idempotency_keys).
+///
+/// # Cancel safety
+///
+/// Do not cancel this future on MySQL or MariaDB (see [`OutboxConnection`](crate::OutboxConnection)). Web servers drop
+/// a handler when its client disconnects, so run this function in a spawned task.
+///
+/// # Errors
+///
+/// Returns the error from `work`, or an [`IdempotencyError`].
+///
+/// # Examples
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::{BoxError, IdempotencyKey, TxPolicy, transact_once};
+///
+/// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> Result<i64, BoxError> {
+///     let cents: i64 = body.parse()?;
+///     transact_once(db, IdempotencyKey::new(key, body), TxPolicy::default(), async move |tx| {
+///         Ok(Order::place(cents).save(tx).await?.id)
+///     })
+///     .await
+/// }
+/// # struct Migrator;
+/// # impl sea_orm_migration::MigratorTrait for Migrator {
+/// #     fn migrations() -> Vec<Box<dyn sea_orm_migration::MigrationTrait>> { outbox_runtime::migrations() }
+/// # }
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), BoxError> {
+/// # use {sea_orm::ConnectionTrait as _, sea_orm_migration::MigratorTrait as _};
+/// # let db = sea_orm::Database::connect("sqlite::memory:").await?;
+/// # Migrator::up(&db, None).await?;
+/// # db.execute(&sea_orm::Schema::new(db.get_database_backend()).create_table_from_entity(order::Entity)).await?;
+/// let id = place(&db, "8e03978e", "4200").await?;
+/// assert_eq!(place(&db, "8e03978e", "4200").await?, id); // the same order
+/// assert!(place(&db, "8e03978e", "9900").await.is_err());
+/// # Ok(()) }
+/// ```
+pub async fn transact_once<T, E, F>(
+    db: &DatabaseConnection,
+    request: IdempotencyKey,
+    policy: TxPolicy,
+    work: F,
+) -> Result<T, E>
+where
+    T: Serialize + DeserializeOwned,
+    E: From<IdempotencyError>,
+    F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
+{
+    request.validate()?;
+    let attempt = async move |tx: &Tx| -> Result<T, WorkError<E>> {
+        let IdempotencyKey { key, fingerprint } = request;
+        if let Some(stored) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
+            if stored.fingerprint != fingerprint {
+                return Err(IdempotencyError::Reused { key }.into());
+            }
+            let response = serde_json::from_str(&stored.response);
+            return response.map_err(|source| IdempotencyError::Changed { key, source }.into());
+        }
+        let response =
+            serde_json::to_string(&work(tx).await.map_err(WorkError)?).map_err(IdempotencyError::Response)?;
+        if response.len() > MAX_STORED_RESPONSE {
+            return Err(IdempotencyError::TooLarge { bytes: response.len() }.into());
+        }
+        // In an aborted transaction, the next statement would fail with a less helpful error.
+        tx.check_committable().await.map_err(IdempotencyError::Tx)?;
+        idempotency::store_response(tx, &key, &response).await.map_err(IdempotencyError::Store)?;
+        Ok(serde_json::from_str(&response).map_err(IdempotencyError::Response)?)
+    };
+    transact(db, policy, attempt).await.map_err(|WorkError(error)| error)
+}
+
+/// Adds the `From<TxError>` conversion that [`transact`] requires to the caller's error type.
+struct WorkError<E>(E);
+
+impl<E: From<IdempotencyError>> From<IdempotencyError> for WorkError<E> {
+    fn from(error: IdempotencyError) -> Self {
+        Self(error.into())
+    }
+}
+
+impl<E: From<IdempotencyError>> From<TxError> for WorkError<E> {
+    fn from(error: TxError) -> Self {
+        Self(IdempotencyError::Tx(error).into())
+    }
+}
+
+/// An error returned by [`transact_once`].
+///
+/// The call committed nothing, unless the error is [`TxError::Commit`]. The outcome is then unknown, and it is safe to
+/// retry with the same key.
+///
+/// ```
+/// use outbox_runtime::IdempotencyError;
+///
+/// fn http_status(error: &IdempotencyError) -> u16 {
+///     match error {
+///         IdempotencyError::Key { .. } => 400,
+///         IdempotencyError::Reused { .. } => 422,
+///         // Retrying cannot help. After `Changed`, the original request has committed.
+///         IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => 500,
+///         _ => 503, // The client should retry.
+///     }
+/// }
+/// # assert_eq!(http_status(&IdempotencyError::Key { characters: 0 }), 400);
+/// ```
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum IdempotencyError {
+    /// The key was already used for a request with a different fingerprint.
+    #[error("the idempotency key `{key}` belongs to another request: send this one with a key of its own")]
+    Reused {
+        /// The idempotency key.
+        key: String,
+    },
+    /// The key is empty, too long, or contains U+0000.
+    #[error(
+        "an idempotency key has 1 to {MAX_IDEMPOTENCY_KEY} characters, none of them U+0000; this one has {characters}"
+    )]
+    Key {
+        /// The length of the key.
+        characters: usize,
+    },
+    /// The response exceeds [`MAX_STORED_RESPONSE`].
+    #[error(
+        "the answer has {bytes} bytes as JSON, and {MAX_STORED_RESPONSE} can be stored: answer with an id, and read \
+         the rest by it"
+    )]
+    TooLarge {
+        /// The size of the serialized response.
+        bytes: usize,
+    },
+    /// The response could not be serialized to JSON and deserialized again.
+    #[error("the answer cannot be written as JSON and read back")]
+    Response(#[source] serde_json::Error),
+    /// The stored response could not be deserialized, usually because its type has changed.
+    #[error(
+        "the answer stored for the key `{key}` is not of this type any more: give new fields a `#[serde(default)]`"
+    )]
+    Changed {
+        /// The idempotency key.
+        key: String,
+        /// The deserialization error.
+        #[source]
+        source: serde_json::Error,
+    },
+    /// The transaction could not begin or commit.
+    #[error(transparent)]
+    Tx(#[from] TxError),
+    /// Claiming the key or storing the response failed.
+    #[error("the database refused to look up a request or to store its answer{}", hint(.0))]
+    Store(#[source] StoreError),
+}
+
+fn hint(error: &StoreError) -> &'static str {
+    if error.database_error().is_some_and(may_be_missing_table) {
+        "; if the table `outbox_idempotency_keys` is missing: run the migrations of this version"
+    } else {
+        ""
+    }
+}

@@ -1,0 +1,54 @@
+//! Retention settings of a consumer's inbox.
+
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt as _};
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+
+use super::{error::ConsumeError, status::Counter};
+use crate::retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis};
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct InboxRetention {
+    /// How long inbox rows are kept. `None` disables cleanup.
+    pub(super) duration: Option<Duration>,
+    /// How long after an event a duplicate can still arrive.
+    pub(super) redelivery_window: Option<Duration>,
+    pub(super) cleanup: CleanupConfig,
+}
+
+impl InboxRetention {
+    /// Checks that rows outlive the redelivery window. Otherwise late duplicates would not be recognized.
+    pub(super) fn validate(&self) -> Result<(), ConsumeError> {
+        match (self.duration, self.redelivery_window) {
+            (Some(duration), Some(window)) if duration < window => Err(ConsumeError::Setting(format!(
+                "inbox rows are kept for {duration:?}, but a duplicate may come after {window:?} \
+                 (`redelivery_window`): keep them at least that long"
+            ))),
+            (Some(duration), None) => Err(ConsumeError::Setting(format!(
+                "inbox rows are kept for {duration:?}, but nothing says how late a duplicate may come: \
+                 declare it with `redelivery_window`"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns a future that deletes expired rows until `shutdown` is cancelled, or `None` if cleanup is disabled.
+    pub(super) fn cleanup_future(
+        &self,
+        db: &DatabaseConnection,
+        consumer: &str,
+        counter: Counter,
+        shutdown: CancellationToken,
+    ) -> Result<Option<BoxFuture<'static, ()>>, ConsumeError> {
+        let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
+        let runner = CleanupRunner::inbox(db, consumer, retention_ms, self.cleanup).map_err(ConsumeError::Tables)?;
+        let mut reported = 0_u64;
+        let on_status = move |status: &CleanupStatus| {
+            counter.cleaned(status.deleted - reported);
+            reported = status.deleted;
+        };
+        Ok(Some(runner.run(shutdown, on_status).boxed()))
+    }
+}

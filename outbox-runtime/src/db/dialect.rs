@@ -1,0 +1,247 @@
+//! Differences in syntax and value representation between the supported databases.
+//!
+//! All SQL uses PostgreSQL's numbered placeholders (`$1`), which [`Dialect::statement`] translates. Portable statements
+//! are written once and interpolate the fragments below. Statements whose plan or locks matter match on the dialect.
+//! Fragments take placeholders and column names only; values are always bound.
+
+use std::time::Duration;
+
+use chrono::{DateTime, NaiveDateTime, Utc};
+use sea_orm::{ColIdx, ConnectionTrait, DbBackend, DbErr, QueryResult, Statement, Value};
+use uuid::Uuid;
+
+use super::error::StoreError;
+
+/// The SQL dialect of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Postgres,
+    /// MySQL and MariaDB. Only MariaDB executes `/*M! … */` comments, and only MySQL executes `/*!8xxxx … */`.
+    MySql,
+    /// Stores UUIDs as text and timestamps as microseconds since the Unix epoch.
+    Sqlite,
+}
+
+impl Dialect {
+    /// Returns the dialect of `db`, or an error if its Cargo feature is disabled.
+    pub(crate) fn of(db: &impl ConnectionTrait) -> Result<Self, StoreError> {
+        match db.get_database_backend() {
+            DbBackend::Postgres if cfg!(feature = "postgres") => Ok(Self::Postgres),
+            DbBackend::MySql if cfg!(feature = "mysql") => Ok(Self::MySql),
+            DbBackend::Sqlite if cfg!(feature = "sqlite") => Ok(Self::Sqlite),
+            other => Err(StoreError::Backend(other)),
+        }
+    }
+
+    /// Binds `values` to the `$n` placeholders in `sql`. Placeholders may repeat and appear in any order.
+    pub(crate) fn statement(self, sql: impl Into<String>, values: impl IntoIterator<Item = Value>) -> Statement {
+        self.bind(sql.into(), values.into_iter().collect())
+    }
+
+    fn bind(self, sql: String, values: Vec<Value>) -> Statement {
+        if self == Self::Postgres {
+            return Statement::from_sql_and_values(DbBackend::Postgres, sql, values);
+        }
+        let mut parts = sql.split('$');
+        let mut translated = String::with_capacity(sql.len());
+        translated.extend(parts.next());
+        let mut positional = Vec::new();
+        for part in parts {
+            let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+            match part.strip_suffix(rest).and_then(|digits| digits.parse::<usize>().ok()) {
+                // The `$` starts a JSON path.
+                None => translated.extend(["$", part]),
+                Some(_) if self == Self::Sqlite => translated.extend(["?", part]),
+                Some(number) => {
+                    translated.extend(["?", rest]);
+                    positional.extend(values.get(number.wrapping_sub(1)).cloned());
+                }
+            }
+        }
+        if self == Self::Sqlite {
+            Statement::from_sql_and_values(DbBackend::Sqlite, translated, values)
+        } else {
+            Statement::from_sql_and_values(DbBackend::MySql, translated, positional)
+        }
+    }
+
+    /// Returns SQL for the database clock. SQLite's clock has millisecond resolution.
+    pub(crate) fn now(self) -> &'static str {
+        match self {
+            Self::Postgres => "clock_timestamp()",
+            Self::MySql => "UTC_TIMESTAMP(6)",
+            Self::Sqlite => "(CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)",
+        }
+    }
+
+    /// Returns SQL for an interval of `millis` milliseconds, to add to or subtract from a timestamp.
+    pub(crate) fn interval(self, millis: &str) -> String {
+        match self {
+            Self::Postgres => format!("{millis} * interval '1 millisecond'"),
+            Self::MySql => format!("INTERVAL ({millis} * 1000) MICROSECOND"),
+            Self::Sqlite => format!("{millis} * 1000"),
+        }
+    }
+
+    /// Returns SQL for the milliseconds from now until `timestamp`, rounded up, as a 64-bit integer.
+    pub(crate) fn millis_until(self, timestamp: &str) -> String {
+        let now = self.now();
+        match self {
+            Self::Postgres => format!("CAST(CEIL(EXTRACT(EPOCH FROM {timestamp} - {now}) * 1000) AS bigint)"),
+            Self::MySql => format!("CAST(CEIL(TIMESTAMPDIFF(MICROSECOND, {now}, {timestamp}) / 1000) AS SIGNED)"),
+            Self::Sqlite => format!("(({timestamp} - {now} + 999) / 1000)"),
+        }
+    }
+
+    /// Returns the clause that locks selected rows. SQLite needs none because it allows one writer at a time.
+    pub(crate) fn for_update(self) -> &'static str {
+        if self == Self::Sqlite { "" } else { "FOR UPDATE" }
+    }
+
+    /// Returns the clause that makes an `INSERT` overwrite `columns` if a row with the same `key` exists.
+    pub(crate) fn upsert(self, key: &str, columns: &[&str]) -> String {
+        let assignments: Vec<_> =
+            columns.iter().map(|column| format!("{column} = {}", self.excluded(column))).collect();
+        match self {
+            Self::MySql => format!("ON DUPLICATE KEY UPDATE {}", assignments.join(", ")),
+            Self::Postgres | Self::Sqlite => format!("ON CONFLICT ({key}) DO UPDATE SET {}", assignments.join(", ")),
+        }
+    }
+
+    /// Returns SQL for the value that an upsert tried to insert into `column`.
+    pub(crate) fn excluded(self, column: &str) -> String {
+        if self == Self::MySql { format!("VALUES({column})") } else { format!("excluded.{column}") }
+    }
+
+    /// Returns a condition that `column` is in the [list](Self::list) bound to `placeholder`.
+    ///
+    /// MySQL evaluates this for every row, and a write locks each row it examines. Join [`mysql::uuid_table`] instead
+    /// unless the table is small.
+    pub(crate) fn in_list(self, column: &str, placeholder: &str) -> String {
+        match self {
+            Self::Postgres => format!("{column} = ANY ({placeholder})"),
+            Self::MySql => format!("JSON_CONTAINS({placeholder}, JSON_ARRAY({column}))"),
+            Self::Sqlite => format!("{column} IN (SELECT value FROM json_each({placeholder}))"),
+        }
+    }
+
+    /// Returns a table with an `event_id` row for each UUID in the [list](Self::list) bound to `placeholder`.
+    pub(crate) fn uuid_table(self, placeholder: &str) -> String {
+        match self {
+            Self::Postgres => format!("(SELECT unnest({placeholder}::uuid[]) AS event_id)"),
+            Self::MySql => mysql::uuid_table(placeholder),
+            Self::Sqlite => format!("(SELECT value AS event_id FROM json_each({placeholder}))"),
+        }
+    }
+
+    /// Returns an inner join that MySQL and SQLite execute in the written order.
+    pub(crate) fn ordered_join(self) -> &'static str {
+        match self {
+            Self::Postgres => "JOIN",
+            Self::MySql => "STRAIGHT_JOIN",
+            Self::Sqlite => "CROSS JOIN",
+        }
+    }
+
+    /// Encodes a list as one parameter: an array on PostgreSQL and JSON text elsewhere. The SQL then does not depend
+    /// on the list's length.
+    #[cfg_attr(not(feature = "postgres"), expect(clippy::unused_self, reason = "only PostgreSQL has arrays"))]
+    pub(crate) fn list<T>(self, items: impl IntoIterator<Item = T>) -> Value
+    where
+        T: serde::Serialize + Into<Value> + sea_orm::sea_query::ValueType,
+    {
+        #[cfg(feature = "postgres")]
+        if self == Self::Postgres {
+            return Value::Array(T::array_type(), Some(Box::new(items.into_iter().map(Into::into).collect())));
+        }
+        json_list(items.into_iter().map(|item| serde_json::to_value(item).unwrap_or_default()))
+    }
+
+    pub(crate) fn uuids(self, ids: &[Uuid]) -> Value {
+        self.list(ids.iter().copied())
+    }
+
+    pub(crate) fn uuid(self, id: Uuid) -> Value {
+        if self == Self::Postgres { id.into() } else { id.to_string().into() }
+    }
+
+    pub(crate) fn timestamp(self, at: DateTime<Utc>) -> Value {
+        match self {
+            Self::Postgres => at.into(),
+            Self::MySql => at.naive_utc().into(),
+            Self::Sqlite => at.timestamp_micros().into(),
+        }
+    }
+
+    pub(crate) fn get_uuid(self, row: &QueryResult, column: impl ColIdx) -> Result<Uuid, DbErr> {
+        if self == Self::Postgres {
+            return row.try_get_by(column);
+        }
+        let text: String = row.try_get_by(column)?;
+        text.parse().map_err(|error| DbErr::Type(format!("invalid UUID in column {column:?}: {error}")))
+    }
+
+    pub(crate) fn get_timestamp(self, row: &QueryResult, column: impl ColIdx) -> Result<DateTime<Utc>, DbErr> {
+        match self {
+            Self::Postgres => row.try_get_by(column),
+            Self::MySql => Ok(row.try_get_by::<NaiveDateTime, _>(column)?.and_utc()),
+            Self::Sqlite => {
+                let micros = row.try_get_by(column)?;
+                DateTime::from_timestamp_micros(micros)
+                    .ok_or_else(|| DbErr::Type(format!("invalid timestamp in column {column:?}: {micros}")))
+            }
+        }
+    }
+
+    /// Returns a query that yields a row if `table` exists. MySQL hides tables on which the role has no privilege.
+    pub(crate) fn table_exists(self, table: &str) -> Statement {
+        let sql = match self {
+            Self::Postgres => "SELECT 1 WHERE to_regclass($1) IS NOT NULL",
+            Self::MySql => {
+                "SELECT 1 FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name = $1"
+            }
+            Self::Sqlite => "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = $1",
+        };
+        self.statement(sql, [table.into()])
+    }
+}
+
+/// Encodes rows as a JSON array for SQLite's `json_each` or MySQL's `JSON_TABLE`.
+pub(crate) fn json_list(items: impl IntoIterator<Item = serde_json::Value>) -> Value {
+    serde_json::Value::Array(items.into_iter().collect()).to_string().into()
+}
+
+/// Converts a duration to milliseconds. Saturates at ten years, which every database can add to its clock.
+pub(crate) fn millis(duration: Duration) -> i64 {
+    const TEN_YEARS: i64 = 10 * 365 * 24 * 3_600 * 1_000;
+    i64::try_from(duration.as_millis()).unwrap_or(TEN_YEARS).min(TEN_YEARS)
+}
+
+/// Fragments for `JSON_TABLE`. A join only uses an index if both columns have the same collation.
+pub(crate) mod mysql {
+    /// The type of UUID columns.
+    pub(crate) const UUID: &str = "char(36) CHARACTER SET ascii COLLATE ascii_bin";
+
+    /// The collation of text columns: byte by byte, including trailing spaces.
+    pub(crate) const BINARY: &str =
+        "CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */";
+
+    /// Returns a table with an `event_id` row for each UUID in the list bound to `placeholder`.
+    pub(crate) fn uuid_table(placeholder: &str) -> String {
+        format!("JSON_TABLE({placeholder}, '$[*]' COLUMNS (event_id {UUID} PATH '$'))")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn placeholders_are_translated_and_json_paths_are_kept() {
+        let translate = |dialect: Dialect| dialect.statement("$10, '$[0]', $1, $10, '$'", (1..=10).map(Value::from));
+        assert_eq!(translate(Dialect::Sqlite).sql, "?10, '$[0]', ?1, ?10, '$'");
+        let mysql = translate(Dialect::MySql);
+        assert_eq!(mysql.sql, "?, '$[0]', ?, ?, '$'");
+        assert_eq!(mysql.values.map(|values| values.0), Some(vec![10.into(), 1.into(), 10.into()]));
+    }
+}

@@ -1,0 +1,65 @@
+//! Support for PostgreSQL poolers in transaction mode that do not track prepared statements.
+//!
+//! sqlx prepares and executes a statement in separate round trips. Such a pooler may route them to different server
+//! connections, where the statement is missing or belongs to another client. Every statement must therefore run in a
+//! transaction, which pins one server connection.
+
+use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel};
+
+/// Returns the SQL to run unprepared at the start of each transaction behind a pooler.
+///
+/// It removes statements prepared by other clients, whose names would collide. It also sets the transaction's
+/// characteristics, for which SeaORM would use a prepared statement.
+pub(super) fn transaction_preamble(isolation: Option<IsolationLevel>, access: Option<AccessMode>) -> String {
+    let isolation = isolation.map(|level| format!("; SET TRANSACTION ISOLATION LEVEL {level}"));
+    let access = access.map(|mode| format!("; SET TRANSACTION {mode}"));
+    format!("DEALLOCATE ALL{}{}", isolation.unwrap_or_default(), access.unwrap_or_default())
+}
+
+/// Returns whether `db` is configured for a pooler, that is, whether its statement cache is disabled.
+#[cfg(feature = "postgres")]
+pub(crate) fn is_behind_pooler(db: &DatabaseConnection) -> bool {
+    use std::sync::{PoisonError, RwLock, Weak};
+
+    use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
+
+    /// The most recent result, keyed by the address of the options. The `Weak` prevents reuse of that address.
+    static CACHE: RwLock<(Weak<PgConnectOptions>, bool)> = RwLock::new((Weak::new(), false));
+
+    if !matches!(db.inner, SqlxPostgresPoolConnection(_)) {
+        return false;
+    }
+    let options = db.get_postgres_connection_pool().connect_options();
+    let cached = CACHE.read().unwrap_or_else(PoisonError::into_inner);
+    if cached.0.as_ptr() == std::sync::Arc::as_ptr(&options) {
+        return cached.1;
+    }
+    drop(cached);
+    let is_behind = has_no_statement_cache(&options);
+    *CACHE.write().unwrap_or_else(PoisonError::into_inner) = (std::sync::Arc::downgrade(&options), is_behind);
+    is_behind
+}
+
+#[cfg(not(feature = "postgres"))]
+pub(crate) fn is_behind_pooler(_: &DatabaseConnection) -> bool {
+    false
+}
+
+/// Inspects the `Debug` output, because sqlx has no getter for the cache capacity.
+#[cfg(feature = "postgres")]
+fn has_no_statement_cache(options: &sea_orm::sqlx::postgres::PgConnectOptions) -> bool {
+    format!("{options:?}").contains("statement_cache_capacity: 0,")
+}
+
+#[cfg(all(test, feature = "postgres"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn detects_disabled_statement_cache() {
+        let options = |url: &str| url.parse().map(|options| has_no_statement_cache(&options)).ok();
+        assert_eq!(options("postgres://localhost/db"), Some(false));
+        assert_eq!(options("postgres://localhost/db?statement-cache-capacity=10"), Some(false));
+        assert_eq!(options("postgres://localhost/db?statement-cache-capacity=0"), Some(true));
+    }
+}

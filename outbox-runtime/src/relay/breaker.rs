@@ -1,0 +1,263 @@
+//! A circuit breaker for each of the publisher's routes.
+//!
+//! `Unavailable` opens the route's circuit. After a backoff, a single batch is sent as a probe, and any success closes
+//! the circuit. Probes rotate through aggregate types and aggregates, so that a missing topic or one bad event is not
+//! mistaken for an outage. An event that keeps failing while others succeed is isolated in a hold.
+
+use std::{sync::Arc, time::Duration};
+
+use hashbrown::{HashMap, HashSet};
+use tokio::time::Instant;
+
+use super::config::RelayConfig;
+use crate::{
+    backoff::{Backoff, RetryPolicy},
+    store::outbox::holds::OrderingKey,
+    transport::PublishError,
+};
+
+/// The number of failures, with successes of other events in between, after which an event is isolated.
+const ISOLATION_THRESHOLD: u32 = 3;
+/// Maximum number of aggregates whose failures are tracked. Tracking starts over when it is reached.
+const MAX_TRACKED: usize = 10_000;
+/// Caps a delay requested by the broker.
+const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
+
+/// The breaker's assessment of a failed publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// The event is at fault, and the attempt counts.
+    Rejected,
+    /// The route works for other events. Retry this one after the delay without counting the attempt.
+    Isolated(Duration),
+    Outage(Outage),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outage {
+    /// This failure opened the circuit.
+    Started,
+    ProbeFailed,
+    /// The publish started before the circuit opened, so it does not extend the backoff.
+    AlreadyKnown,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Breaker {
+    open: Option<OpenCircuit>,
+    in_flight: usize,
+    successes: u64,
+    failures: u64,
+    /// The latest start time of a successful publish.
+    last_success: Option<Instant>,
+    /// The aggregates rejected since the last success.
+    rejected: HashSet<OrderingKey>,
+    failing_aggregates: HashMap<OrderingKey, AggregateFailures>,
+    failing_types: HashMap<Arc<str>, TypeFailures>,
+}
+
+#[derive(Debug)]
+struct OpenCircuit {
+    backoff: Backoff,
+    probe_at: Instant,
+    /// The aggregate whose probe is in flight.
+    probe: Option<OrderingKey>,
+}
+
+#[derive(Debug, Default)]
+struct AggregateFailures {
+    count: u32,
+    /// The value of [`Breaker::successes`] when `count` last increased.
+    successes: u64,
+    /// The value of [`Breaker::failures`] at the latest failure.
+    latest: u64,
+}
+
+/// Events of one type fail concurrently, and when an outage starts, some concurrent publishes still succeed. Only
+/// publishes that started after `counted_at` are therefore evidence against the type.
+#[derive(Debug)]
+struct TypeFailures {
+    count: u32,
+    counted_at: Instant,
+    latest: u64,
+}
+
+impl Breaker {
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    pub(super) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    /// Returns when the next probe is due, unless the circuit is closed or a probe is in flight.
+    pub(super) fn probe_at(&self) -> Option<Instant> {
+        self.open.as_ref().filter(|open| open.probe.is_none()).map(|open| open.probe_at)
+    }
+
+    pub(super) fn permits_publish(&self, now: Instant) -> bool {
+        !self.is_open() || self.probe_at().is_some_and(|at| at <= now)
+    }
+
+    /// Returns whether the latest result for this aggregate's type was a failure.
+    pub(super) fn is_failing_type(&self, key: &OrderingKey) -> bool {
+        self.failing_types.contains_key(&key.name)
+    }
+
+    pub(super) fn failing_aggregates(&self) -> usize {
+        self.failing_aggregates.len()
+    }
+
+    /// Ranks a probe candidate. The type, and then the aggregate, that failed least recently has the lowest rank.
+    pub(super) fn probe_rank(&self, key: &OrderingKey) -> (u64, u64) {
+        (
+            self.failing_types.get(&key.name).map_or(0, |failures| failures.latest),
+            self.failing_aggregates.get(key).map_or(0, |failures| failures.latest),
+        )
+    }
+
+    pub(super) fn on_started(&mut self, key: &OrderingKey) {
+        self.in_flight += 1;
+        if let Some(open) = &mut self.open {
+            open.probe = Some(key.clone());
+        }
+    }
+
+    pub(super) fn on_finished(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Records an acknowledgement and closes the circuit.
+    pub(super) fn record_success(&mut self, key: &OrderingKey, started_at: Instant) {
+        self.open = None;
+        self.successes += 1;
+        self.last_success = self.last_success.max(Some(started_at));
+        self.rejected.clear();
+        self.failing_aggregates.remove(key);
+        self.failing_types.remove(&key.name);
+    }
+
+    /// Records a failed publish, and opens the circuit if the failure indicates an outage.
+    pub(super) fn record_failure(
+        &mut self,
+        config: &RelayConfig,
+        key: &OrderingKey,
+        error: &PublishError,
+        started_at: Instant,
+        now: Instant,
+    ) -> Failure {
+        let was_probe = self.open.as_mut().and_then(|open| open.probe.take_if(|probe| probe == key)).is_some();
+        let retry_after = match error {
+            PublishError::Rejected { .. } => {
+                if self.rejected.len() < config.rejection_threshold {
+                    self.rejected.insert(key.clone());
+                }
+                if self.rejected.len() < config.rejection_threshold {
+                    return Failure::Rejected;
+                }
+                self.count_type_failure(key, started_at, now);
+                self.track_aggregate(key);
+                None
+            }
+            PublishError::Unavailable { retry_after, .. } => {
+                let count = self.count_type_failure(key, started_at, now).max(self.count_aggregate_failure(key));
+                if count >= ISOLATION_THRESHOLD {
+                    let policy = RetryPolicy::default().delays(config.backoff_min, config.backoff_max);
+                    return Failure::Isolated(policy.delay_forever(count - ISOLATION_THRESHOLD + 1));
+                }
+                *retry_after
+            }
+        };
+        if self.is_open() && !was_probe {
+            return Failure::Outage(Outage::AlreadyKnown);
+        }
+        let mut backoff =
+            self.open.take().map_or_else(|| Backoff::new(config.backoff_min, config.backoff_max), |open| open.backoff);
+        let probe_at = now + backoff.next().max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
+        self.open = Some(OpenCircuit { backoff, probe_at, probe: None });
+        Failure::Outage(if was_probe { Outage::ProbeFailed } else { Outage::Started })
+    }
+
+    fn count_type_failure(&mut self, key: &OrderingKey, started_at: Instant, now: Instant) -> u32 {
+        self.failures += 1;
+        let first = TypeFailures { count: 1, counted_at: now, latest: 0 };
+        let failures = self.failing_types.entry(Arc::clone(&key.name)).or_insert(first);
+        failures.latest = self.failures;
+        let others_succeeded = self.last_success > Some(failures.counted_at);
+        if started_at > failures.counted_at && (others_succeeded || failures.count >= ISOLATION_THRESHOLD) {
+            failures.count = failures.count.saturating_add(1);
+            failures.counted_at = now;
+        }
+        failures.count
+    }
+
+    fn count_aggregate_failure(&mut self, key: &OrderingKey) -> u32 {
+        let successes = self.successes;
+        let failures = self.track_aggregate(key);
+        if failures.count == 0 || failures.successes < successes || failures.count >= ISOLATION_THRESHOLD {
+            failures.count = failures.count.saturating_add(1);
+            failures.successes = successes;
+        }
+        failures.count
+    }
+
+    fn track_aggregate(&mut self, key: &OrderingKey) -> &mut AggregateFailures {
+        if self.failing_aggregates.len() >= MAX_TRACKED {
+            self.failing_aggregates.clear();
+        }
+        let failures = self.failing_aggregates.entry(key.clone()).or_default();
+        failures.latest = self.failures;
+        failures
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(name: &str, id: u32) -> OrderingKey {
+        OrderingKey::new(0, name, &id.to_string())
+    }
+
+    fn fail(breaker: &mut Breaker, key: &OrderingKey, started_at: Instant, now: Instant) -> Failure {
+        breaker.record_failure(&RelayConfig::default(), key, &PublishError::unavailable("down"), started_at, now)
+    }
+
+    #[test]
+    fn type_that_fails_while_others_succeed_is_isolated() {
+        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let at = |seconds: u32| start + Duration::from_secs(seconds.into());
+        for (round, is_isolated) in [(0, false), (1, false), (2, true)] {
+            // The second publish was concurrent with the very first, so it does not count.
+            for (id, started_at) in [(round, at(round)), (round + 10, start)] {
+                let failure = fail(&mut breaker, &key("cart", id), started_at, at(round));
+                assert_eq!(matches!(failure, Failure::Isolated(_)), is_isolated, "round {round}");
+            }
+            assert!(!breaker.is_failing_type(&key("order", 1)));
+            breaker.record_success(&key("order", 1), at(round + 1));
+        }
+        assert!(breaker.is_failing_type(&key("cart", 99)));
+        assert!(breaker.probe_rank(&key("order", 1)) < breaker.probe_rank(&key("cart", 99)));
+        assert!(breaker.probe_rank(&key("cart", 99)) < breaker.probe_rank(&key("cart", 1)));
+
+        breaker.record_success(&key("cart", 99), at(9));
+        assert!(!breaker.is_failing_type(&key("cart", 1)));
+        assert_eq!(fail(&mut breaker, &key("cart", 98), at(9), at(9)), Failure::Outage(Outage::Started));
+    }
+
+    #[test]
+    fn open_circuit_permits_one_probe_after_the_backoff() {
+        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let later = start + Duration::from_secs(1);
+        fail(&mut breaker, &key("order", 1), start, start);
+        assert!(!breaker.permits_publish(start));
+        assert_eq!(fail(&mut breaker, &key("order", 2), start, later), Failure::Outage(Outage::AlreadyKnown));
+        assert!(breaker.permits_publish(later));
+
+        breaker.on_started(&key("order", 3));
+        assert!(!breaker.permits_publish(later));
+        assert_eq!(fail(&mut breaker, &key("order", 3), later, later), Failure::Outage(Outage::ProbeFailed));
+        assert!(breaker.probe_at() > Some(later));
+    }
+}

@@ -1,0 +1,433 @@
+//! The events in memory: one queue per aggregate, with at most one batch of each in flight (INV-5).
+//!
+//! Queues are bounded, so that one busy aggregate cannot fill the buffer. A queue that overflowed is refilled by
+//! prefetching its next sequence numbers, which is cheaper than scanning its lane again.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use hashbrown::{HashMap, HashSet};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::types::BufferedEvent;
+use crate::{
+    fault::{Breakage, is_broken},
+    store::outbox::{holds::OrderingKey, pending::PrefetchQuery},
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Buffer {
+    queue_capacity: usize,
+    max_batch_size: usize,
+    queues: HashMap<OrderingKey, AggregateQueue>,
+    /// Indexed by route.
+    ready: Vec<ReadyList>,
+    /// The lane of each event that is queued, in flight, or waiting for its result to be stored.
+    known: HashMap<Uuid, i16>,
+    lanes: HashMap<i16, LaneLoad>,
+    /// Events that the running read may return although they are finished.
+    removed_since_read: HashSet<Uuid>,
+    prefetches: VecDeque<OrderingKey>,
+    /// The last event of each queue that emptied while it was waiting for a prefetch.
+    drained: HashMap<OrderingKey, (String, i64)>,
+}
+
+#[derive(Debug, Default)]
+struct AggregateQueue {
+    events: VecDeque<BufferedEvent>,
+    is_in_flight: bool,
+    /// Whether the queue is in a [`ReadyList`].
+    is_listed: bool,
+    /// Whether the capacity is reduced to one because the first event failed as a probe.
+    is_truncated: bool,
+    overflow: Overflow,
+}
+
+/// Whether events were left in the database because the queue was full.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Overflow {
+    #[default]
+    None,
+    Detected,
+    PrefetchQueued,
+}
+
+#[derive(Debug, Default)]
+struct LaneLoad {
+    known: usize,
+    batches_in_flight: usize,
+    /// Whether a queue overflowed in the last scan.
+    has_overflow: bool,
+}
+
+/// The properties of an aggregate's queue that decide whether it admits another event.
+#[derive(Debug, Default)]
+pub(super) struct QueueInfo {
+    pub(super) is_full: bool,
+    pub(super) is_truncated: bool,
+    pub(super) is_in_flight: bool,
+    /// The route of the first queued event.
+    pub(super) route: Option<usize>,
+}
+
+/// The result of [`Buffer::next`].
+#[derive(Debug)]
+pub(super) enum Next {
+    /// These events are now in flight.
+    Publish(OrderingKey, Vec<BufferedEvent>),
+    /// The aggregate's first event is not available yet.
+    Scheduled(OrderingKey),
+}
+
+impl Buffer {
+    pub(super) fn new(queue_capacity: usize, routes: usize, max_batch_size: usize) -> Self {
+        let ready = (0..routes).map(|_| ReadyList::default()).collect();
+        Self { queue_capacity: queue_capacity.max(1), max_batch_size: max_batch_size.max(1), ready, ..Self::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.known.len()
+    }
+
+    pub(super) fn contains(&self, event_id: &Uuid) -> bool {
+        self.known.contains_key(event_id)
+    }
+
+    /// Returns whether a row of the running read is already buffered or finished.
+    pub(super) fn is_duplicate(&self, event_id: &Uuid) -> bool {
+        self.contains(event_id) || self.removed_since_read.contains(event_id)
+    }
+
+    /// Returns the ID and lane of every known event, in arbitrary order.
+    pub(super) fn known(&self) -> impl Iterator<Item = (Uuid, i16)> {
+        self.known.iter().map(|(id, lane)| (*id, *lane))
+    }
+
+    pub(super) fn lane_len(&self, lane: i16) -> usize {
+        self.lanes.get(&lane).map_or(0, |load| load.known)
+    }
+
+    pub(super) fn lanes_in_flight(&self) -> impl Iterator<Item = i16> {
+        self.lanes.iter().filter(|(_, load)| load.batches_in_flight > 0).map(|(lane, _)| *lane)
+    }
+
+    /// Returns the key and length of each queue whose first event takes `route`, in arbitrary order.
+    pub(super) fn waiting_for(&self, route: usize) -> impl Iterator<Item = (&OrderingKey, usize)> {
+        self.queues
+            .iter()
+            .filter(move |(_, queue)| queue.route() == Some(route))
+            .map(|(key, queue)| (key, queue.events.len()))
+    }
+
+    pub(super) fn queue_info(&self, key: &OrderingKey) -> QueueInfo {
+        self.queues.get(key).map_or_else(QueueInfo::default, |queue| QueueInfo {
+            is_full: queue.events.len() >= if queue.is_truncated { 1 } else { self.queue_capacity },
+            is_truncated: queue.is_truncated,
+            is_in_flight: queue.is_in_flight,
+            route: queue.route(),
+        })
+    }
+
+    /// Adds an event that is not known yet, in sequence order.
+    pub(super) fn insert(&mut self, key: OrderingKey, event: BufferedEvent) {
+        self.known.insert(event.id(), key.lane);
+        self.lanes.entry(key.lane).or_default().known += 1;
+        self.drained.remove(&key);
+        let queue = self.queues.entry(key.clone()).or_default();
+        let predecessor = queue.events.iter().rposition(|queued| queued.sequence() <= event.sequence());
+        queue.events.insert(predecessor.map_or(0, |index| index + 1), event);
+        if is_broken(Breakage::OrderByTime) {
+            queue.events.make_contiguous().sort_by_key(|event| event.envelope.context.occurred_at);
+        }
+        queue.list(key, &mut self.ready);
+    }
+
+    /// Replaces a queued event with a newer copy, which may have been repaired. Ignores an event that is not queued.
+    pub(super) fn replace(&mut self, key: OrderingKey, event: BufferedEvent) {
+        let Some(queue) = self.queues.get_mut(&key) else { return };
+        if let Some(queued) = queue.events.iter_mut().find(|queued| queued.id() == event.id()) {
+            queue.is_listed &= queued.route() == event.route();
+            *queued = event;
+            queue.list(key, &mut self.ready);
+        }
+    }
+
+    /// Takes the next batch for `route` from a lane that `may_publish` accepts.
+    ///
+    /// Lanes take turns. If the batch is a probe, the aggregate with the lowest `probe_rank` is chosen instead.
+    pub(super) fn next(
+        &mut self,
+        route: usize,
+        may_publish: impl Fn(i16) -> bool,
+        probe_rank: Option<&impl Fn(&OrderingKey) -> (u64, u64)>,
+        now: Instant,
+    ) -> Option<Next> {
+        loop {
+            let ready = self.ready.get_mut(route)?;
+            let key = match probe_rank {
+                None => ready.pop(&may_publish)?,
+                Some(rank) => ready.pop_min(|key| {
+                    let queue = self.queues.get(key).filter(|queue| !queue.is_in_flight && may_publish(key.lane))?;
+                    let first = queue.events.front()?;
+                    // A queue whose route changed comes first, so that it moves to the right list.
+                    Some(((first.route() == route).then(|| rank(key)), first.hold.is_some()))
+                })?,
+            };
+            let Some(queue) = self.queues.get_mut(&key) else { continue };
+            queue.is_listed = false;
+            let Some(first) = queue.events.front().filter(|first| first.route() == route && !queue.is_in_flight) else {
+                queue.list(key, &mut self.ready);
+                continue;
+            };
+            if first.available_at > Some(now) {
+                return Some(Next::Scheduled(key));
+            }
+            let limit = if first.is_batchable() { self.max_batch_size } else { 1 };
+            let can_follow =
+                |event: &&BufferedEvent| event.is_batchable() && event.route() == route && event.available_at.is_none();
+            let count = 1 + queue.events.iter().take(limit).skip(1).take_while(can_follow).count();
+            queue.is_in_flight = true;
+            self.lanes.entry(key.lane).or_default().batches_in_flight += 1;
+            return Some(Next::Publish(key, queue.events.drain(..count).collect()));
+        }
+    }
+
+    /// Ends the aggregate's publish. Its `failed` events return to the front of the queue, unless the lane was removed.
+    pub(super) fn finish_batch(&mut self, key: OrderingKey, failed: Vec<BufferedEvent>) {
+        let load = self.lanes.entry(key.lane).or_default();
+        load.batches_in_flight = load.batches_in_flight.saturating_sub(1);
+        let Some(queue) = self.queues.get_mut(&key) else { return };
+        let has_failed = !failed.is_empty();
+        queue.is_in_flight = false;
+        queue.is_truncated &= has_failed;
+        for event in failed.into_iter().rev().filter(|event| self.known.contains_key(&event.id())) {
+            queue.events.push_front(event);
+        }
+        match queue.route().and_then(|route| self.ready.get_mut(route)) {
+            None => drop(self.queues.remove(&key)),
+            Some(ready) if has_failed && !queue.is_listed => {
+                queue.is_listed = true;
+                ready.failed.push_back(key);
+            }
+            Some(_) => queue.list(key, &mut self.ready),
+        }
+    }
+
+    /// Restores the normal priority of the aggregates that failed during an outage of `route`.
+    pub(super) fn on_route_recovered(&mut self, route: usize) {
+        if let Some(ready) = self.ready.get_mut(route) {
+            for key in std::mem::take(&mut ready.failed) {
+                ready.push(key);
+            }
+        }
+    }
+
+    /// Removes and returns the aggregate's queued events. They remain known until [`remove`](Self::remove) is called.
+    pub(super) fn take_queue(&mut self, key: &OrderingKey) -> VecDeque<BufferedEvent> {
+        let Some(queue) = self.queues.get_mut(key) else { return VecDeque::new() };
+        let events = std::mem::take(&mut queue.events);
+        if !queue.is_in_flight {
+            self.queues.remove(key);
+        }
+        events
+    }
+
+    /// Limits the queue to its first event until that is published. Returns the last evicted event.
+    pub(super) fn truncate(&mut self, key: &OrderingKey) -> Option<BufferedEvent> {
+        let queue = self.queues.get_mut(key)?;
+        queue.is_truncated = true;
+        let mut evicted = queue.events.split_off(queue.events.len().min(1));
+        if !evicted.is_empty() {
+            queue.overflow = Overflow::Detected;
+        }
+        for event in &evicted {
+            self.forget(event.id());
+        }
+        evicted.pop_back()
+    }
+
+    /// Removes an event that was completed or held.
+    pub(super) fn remove(&mut self, event_id: Uuid) {
+        self.forget(event_id);
+        self.removed_since_read.insert(event_id);
+    }
+
+    fn forget(&mut self, event_id: Uuid) {
+        if let Some(load) = self.known.remove(&event_id).and_then(|lane| self.lanes.get_mut(&lane)) {
+            load.known = load.known.saturating_sub(1);
+        }
+    }
+
+    /// Evicts the lane's queued events. Events that are in flight or acknowledged remain known.
+    pub(super) fn evict_lane(&mut self, lane: i16) {
+        let mut evicted = Vec::new();
+        self.queues.retain(|key, queue| {
+            if key.lane == lane {
+                evicted.extend(queue.events.drain(..).map(|event| event.id()));
+                (queue.overflow, queue.is_listed) = (Overflow::None, false);
+            }
+            key.lane != lane || queue.is_in_flight
+        });
+        for event_id in evicted {
+            self.forget(event_id);
+        }
+        for ready in &mut self.ready {
+            ready.remove_lane(lane);
+        }
+        self.prefetches.retain(|key| key.lane != lane);
+        self.drained.retain(|key, _| key.lane != lane);
+        self.lanes.entry(lane).or_default().has_overflow = false;
+    }
+
+    /// Forgets all events of a lane that is no longer owned.
+    pub(super) fn remove_lane(&mut self, lane: i16) {
+        self.evict_lane(lane);
+        self.known.retain(|_, other| *other != lane);
+        self.lanes.entry(lane).or_default().known = 0;
+    }
+
+    pub(super) fn on_read_started(&mut self) {
+        self.removed_since_read.clear();
+    }
+
+    /// Must be called before a scan's rows are admitted.
+    pub(super) fn reset_lane_overflows(&mut self) {
+        for load in self.lanes.values_mut() {
+            load.has_overflow = false;
+        }
+    }
+
+    /// Records that a row was left in the database because its queue is full.
+    pub(super) fn record_overflow(&mut self, key: &OrderingKey) {
+        self.lanes.entry(key.lane).or_default().has_overflow |= !self.queue_info(key).is_truncated;
+        self.expect_more(key);
+    }
+
+    /// Makes the queue request a prefetch once it is half empty.
+    pub(super) fn expect_more(&mut self, key: &OrderingKey) {
+        if let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.overflow == Overflow::None) {
+            queue.overflow = Overflow::Detected;
+        }
+    }
+
+    /// Queues a prefetch if the queue overflowed and is half empty now that `last` was acknowledged.
+    pub(super) fn request_prefetch(&mut self, key: &OrderingKey, last: &BufferedEvent) {
+        let Some(queue) = self.queues.get_mut(key) else { return };
+        if queue.overflow == Overflow::None || queue.events.len() > self.queue_capacity / 2 {
+            return;
+        }
+        if queue.events.is_empty() {
+            if last.hold.is_some() {
+                // Its successors stay flagged until the hold is released.
+                return;
+            }
+            self.drained.insert(key.clone(), log_position(last));
+        }
+        if std::mem::replace(&mut queue.overflow, Overflow::PrefetchQueued) == Overflow::Detected {
+            self.prefetches.push_back(key.clone());
+        }
+    }
+
+    /// Returns whether the queue has space for rows that the last scan may have skipped and that no prefetch covers.
+    pub(super) fn needs_rescan(&self, key: &OrderingKey) -> bool {
+        let has_space =
+            |queue: &AggregateQueue| queue.overflow == Overflow::None && queue.events.len() <= self.queue_capacity / 2;
+        self.lanes.get(&key.lane).is_some_and(|load| load.has_overflow) && self.queues.get(key).is_none_or(has_space)
+    }
+
+    pub(super) fn next_prefetch(&mut self) -> Option<(OrderingKey, PrefetchQuery)> {
+        loop {
+            let key = self.prefetches.pop_front()?;
+            let (last, limit) = match self.queues.get_mut(&key) {
+                None => (self.drained.remove(&key), self.queue_capacity),
+                Some(queue) if queue.events.is_empty() || queue.events.len() >= self.queue_capacity => {
+                    // The last event is in flight, or a scan refilled the queue. A later acknowledgement retries.
+                    queue.overflow = Overflow::Detected;
+                    continue;
+                }
+                Some(queue) => {
+                    queue.overflow = Overflow::None;
+                    let last = queue.events.back().filter(|last| last.hold.is_none());
+                    (last.map(log_position), self.queue_capacity - queue.events.len())
+                }
+            };
+            if let Some((aggregate_type, after)) = last {
+                let aggregate_id = key.aggregate_id.to_string();
+                let query = PrefetchQuery { lane: key.lane, aggregate_type, aggregate_id, after, limit };
+                return Some((key, query));
+            }
+        }
+    }
+}
+
+fn log_position(event: &BufferedEvent) -> (String, i64) {
+    (event.envelope.context.aggregate_type.clone(), event.sequence())
+}
+
+impl AggregateQueue {
+    fn route(&self) -> Option<usize> {
+        self.events.front().map(BufferedEvent::route)
+    }
+
+    /// Adds the queue to its route's ready list if it can publish.
+    fn list(&mut self, key: OrderingKey, ready: &mut [ReadyList]) {
+        if !self.is_listed
+            && !self.is_in_flight
+            && let Some(ready) = self.route().and_then(|route| ready.get_mut(route))
+        {
+            self.is_listed = true;
+            ready.push(key);
+        }
+    }
+}
+
+/// The aggregates that can publish on one route. Entries may be stale, so [`Buffer::next`] checks each again.
+#[derive(Debug, Default)]
+struct ReadyList {
+    lanes: BTreeMap<i16, VecDeque<OrderingKey>>,
+    /// The non-empty lanes, in round-robin order.
+    rotation: VecDeque<i16>,
+    /// Aggregates that failed during the current outage. They come after all others.
+    failed: VecDeque<OrderingKey>,
+}
+
+impl ReadyList {
+    fn push(&mut self, key: OrderingKey) {
+        let keys = self.lanes.entry(key.lane).or_default();
+        if keys.is_empty() {
+            self.rotation.push_back(key.lane);
+        }
+        keys.push_back(key);
+    }
+
+    fn pop(&mut self, may_publish: impl Fn(i16) -> bool) -> Option<OrderingKey> {
+        let Some(index) = self.rotation.iter().position(|lane| may_publish(*lane)) else {
+            let index = self.failed.iter().position(|key| may_publish(key.lane))?;
+            return self.failed.remove(index);
+        };
+        let lane = self.rotation.remove(index)?;
+        let keys = self.lanes.get_mut(&lane)?;
+        if keys.len() > 1 {
+            self.rotation.push_back(lane);
+        }
+        keys.pop_front()
+    }
+
+    /// Removes the first entry with the lowest rank, ignoring entries without one.
+    fn pop_min<R: Ord + Copy>(&mut self, rank: impl Fn(&OrderingKey) -> Option<R>) -> Option<OrderingKey> {
+        let lists = self.lanes.values_mut().chain([&mut self.failed]).filter_map(|keys| {
+            let (rank, index) = keys.iter().enumerate().filter_map(|(index, key)| Some((rank(key)?, index))).min()?;
+            Some((rank, index, keys))
+        });
+        let (_, index, keys) = lists.min_by_key(|(rank, ..)| *rank)?;
+        let key = keys.remove(index);
+        self.rotation.retain(|lane| self.lanes.get(lane).is_some_and(|keys| !keys.is_empty()));
+        key
+    }
+
+    fn remove_lane(&mut self, lane: i16) {
+        self.lanes.remove(&lane);
+        self.rotation.retain(|other| *other != lane);
+        self.failed.retain(|key| key.lane != lane);
+    }
+}

@@ -1,0 +1,109 @@
+//! The relay's settings. [`RelayBuilder`](crate::RelayBuilder) documents each of them.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{error::RelayError, poison::PoisonPolicy, status::Quarantined};
+use crate::{
+    backoff::RetryPolicy,
+    db::Dialect,
+    retention::{CleanupConfig, Retention, SharedSink},
+};
+
+type QuarantineCallback = Arc<dyn Fn(&Quarantined) + Send + Sync>;
+
+#[derive(Clone, derive_more::Debug)]
+pub(super) struct RelayConfig {
+    pub(super) relay_id: Option<String>,
+    pub(super) expected_lanes: Option<u16>,
+    pub(super) lease: Duration,
+    pub(super) publish_timeout: Duration,
+    pub(super) batch: usize,
+    pub(super) max_in_flight: usize,
+    pub(super) poll_min: Duration,
+    pub(super) poll_max: Duration,
+    pub(super) backoff_min: Duration,
+    pub(super) backoff_max: Duration,
+    pub(super) rejection_threshold: usize,
+    pub(super) retries: RetryPolicy,
+    pub(super) poison: PoisonPolicy,
+    #[debug(skip)]
+    pub(super) on_quarantine: Option<QuarantineCallback>,
+    pub(super) retention: Option<Retention>,
+    pub(super) audit_publications: bool,
+    pub(super) archive: Option<SharedSink>,
+    pub(super) cleanup: CleanupConfig,
+}
+
+impl Default for RelayConfig {
+    fn default() -> Self {
+        Self {
+            relay_id: None,
+            expected_lanes: None,
+            lease: Duration::from_secs(15),
+            publish_timeout: Duration::from_secs(10),
+            batch: 2_000,
+            max_in_flight: 256,
+            poll_min: Duration::from_millis(5),
+            poll_max: Duration::from_millis(1_500),
+            backoff_min: Duration::from_millis(100),
+            backoff_max: Duration::from_secs(30),
+            rejection_threshold: 50,
+            retries: RetryPolicy::default(),
+            poison: PoisonPolicy::default(),
+            on_quarantine: None,
+            retention: None,
+            audit_publications: false,
+            archive: None,
+            cleanup: CleanupConfig::default(),
+        }
+    }
+}
+
+impl RelayConfig {
+    /// Returns the part of a lease in which publishes may start. The rest covers delays between the check and the call.
+    pub(super) fn publish_window(&self) -> Duration {
+        self.lease.saturating_sub(self.lease / 5)
+    }
+
+    pub(super) fn validate(&self, client_timeout: Option<Duration>) -> Result<(), RelayError> {
+        let Self { lease, publish_timeout, .. } = *self;
+        let longest = lease.max(publish_timeout).max(self.poll_max).max(self.backoff_max);
+        let problem = if lease < Duration::from_millis(100) {
+            format!("the lease is {lease:?}, but must be at least 100 ms")
+        } else if longest > Duration::from_hours(24) {
+            format!("a duration of {longest:?} exceeds the maximum of one day")
+        } else if publish_timeout.is_zero()
+            || publish_timeout >= self.publish_window()
+            || client_timeout >= Some(publish_timeout)
+        {
+            let client = client_timeout.map_or_else(|| "none".to_owned(), |timeout| format!("{timeout:?}"));
+            format!(
+                "the publish timeout ({publish_timeout:?}) must be greater than zero, longer than the client's timeout \
+                 ({client}) and shorter than four fifths of the lease ({lease:?})"
+            )
+        } else if self.poll_min.is_zero() || self.backoff_min.is_zero() {
+            "minimum poll interval and initial backoff must be greater than zero".into()
+        } else if self.relay_id.as_ref().is_some_and(|id| id.is_empty() || id.contains('\0')) {
+            "the relay id must not be empty or contain U+0000".into()
+        } else if self.retention == Some(Retention::For(Duration::ZERO)) {
+            "the retention must be greater than zero; use `Retention::None` to delete events on acknowledgement".into()
+        } else if self.archive.is_some() && !matches!(self.retention, Some(Retention::For(_))) {
+            "an archive requires `Retention::For`; `Retention::None` and unlimited retention archive nothing".into()
+        } else if self.audit_publications && self.retention == Some(Retention::None) {
+            "publications cannot be audited with `Retention::None`; use `Retention::For`".into()
+        } else {
+            return Ok(());
+        };
+        Err(RelayError::Setting(problem))
+    }
+}
+
+/// The properties of the database and publisher that the relay's decisions depend on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Topology {
+    pub(super) dialect: Dialect,
+    pub(super) lanes: u16,
+    /// At least 1.
+    pub(super) routes: usize,
+    pub(super) max_batch_size: usize,
+}

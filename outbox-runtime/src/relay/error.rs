@@ -1,0 +1,23 @@
+//! The relay's error type.
+
+use crate::db::StoreError;
+
+/// An error from starting or stopping a [`Relay`](crate::Relay).
+///
+/// A running relay retries failures and reports them in [`RelayStatus`](crate::RelayStatus).
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RelayError {
+    /// A setting is out of range or conflicts with another.
+    #[error("invalid relay configuration: {0}")]
+    Setting(String),
+    /// The database is unreachable, or the outbox schema is missing or has another version.
+    #[error("failed to start the relay")]
+    Store(#[from] StoreError),
+    /// The connection pool was closed while the relay was running. Its lanes become free when their leases expire.
+    #[error("the relay's connection pool was closed: stop the relay first, then close the pool")]
+    Closed(#[source] StoreError),
+    /// The relay's task panicked, or was cancelled because the Tokio runtime is shutting down.
+    #[error("the relay task panicked or was cancelled")]
+    Ended(#[source] tokio::task::JoinError),
+}

@@ -1,0 +1,232 @@
+//! Executes the state machine's commands against the database and the publisher.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use sea_orm::DatabaseConnection;
+use tracing::{Instrument as _, Span};
+
+use super::{
+    config::RelayConfig,
+    status::Quarantined,
+    types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
+};
+use crate::{
+    db::{StoreError, with_timeout},
+    event::Envelope,
+    fault::{FaultPoint, reach},
+    notify::signal,
+    retention::Retention,
+    store::outbox::{
+        completion::{self, LeasedEvent},
+        holds::{self, Head},
+        lanes::{Lanes, Lease},
+        pending::{self, PendingRow},
+    },
+    telemetry::{metrics, span},
+    transport::{PublishError, Publisher, publish_with_timeout},
+};
+
+type RouteFn = dyn Fn(&Envelope) -> usize + Send + Sync;
+
+/// The database side of a relay. It is not generic over the publisher, so it is compiled once.
+pub(super) struct Executor {
+    db: DatabaseConnection,
+    relay_id: String,
+    config: RelayConfig,
+    lanes: Lanes,
+    route: Box<RouteFn>,
+}
+
+impl Executor {
+    pub(super) fn new(
+        db: DatabaseConnection,
+        relay_id: String,
+        config: RelayConfig,
+        route: Box<RouteFn>,
+    ) -> Result<Self, StoreError> {
+        let lanes =
+            Lanes::new(db.clone(), relay_id.clone(), config.lease, config.retention.map(Retention::retention_ms))?;
+        Ok(Self { db, relay_id, config, lanes, route })
+    }
+
+    pub(super) fn relay_id(&self) -> &str {
+        &self.relay_id
+    }
+
+    pub(super) async fn delete_stale_relays(&self) -> Result<(), StoreError> {
+        self.lanes.delete_stale_relays(Duration::from_hours(1)).await
+    }
+
+    /// Releases `leases` and removes the heartbeat, so that other relays take over without waiting for expiry.
+    pub(super) async fn deregister(&self, leases: &[Lease]) -> Result<(), StoreError> {
+        let deregister = async {
+            self.lanes.release(leases).await?;
+            self.lanes.deregister().await
+        };
+        with_timeout(self.config.lease, deregister.boxed()).await
+    }
+
+    pub(super) fn timeout(&self, operation: &Operation) -> Duration {
+        match operation {
+            // The lanes that are already owned must be renewed in time.
+            Operation::Claim { except, .. } if !except.is_empty() => self.config.lease / 3,
+            _ => self.config.lease,
+        }
+    }
+
+    pub(super) fn execute(self: Arc<Self>, operation: Operation, timeout: Duration) -> BoxFuture<'static, Input> {
+        async move { self.run(operation, timeout).await }.boxed()
+    }
+
+    /// Each query is boxed, so that the frequent operations do not allocate space for the largest one.
+    async fn run(&self, operation: Operation, timeout: Duration) -> Input {
+        let Self { db, relay_id, .. } = self;
+        match operation {
+            Operation::Renew(leases) => Input::Renewed(
+                with_timeout(timeout, self.renew(&leases).boxed()).instrument(span::claim(relay_id)).await,
+            ),
+            Operation::Claim { limit, except } => {
+                let claim = self.claim(limit, &except).boxed().instrument(span::claim(relay_id));
+                Input::Claimed(with_timeout(timeout, claim).await)
+            }
+            Operation::ReleaseLanes(leases) => {
+                let result = with_timeout(timeout, self.lanes.release(&leases).boxed()).await;
+                Input::LanesReleased(leases, result)
+            }
+            Operation::Scan(scan) => {
+                let rows = with_timeout(timeout, pending::scan(db, &scan.query).boxed()).await;
+                Input::Scanned(scan, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
+            }
+            Operation::CheckPredecessors(scan, rows, checks) => {
+                let result = with_timeout(timeout, pending::pending_predecessors(db, &checks).boxed()).await;
+                Input::PredecessorsChecked(scan, rows, result)
+            }
+            Operation::Prefetch(prefetch) => {
+                let rows = with_timeout(timeout, pending::prefetch(db, &prefetch.query).boxed()).await;
+                Input::Prefetched(prefetch, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
+            }
+            Operation::Complete(events) => {
+                let result = with_timeout(timeout, self.complete(&events).boxed()).await;
+                Input::Completed(events, result)
+            }
+            Operation::ConfirmHeads(heads) => {
+                let mut heads: Vec<_> = heads.into_iter().map(|head| (head, Confirmation::Unknown)).collect();
+                let result = with_timeout(timeout, self.confirm(&mut heads).boxed()).await;
+                Input::HeadsConfirmed(heads, result)
+            }
+            Operation::WriteHolds(write) => {
+                let new: Vec<_> = write.holds.iter().map(|pending| &pending.hold).collect();
+                let result = with_timeout(timeout, holds::write(db, relay_id, &new, &write.blocked).boxed()).await;
+                Input::HoldsWritten(write, result)
+            }
+            Operation::ReleaseHold(lease, key) => {
+                let result = with_timeout(timeout, holds::release(db, relay_id, lease, &key).boxed()).await;
+                Input::HoldReleased(Some(lease), key, result)
+            }
+            Operation::Sweep(leases) => {
+                let result = with_timeout(timeout, holds::sweep(db, relay_id, &leases).boxed()).await;
+                Input::Swept(leases, result)
+            }
+            Operation::PollHolds { leases, limit, after } => {
+                let page = with_timeout(timeout, holds::due(db, &leases, limit, after).boxed()).await;
+                Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
+            }
+        }
+    }
+
+    async fn renew(&self, leases: &[Lease]) -> Result<LeaseRenewal, StoreError> {
+        Ok(LeaseRenewal { live_relays: self.lanes.heartbeat().await?, owned: self.lanes.renew(leases).await? })
+    }
+
+    async fn claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
+        reach(FaultPoint::BeforeClaim).await?;
+        let leases = self.lanes.claim(limit, except).await?;
+        reach(FaultPoint::AfterClaim).await?;
+        Ok(leases)
+    }
+
+    async fn complete(&self, events: &[LeasedEvent]) -> Result<Vec<i16>, StoreError> {
+        let options = Retention::completion_options(self.config.retention, self.config.audit_publications);
+        let owned = completion::complete(&self.db, &self.relay_id, events, options).await?;
+        reach(FaultPoint::AfterMark).await?;
+        signal::published(events.iter().map(|event| event.event_id));
+        Ok(owned)
+    }
+
+    async fn confirm(&self, heads: &mut [(Head, Confirmation)]) -> Result<(), StoreError> {
+        for (head, confirmation) in heads {
+            let is_confirmed = holds::confirm(&self.db, head).await?;
+            *confirmation = if is_confirmed { Confirmation::Confirmed } else { Confirmation::Outdated };
+        }
+        Ok(())
+    }
+
+    fn with_routes<T>(&self, items: Vec<T>, row: impl Fn(&T) -> Option<&PendingRow>) -> Vec<Routed<T>> {
+        let with_route = |item| {
+            let envelope = row(&item).and_then(|row| row.event.as_ref().ok());
+            let route = envelope.and_then(|envelope| catch_unwind(AssertUnwindSafe(|| (self.route)(envelope))).ok());
+            (item, route)
+        };
+        items.into_iter().map(with_route).collect()
+    }
+
+    pub(super) fn report_quarantine(&self, event: &Quarantined) {
+        let Quarantined { event_id, event_type, attempts, error, .. } = event;
+        metrics::count_of(metrics::QUARANTINED, "event_type", event_type);
+        tracing::error!(
+            relay = %self.relay_id, %event_id, %event_type, attempts, %error,
+            "event quarantined; its aggregate is blocked until it is repaired"
+        );
+        if let Some(callback) = &self.config.on_quarantine
+            && catch_unwind(AssertUnwindSafe(|| callback(event))).is_err()
+        {
+            tracing::error!(relay = %self.relay_id, "`on_quarantine` callback panicked");
+        }
+    }
+}
+
+/// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.
+pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: Duration) -> Input {
+    // Each event belongs to its own trace. The publisher's spans become children of the first.
+    let spans: Vec<_> = batch
+        .events
+        .iter()
+        .map(|event| span::publish(&event.envelope.context, &event.envelope.event_type, event.attempts() + 1))
+        .collect();
+    let call = || async {
+        if let [event] = &*batch.events {
+            let result = publisher.publish(&event.envelope).await;
+            (usize::from(result.is_ok()), result)
+        } else {
+            let envelopes: Vec<_> = batch.events.iter().map(|event| event.envelope.clone()).collect();
+            publisher.publish_batch(&envelopes).await
+        }
+    };
+    let (acknowledged, result) = match reach(FaultPoint::BeforePublish).await {
+        Ok(()) => {
+            publish_with_timeout(timeout, call()).instrument(spans.first().map_or_else(Span::none, Span::clone)).await
+        }
+        Err(error) => (0, Err(PublishError::unavailable(error))),
+    };
+    drop(spans);
+    metrics::took(metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
+    for event in batch.events.iter().take(acknowledged) {
+        metrics::took(metrics::PUBLISH_LAG_SECONDS, metrics::since(event.envelope.context.occurred_at));
+    }
+    if acknowledged > 0
+        && let Err(error) = reach(FaultPoint::AfterAcknowledgement).await
+    {
+        return Input::Published(batch, 0, Err(PublishError::unavailable(error)));
+    }
+    let result = if acknowledged >= batch.events.len() {
+        Ok(())
+    } else {
+        result.and(Err(PublishError::unavailable("the publisher acknowledged only part of a batch")))
+    };
+    Input::Published(batch, acknowledged, result)
+}

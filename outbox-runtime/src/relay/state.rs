@@ -1,0 +1,892 @@
+//! The relay's decisions, as a synchronous state machine.
+//!
+//! [`RelayState`] performs no I/O and never reads a clock. Its caller executes the commands from
+//! [`next_command`](RelayState::next_command) and passes their results to [`handle`](RelayState::handle). The components
+//! do not know each other; this module moves values between them.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    error::Error,
+    sync::Arc,
+    time::Duration,
+};
+
+use hashbrown::HashSet;
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::{
+    breaker::{Breaker, Failure, Outage},
+    buffer::{Buffer, Next},
+    completions::Completions,
+    config::{RelayConfig, Topology},
+    holds::Holds,
+    leases::Leases,
+    limits::{Limits, PROBE_SEARCH_READS, Quota, RESERVED_HEADS, RouteCapacity},
+    poison::HoldDecision,
+    scanner::{ScanProgress, Scanner},
+    status::{Quarantined, RelayStatus},
+    types::{
+        Batch, BufferedEvent, Command, Confirmation, HoldInfo, HoldWrite, Input, LeaseRenewal, Operation, PendingHold,
+        Prefetch, Routed, Scan,
+    },
+};
+use crate::{
+    db::StoreError,
+    fault::{Breakage, is_broken},
+    store::outbox::{
+        completion::LeasedEvent,
+        holds::{DueHold, Head, HoldState, NewHold, OrderingKey, ReleaseProgress, WriteResult},
+        lanes::Lease,
+        pending::PendingRow,
+    },
+    telemetry::{self, metrics},
+    transport::PublishError,
+};
+
+#[derive(Debug)]
+pub(super) struct RelayState {
+    id: String,
+    config: RelayConfig,
+    limits: Limits,
+
+    leases: Leases,
+    scanner: Scanner,
+    buffer: Buffer,
+    /// Indexed by route.
+    breakers: Vec<Breaker>,
+    completions: Completions,
+    holds: Holds,
+
+    /// Commands that follow directly from an input.
+    commands: VecDeque<Command>,
+    next_route: usize,
+    /// The remaining reads that may run while every circuit is open.
+    probe_search_reads: u32,
+    /// When a graceful shutdown stops waiting for outstanding work.
+    shutdown_deadline: Option<Instant>,
+    fatal_error: Option<StoreError>,
+
+    /// The counters and flags that cannot be derived from the components.
+    status: RelayStatus,
+    /// The corrupt events that were already logged.
+    logged_corrupt: HashSet<Uuid>,
+}
+
+/// How many rows of a read were buffered, and how many were left in the database.
+#[derive(Debug, Default)]
+struct Admission {
+    admitted: usize,
+    deferred: usize,
+}
+
+impl RelayState {
+    pub(super) fn new(id: String, config: RelayConfig, topology: Topology, now: Instant) -> Self {
+        let Topology { dialect, lanes, routes, max_batch_size } = topology;
+        Self {
+            id,
+            limits: Limits { batch: config.batch, routes },
+            leases: Leases::new(&config, lanes, now),
+            scanner: Scanner::new(&config, dialect, now),
+            buffer: Buffer::new(config.batch / 4, routes, max_batch_size),
+            breakers: (0..routes).map(|_| Breaker::default()).collect(),
+            completions: Completions::new(config.batch),
+            holds: Holds::new(now),
+            commands: VecDeque::new(),
+            next_route: 0,
+            probe_search_reads: 0,
+            shutdown_deadline: None,
+            fatal_error: None,
+            status: RelayStatus { running: true, routes, ..RelayStatus::default() },
+            logged_corrupt: HashSet::new(),
+            config,
+        }
+    }
+
+    /// Returns the next command to start. Call this until it returns `None`, after inputs and at each deadline.
+    pub(super) fn next_command(&mut self, now: Instant) -> Option<Command> {
+        // Database operations come first, so that the next read overlaps with publishing.
+        self.commands
+            .pop_front()
+            .or_else(|| self.next_operation(now).map(Command::Database))
+            .or_else(|| self.next_batch(now).map(Command::Publish))
+            // Searching for a batch may have queued holds for scheduled events.
+            .or_else(|| self.next_hold_operation(now).map(Command::Database))
+    }
+
+    /// Returns when a command can next become due without any input, given that there was none at `now`.
+    pub(super) fn next_deadline(&self, now: Instant) -> Instant {
+        let timers = [
+            self.leases.deadline(),
+            self.completions.deadline(self.is_handing_over()),
+            self.holds.deadline(self.may_poll_holds(), now),
+            self.may_read().then(|| self.scanner.scan_at()),
+            self.shutdown_deadline,
+        ];
+        // An overdue probe is waiting for an event to send.
+        let probes = self.breakers.iter().filter_map(Breaker::probe_at).filter(|at| *at > now);
+        timers.into_iter().flatten().chain(probes).fold(now + self.config.lease, Instant::min)
+    }
+
+    pub(super) fn handle(&mut self, mut input: Input, now: Instant) {
+        self.discard_stale(&mut input);
+        match input {
+            Input::Committed => {
+                self.scanner.expect_commit(now);
+                self.expect_events(now);
+            }
+            Input::Appended => self.scanner.expect_commit(now),
+            Input::Repaired => self.holds.request_poll(now),
+            Input::Shutdown => {
+                self.shutdown_deadline = Some(now + self.config.publish_timeout + self.config.lease);
+                self.evict_lanes(self.leases.all().iter().map(|lease| lease.lane), now);
+            }
+            Input::Published(batch, acknowledged, result) => self.on_published(batch, acknowledged, result, now),
+            Input::Renewed(result) => self.on_renewed(result, now),
+            Input::Claimed(result) => self.on_claimed(result, now),
+            Input::LanesReleased(leases, result) => self.on_lanes_released(&leases, result, now),
+            Input::Scanned(scan, Ok(rows)) => self.on_scanned(scan, rows, now),
+            Input::PredecessorsChecked(scan, rows, Ok(pending)) => self.admit_scan(&scan, rows, pending, now),
+            Input::Prefetched(prefetch, Ok(rows)) => self.on_prefetched(&prefetch, rows, now),
+            Input::Scanned(_, Err(error)) | Input::PredecessorsChecked(_, _, Err(error)) => {
+                self.on_read_failed(error, now);
+            }
+            Input::Prefetched(prefetch, Err(error)) => {
+                self.buffer.expect_more(&prefetch.key);
+                self.scanner.rescan(prefetch.key.lane, now);
+                self.on_read_failed(error, now);
+            }
+            Input::Completed(events, result) => self.on_completed(events, result, now),
+            Input::HeadsConfirmed(heads, result) => self.on_heads_confirmed(heads, result, now),
+            Input::HoldsWritten(write, result) => self.on_holds_written(write, result, now),
+            Input::HoldReleased(lease, key, result) => self.on_hold_released(lease, key, result, now),
+            Input::Swept(leases, result) => self.on_swept(leases, result, now),
+            Input::HoldsPolled(leases, result) => self.on_holds_polled(&leases, result, now),
+        }
+    }
+
+    /// Removes the parts of a database result that belong to a lost lease.
+    ///
+    /// The relay may have claimed the lane again and read the same events, which the old result must not affect. Reads
+    /// are covered by their generation, which also changes when a lane is lost.
+    fn discard_stale(&self, input: &mut Input) {
+        if is_broken(Breakage::AcceptStaleResults) {
+            return;
+        }
+        match input {
+            Input::Completed(events, _) => events.retain(|event| self.is_current(event.lease)),
+            Input::HeadsConfirmed(heads, _) => heads.retain(|(head, _)| self.is_current(head.lease)),
+            Input::HoldsWritten(write, _) => {
+                write.holds.retain(|pending| self.is_current(pending.hold.head.lease));
+                write.blocked.retain(|event| self.is_current(event.lease));
+            }
+            Input::HoldReleased(lease, ..) => *lease = lease.filter(|lease| self.is_current(*lease)),
+            Input::Swept(leases, _) | Input::HoldsPolled(leases, _) => leases.retain(|lease| self.is_current(*lease)),
+            _ => {}
+        }
+    }
+
+    /// Returns the leases to release once a graceful shutdown has finished or timed out, or an unrecoverable error.
+    ///
+    /// Shutdown also waits for reads, because cancelling a MySQL statement can corrupt its connection.
+    pub(super) fn poll_exit(&mut self, now: Instant) -> Option<Result<Vec<Lease>, StoreError>> {
+        if let Some(error) = self.fatal_error.take() {
+            return Some(Err(error));
+        }
+        let deadline = self.shutdown_deadline?;
+        let is_busy = self.publishes_in_flight() > 0 || self.leases.is_in_flight() || self.scanner.is_in_flight();
+        (now >= deadline || (!is_busy && self.is_flushed())).then(|| Ok(self.leases.all()))
+    }
+
+    pub(super) fn status(&self, now: Instant) -> RelayStatus {
+        let backoffs = [self.scanner.backoff(), self.completions.backoff(), self.holds.backoff()];
+        RelayStatus {
+            lanes: self.leases.len(),
+            in_memory: self.buffered_events(),
+            failing: backoffs.iter().any(|backoff| backoff.is_retrying(self.config.lease, now)),
+            paused_routes: self.open_circuits(),
+            caught_up: self.status.caught_up && self.buffered_events() == 0 && self.is_flushed(),
+            stopping: self.is_stopping(),
+            ..self.status.clone()
+        }
+    }
+
+    pub(super) fn buffered_events(&self) -> usize {
+        self.buffer.len()
+    }
+
+    fn next_operation(&mut self, now: Instant) -> Option<Operation> {
+        self.next_lease_operation(now)
+            .or_else(|| self.next_hold_operation(now))
+            .or_else(|| self.completions.next_flush(self.is_handing_over(), now).map(Operation::Complete))
+            .or_else(|| self.next_read(now))
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.shutdown_deadline.is_some()
+    }
+
+    fn is_flushed(&self) -> bool {
+        self.completions.len() == 0 && self.holds.is_flushed()
+    }
+
+    /// Logs a failed operation, which the caller retries. A closed pool stops the relay instead.
+    fn report_database_error(&mut self, operation: &str, error: StoreError) {
+        let text = self.record_error(&format!("failed to {operation}"), &error);
+        tracing::warn!(relay = %self.id, operation, error = text, "database operation failed");
+        if error.is_closed() {
+            self.fatal_error.get_or_insert(error);
+        }
+    }
+
+    /// Sets the status's last error, and returns the text of `error` and its causes.
+    fn record_error(&mut self, context: &str, error: &(dyn Error + 'static)) -> String {
+        let text = telemetry::chain(error);
+        self.status.last_error = Some(format!("{context}: {text}").into());
+        text
+    }
+
+    fn report_corrupt_event(&mut self, event_id: Uuid, problem: &str) {
+        if self.logged_corrupt.insert(event_id) {
+            tracing::error!(%event_id, problem, "corrupt event cannot be published and blocks its aggregate");
+        }
+        self.status.last_error = Some(format!("event {event_id} cannot be published: {problem}").into());
+    }
+}
+
+/// Leases.
+impl RelayState {
+    fn is_current(&self, lease: Lease) -> bool {
+        self.leases.get(lease.lane) == Some(lease)
+    }
+
+    /// Returns whether the lane accepts new events.
+    fn is_active(&self, lane: i16) -> bool {
+        !self.is_stopping() && self.leases.is_active(lane)
+    }
+
+    fn is_handing_over(&self) -> bool {
+        self.is_stopping() || self.leases.draining().next().is_some()
+    }
+
+    fn next_lease_operation(&mut self, now: Instant) -> Option<Operation> {
+        if self.is_stopping() {
+            return self.leases.next_renewal(now);
+        }
+        self.leases
+            .next_claim(self.buffer.lanes_in_flight(), now)
+            .or_else(|| self.leases.next_renewal(now))
+            .or_else(|| self.leases.next_release(|lane| self.buffer.lane_len(lane) == 0, now))
+    }
+
+    fn on_renewed(&mut self, result: Result<LeaseRenewal, StoreError>, now: Instant) {
+        let Some(renewal) = self.check_lease_result("renew leases", result, now) else {
+            self.status.database_unavailable = true;
+            return;
+        };
+        for lease in self.leases.all() {
+            self.check_ownership(lease, &renewal.owned);
+        }
+        // A relay without lanes has only recovered once a claim succeeds.
+        self.status.database_unavailable &= self.leases.len() == 0;
+        self.status.live_relays = renewal.live_relays;
+        let was_draining: Vec<_> = self.leases.draining().collect();
+        self.leases.on_renewed(&renewal, now);
+        if was_draining.iter().any(|lease| self.leases.is_active(lease.lane)) {
+            self.expect_events(now);
+        }
+        self.evict_lanes(self.leases.draining().map(|lease| lease.lane).collect::<Vec<_>>(), now);
+    }
+
+    fn on_claimed(&mut self, result: Result<Vec<Lease>, StoreError>, now: Instant) {
+        self.status.database_unavailable = result.is_err() && self.leases.len() == 0;
+        let Some(leases) = self.check_lease_result("claim lanes", result, now) else { return };
+        metrics::count(metrics::CLAIMED_LANES, leases.len() as u64);
+        self.leases.on_claimed(&leases, now);
+        for lease in leases {
+            self.holds.add_lane(lease, now);
+            self.expect_events(now);
+        }
+    }
+
+    fn on_lanes_released(&mut self, leases: &[Lease], result: Result<(), StoreError>, now: Instant) {
+        if self.check_lease_result("release lanes", result, now).is_some() {
+            tracing::info!(relay = %self.id, lanes = leases.len(), "lanes released");
+            self.leases.on_released();
+            for lease in leases {
+                self.remove_lane(lease.lane);
+            }
+        }
+    }
+
+    fn check_lease_result<T>(&mut self, operation: &str, result: Result<T, StoreError>, now: Instant) -> Option<T> {
+        if result.is_err() {
+            self.leases.on_failure(now);
+        }
+        result.map_err(|error| self.report_database_error(operation, error)).ok()
+    }
+
+    /// Returns whether the database reported the lease's lane as `owned`, and abandons the lane if it did not.
+    fn check_ownership(&mut self, lease: Lease, owned: &[i16]) -> bool {
+        let is_owned = owned.contains(&lease.lane) || is_broken(Breakage::NoFence);
+        if !is_owned && self.is_current(lease) {
+            tracing::warn!(relay = %self.id, lane = lease.lane, "lease lost to another relay");
+            self.status.lost_lanes += 1;
+            metrics::count(metrics::LOST_LANES, 1);
+            self.remove_lane(lease.lane);
+        }
+        is_owned
+    }
+
+    fn remove_lane(&mut self, lane: i16) {
+        self.leases.remove(lane);
+        self.scanner.reset_lane(lane);
+        self.buffer.remove_lane(lane);
+        self.completions.remove_lane(lane);
+        self.holds.remove_lane(lane);
+    }
+
+    /// Drops the queued events of `lanes` from memory. They remain pending in the database.
+    fn evict_lanes(&mut self, lanes: impl IntoIterator<Item = i16>, now: Instant) {
+        for lane in lanes {
+            self.buffer.evict_lane(lane);
+            self.scanner.reset_lane(lane);
+            // Scans do not return the heads of holds.
+            self.holds.request_poll(now);
+        }
+        self.holds.retain_heads(|event_id| self.buffer.contains(event_id));
+    }
+}
+
+/// Reading and backpressure.
+impl RelayState {
+    fn expect_events(&mut self, now: Instant) {
+        self.status.caught_up = false;
+        self.scanner.wake(now);
+    }
+
+    fn open_circuits(&self) -> usize {
+        self.breakers.iter().filter(|breaker| breaker.is_open()).count()
+    }
+
+    fn high_watermark(&self) -> usize {
+        self.limits.high_watermark(self.leases.len(), self.open_circuits())
+    }
+
+    fn probe_candidates(&self, breaker: &Breaker) -> usize {
+        self.limits.probe_candidates(breaker.failing_aggregates())
+    }
+
+    /// Returns whether the buffer has space, and further events could be published or used as probes.
+    fn needs_events(&self) -> bool {
+        // Acknowledged events only keep their IDs in memory.
+        let acknowledged = self.completions.len().min(self.config.batch.saturating_mul(2));
+        !self.is_stopping()
+            && self.leases.active().next().is_some()
+            && self.buffer.len().saturating_sub(acknowledged) <= self.high_watermark()
+            && (self.open_circuits() < self.breakers.len()
+                || self.probe_search_reads > 0
+                || self.buffer.len() < self.breakers.iter().map(|breaker| self.probe_candidates(breaker)).sum())
+    }
+
+    fn may_read(&self) -> bool {
+        !self.scanner.is_in_flight() && self.needs_events()
+    }
+
+    fn next_read(&mut self, now: Instant) -> Option<Operation> {
+        if !self.may_read() {
+            return None;
+        }
+        let operation = if self.scanner.may_prefetch(now)
+            && let Some((key, query)) = self.buffer.next_prefetch()
+        {
+            Operation::Prefetch(self.scanner.start_prefetch(key, query))
+        } else if self.scanner.scan_at() <= now {
+            self.probe_search_reads = self.probe_search_reads.saturating_sub(1);
+            let lanes: Vec<_> =
+                self.leases.active().map(|lease| (lease.lane, self.buffer.lane_len(lease.lane))).collect();
+            Operation::Scan(self.scanner.start_scan(&lanes, self.buffer.known(), now))
+        } else {
+            return None;
+        };
+        self.buffer.on_read_started();
+        Some(operation)
+    }
+
+    fn on_read_failed(&mut self, error: StoreError, now: Instant) {
+        self.scanner.on_failure(now);
+        self.report_database_error("read pending events", error);
+    }
+
+    fn on_scanned(&mut self, scan: Scan, rows: Vec<Routed<PendingRow>>, now: Instant) {
+        let checks = self.scanner.predecessor_checks(&scan, &rows);
+        // Shutdown resets every lane, so none of the rows will be admitted.
+        if checks.is_empty() || self.is_stopping() || is_broken(Breakage::NoPredecessorCheck) {
+            self.admit_scan(&scan, rows, Vec::new(), now);
+        } else {
+            self.commands.push_back(Command::Database(Operation::CheckPredecessors(scan, rows, checks)));
+        }
+    }
+
+    fn admit_scan(
+        &mut self,
+        scan: &Scan,
+        mut rows: Vec<Routed<PendingRow>>,
+        mut pending_predecessors: Vec<(Uuid, Uuid)>,
+        now: Instant,
+    ) {
+        if !self.scanner.has_consistent_snapshots() {
+            // Every scan is checked, so a later pass would find the same predecessor while it is buffered.
+            pending_predecessors.retain(|(_, predecessor)| !self.buffer.contains(predecessor));
+        }
+        let progress = self.scanner.advance(scan, &mut rows, now);
+        if progress != ScanProgress::Partial {
+            self.probe_search_reads = 0;
+        }
+        self.buffer.reset_lane_overflows();
+        let admission = self.admit(rows, &pending_predecessors.iter().map(|(event_id, _)| *event_id).collect(), now);
+        self.scanner.finish_scan(progress, admission.admitted, now);
+        if !self.is_stopping() {
+            self.status.caught_up = admission.deferred == 0 && self.scanner.has_seen_everything();
+        }
+    }
+
+    fn on_prefetched(&mut self, prefetch: &Prefetch, mut rows: Vec<Routed<PendingRow>>, now: Instant) {
+        let Prefetch { query, key, generation } = prefetch;
+        if self.scanner.generation(key.lane) != *generation || !self.is_active(key.lane) {
+            return self.scanner.finish_prefetch(key.lane, 0);
+        }
+        // Only an unbroken continuation of the queue is safe without predecessor checks.
+        let consecutive = rows.iter().zip(query.after + 1..).take_while(|((row, _), sequence)| {
+            !row.is_held && row.event.as_ref().is_ok_and(|event| event.context.aggregate_sequence == *sequence)
+        });
+        rows.truncate(consecutive.count());
+        let admitted = self.admit(rows, &HashSet::new(), now).admitted;
+        self.scanner.finish_prefetch(key.lane, admitted);
+        if admitted == query.limit {
+            self.buffer.expect_more(key);
+        } else {
+            self.scanner.rescan(key.lane, now);
+        }
+    }
+
+    /// Buffers the rows of one read. Once a row is deferred, so are the later rows of its aggregate.
+    fn admit(&mut self, rows: Vec<Routed<PendingRow>>, out_of_order: &HashSet<Uuid>, now: Instant) -> Admission {
+        let mut capacities = self.route_capacities();
+        let mut admission = Admission::default();
+        let mut deferred = HashSet::new();
+        for (PendingRow { lane, event_id, event, sequence_name, is_held, delay, .. }, route) in rows {
+            if self.buffer.is_duplicate(&event_id) {
+                continue;
+            }
+            let envelope = match event {
+                Ok(envelope) => envelope,
+                Err(corrupt) => {
+                    self.report_corrupt_event(event_id, &corrupt.problem);
+                    let aggregate = sequence_name.or(corrupt.aggregate_type).zip(corrupt.aggregate_id);
+                    deferred.extend(aggregate.map(|(name, id)| OrderingKey::new(lane, &name, &id)));
+                    admission.deferred += 1;
+                    continue;
+                }
+            };
+            let name = sequence_name.as_ref().unwrap_or(&envelope.context.aggregate_type);
+            let key = OrderingKey::new(lane, name, &envelope.context.aggregate_id);
+            let event = BufferedEvent { envelope, route, available_at: delay.map(|delay| now + delay), hold: None };
+            let is_blocked = out_of_order.contains(&event_id)
+                || deferred.contains(&key)
+                || self.holds.is_unwritten(&key)
+                || self.scanner.is_invalidated(&key);
+            if !is_held && self.try_make_space(&mut capacities, &key, event.route(), is_blocked) {
+                self.scanner.on_admitted(lane, &event.envelope.context);
+                self.buffer.insert(key, event);
+                admission.admitted += 1;
+            } else {
+                if is_held && let Some(lease) = self.leases.get(lane) {
+                    self.holds.queue_blocked(LeasedEvent { lease, event_id });
+                }
+                deferred.insert(key);
+                admission.deferred += 1;
+            }
+        }
+        admission
+    }
+
+    /// Reserves space for an event in its queue and on its route, or records why there is none.
+    fn try_make_space(
+        &mut self,
+        capacities: &mut [RouteCapacity],
+        key: &OrderingKey,
+        route: usize,
+        is_blocked: bool,
+    ) -> bool {
+        let queue = self.buffer.queue_info(key);
+        if queue.is_truncated {
+            self.scanner.on_unavailable_row(key.lane);
+        }
+        if queue.is_full {
+            self.buffer.record_overflow(key);
+        }
+        if queue.is_full || is_blocked {
+            return false;
+        }
+        let is_stuck =
+            queue.route.and_then(|route| capacities.get(route)).is_some_and(RouteCapacity::is_limited_to_heads);
+        let has_space =
+            !is_stuck && self.try_reserve(capacities, key, route, queue.route.is_none() && !queue.is_in_flight);
+        if !has_space {
+            self.scanner.on_unavailable_row(key.lane);
+        }
+        has_space
+    }
+
+    fn try_reserve(&self, capacities: &mut [RouteCapacity], key: &OrderingKey, route: usize, is_head: bool) -> bool {
+        let is_failing_type = self.breakers.get(route).is_some_and(|breaker| breaker.is_failing_type(key));
+        capacities.get_mut(route).is_none_or(|capacity| capacity.try_reserve(&key.name, is_failing_type, is_head))
+    }
+
+    fn route_capacities(&self) -> Vec<RouteCapacity> {
+        let capacity = |(route, breaker): (usize, &Breaker)| {
+            if !breaker.is_open() {
+                return RouteCapacity::new(Quota::Unlimited, HashSet::new());
+            }
+            let waiting = || self.buffer.waiting_for(route);
+            let quota = if self.breakers.len() == 1 {
+                Quota::Events(self.config.batch.saturating_sub(self.buffer.len()))
+            } else {
+                Quota::Heads((self.probe_candidates(breaker) + RESERVED_HEADS).saturating_sub(waiting().count()))
+            };
+            RouteCapacity::new(quota, waiting().map(|(key, _)| Arc::clone(&key.name)).collect())
+        };
+        self.breakers.iter().enumerate().map(capacity).collect()
+    }
+
+    /// Returns whether the events of an unavailable route occupy space that other events need.
+    fn must_evict(&self, route: usize, outage: Outage) -> bool {
+        let Some(breaker) = self.breakers.get(route) else { return false };
+        let waiting = || self.buffer.waiting_for(route);
+        if self.breakers.len() == 1 {
+            // Keep the buffer through a short outage. Evict it once no buffered type is left to probe with.
+            return outage == Outage::ProbeFailed
+                && self.buffer.len() > self.high_watermark()
+                && waiting().all(|(key, _)| breaker.is_failing_type(key));
+        }
+        outage == Outage::Started
+            || (self.buffer.len() > self.config.batch / 2 && waiting().any(|(_, length)| length > 1))
+            || waiting().count() > self.probe_candidates(breaker) + RESERVED_HEADS
+    }
+}
+
+/// Publishing.
+impl RelayState {
+    fn publishes_in_flight(&self) -> usize {
+        self.breakers.iter().map(Breaker::in_flight).sum()
+    }
+
+    fn next_batch(&mut self, now: Instant) -> Option<Batch> {
+        if self.is_stopping() {
+            return None;
+        }
+        let free = self.config.max_in_flight.saturating_sub(self.publishes_in_flight());
+        (0..self.breakers.len()).find_map(|_| {
+            let route = self.next_route;
+            self.next_route = (route + 1) % self.breakers.len();
+            self.next_batch_on(route, free, now)
+        })
+    }
+
+    fn next_batch_on(&mut self, route: usize, free_slots: usize, now: Instant) -> Option<Batch> {
+        loop {
+            let breaker = self.breakers.get_mut(route)?;
+            if !breaker.permits_publish(now) || !self.limits.has_publish_slot(breaker.in_flight(), free_slots) {
+                return None;
+            }
+            let probe_rank = breaker.is_open().then_some(|key: &OrderingKey| breaker.probe_rank(key));
+            match self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref(), now)? {
+                Next::Scheduled(key) => {
+                    let events = Vec::from(self.buffer.take_queue(&key));
+                    let delay = events.first()?.available_at? - now;
+                    self.hold(&key, &events, HoldDecision::scheduled(delay), None);
+                }
+                Next::Publish(key, events) => {
+                    let lease = self.leases.get(key.lane)?;
+                    breaker.on_started(&key);
+                    if is_broken(Breakage::MarkBeforePublish) {
+                        self.acknowledge(&key, lease, &events, now);
+                    }
+                    return Some(Batch { key, lease, route, events, started_at: now });
+                }
+            }
+        }
+    }
+
+    fn on_published(&mut self, batch: Batch, acknowledged: usize, result: Result<(), PublishError>, now: Instant) {
+        let Batch { key, lease, route, mut events, started_at } = batch;
+        let failed = events.split_off(acknowledged.min(events.len()));
+
+        // The result shows the state of the route even if the lease is stale.
+        let Some(breaker) = self.breakers.get_mut(route) else { return };
+        let has_recovered = breaker.is_open() && acknowledged > 0;
+        breaker.on_finished();
+        if acknowledged > 0 {
+            breaker.record_success(&key, started_at);
+        }
+        let failure =
+            result.err().map(|error| (breaker.record_failure(&self.config, &key, &error, started_at, now), error));
+        if has_recovered {
+            tracing::info!(relay = %self.id, route, "broker is available again");
+            self.buffer.on_route_recovered(route);
+            for lease in self.leases.active() {
+                self.scanner.rescan(lease.lane, now);
+            }
+        }
+
+        let is_current = self.is_current(lease);
+        if is_current {
+            self.acknowledge(&key, lease, &events, now);
+        }
+        match failure {
+            Some((Failure::Outage(outage), error)) => return self.on_outage(key, route, failed, outage, &error, now),
+            _ if !is_current => {}
+            Some((Failure::Rejected, error)) => self.on_rejected(&key, &failed, &error),
+            Some((Failure::Isolated(delay), error)) => self.on_isolated(&key, &failed, &error, delay),
+            None if self.buffer.needs_rescan(&key) => self.scanner.rescan(key.lane, now),
+            None => {
+                if let Some(last) = events.last() {
+                    self.buffer.request_prefetch(&key, last);
+                }
+            }
+        }
+        self.buffer.finish_batch(key, Vec::new());
+    }
+
+    fn acknowledge(&mut self, key: &OrderingKey, lease: Lease, events: &[BufferedEvent], now: Instant) {
+        for event in events {
+            if event.hold.is_some_and(|hold| hold.version.is_some()) {
+                self.holds.queue_confirmation(event.to_head(key, lease));
+            } else {
+                self.completions.push(LeasedEvent { lease, event_id: event.id() }, now);
+            }
+        }
+    }
+
+    fn on_outage(
+        &mut self,
+        key: OrderingKey,
+        route: usize,
+        failed: Vec<BufferedEvent>,
+        outage: Outage,
+        error: &PublishError,
+        now: Instant,
+    ) {
+        metrics::count(metrics::UNAVAILABLE, 1);
+        let reason = match error {
+            PublishError::Rejected { .. } => "consecutive rejections of different aggregates indicate an outage",
+            PublishError::Unavailable { .. } => "the broker is unavailable",
+        };
+        let error = self.record_error(reason, error);
+        if outage != Outage::AlreadyKnown {
+            tracing::warn!(relay = %self.id, route, reason, error, "publishing paused; retrying with backoff");
+            self.probe_search_reads = PROBE_SEARCH_READS;
+        }
+        self.buffer.finish_batch(key.clone(), failed);
+        if !self.is_active(key.lane) {
+            self.evict_lanes([key.lane], now);
+        } else if outage == Outage::ProbeFailed
+            && let Some(last) = self.buffer.truncate(&key)
+        {
+            self.scanner.on_evicted(key.lane, &last.envelope.context);
+            self.scanner.invalidate(key);
+        }
+        if self.must_evict(route, outage) {
+            self.evict_lanes(self.buffer.waiting_for(route).map(|(key, _)| key.lane).collect::<BTreeSet<_>>(), now);
+            self.scanner.wake(now);
+        }
+    }
+
+    fn on_rejected(&mut self, key: &OrderingKey, failed: &[BufferedEvent], error: &PublishError) {
+        let Some(head) = failed.first() else { return };
+        let (event_id, attempt) = (head.id(), head.attempts().saturating_add(1));
+        let text = self.record_error(&format!("event {event_id} was rejected"), error);
+        tracing::warn!(relay = %self.id, %event_id, attempt, error = text, "event rejected; holding aggregate");
+        self.status.rejected += 1;
+        metrics::count(metrics::REJECTED, 1);
+        let decision = self.config.poison.decide(&self.config.retries, &head.envelope, attempt, error, &text);
+        self.hold(key, failed, decision, Some(text));
+    }
+
+    fn on_isolated(&mut self, key: &OrderingKey, failed: &[BufferedEvent], error: &PublishError, delay: Duration) {
+        let Some(head) = failed.first() else { return };
+        let event_id = head.id();
+        let error = self.record_error(&format!("event {event_id} keeps failing while other events succeed"), error);
+        tracing::warn!(
+            relay = %self.id, %event_id, error, retry_in = ?delay,
+            "publish keeps failing while other events succeed; holding aggregate"
+        );
+        self.hold(key, failed, HoldDecision::retry(head.attempts(), delay), Some(error));
+    }
+
+    fn on_completed(&mut self, events: Vec<LeasedEvent>, result: Result<Vec<i16>, StoreError>, now: Instant) {
+        let owned = match result {
+            Ok(owned) => owned,
+            Err(error) => {
+                self.completions.on_failure(events, now);
+                return self.report_database_error("complete published events", error);
+            }
+        };
+        self.completions.on_success();
+        let mut published = 0;
+        for event in events {
+            self.buffer.remove(event.event_id);
+            if self.check_ownership(event.lease, &owned) {
+                self.holds.on_completed(event);
+                published += 1;
+            }
+        }
+        self.status.published += published;
+        metrics::count(metrics::PUBLISHED, published);
+    }
+}
+
+/// Holds.
+impl RelayState {
+    /// Polls wait for lease operations, which keeps an idle relay's use of connections low.
+    fn may_poll_holds(&self) -> bool {
+        !self.leases.is_in_flight() && self.needs_events()
+    }
+
+    fn next_hold_operation(&mut self, now: Instant) -> Option<Operation> {
+        self.holds.next_operation(self.may_poll_holds(), self.leases.active(), now)
+    }
+
+    /// Moves `events` and the rest of their queue into a hold whose head is the first of them.
+    fn hold(&mut self, key: &OrderingKey, events: &[BufferedEvent], decision: HoldDecision, error: Option<String>) {
+        let (Some(head), Some(lease)) = (events.first(), self.leases.get(key.lane)) else { return };
+        let queued = self.buffer.take_queue(key);
+        self.scanner.on_evicted(key.lane, &queued.back().or(events.last()).unwrap_or(head).envelope.context);
+        let HoldDecision { state, attempts, retry_after, skip_marker } = decision;
+        let quarantined = (state == HoldState::Quarantined)
+            .then(|| Quarantined::new(&head.envelope, attempts, error.clone().unwrap_or_default()));
+        let events = events.iter().chain(&queued).map(BufferedEvent::id).collect();
+        let (head, sequence) = (head.to_head(key, lease), head.sequence());
+        let hold = NewHold { head, sequence, state, attempts, retry_after, error, skip_marker, events };
+        self.holds.queue_write(PendingHold { hold, quarantined, is_isolated: false });
+    }
+
+    fn check_hold_result<T>(&mut self, operation: &str, result: Result<T, StoreError>, now: Instant) -> Option<T> {
+        self.holds.on_finished(result.is_ok(), now);
+        result.map_err(|error| self.report_database_error(operation, error)).ok()
+    }
+
+    fn on_holds_written(&mut self, write: HoldWrite, result: Result<WriteResult, StoreError>, now: Instant) {
+        let Some(WriteResult { owned, repaired }) = self.check_hold_result("write holds", result, now) else {
+            return self.holds.retry_write(write);
+        };
+        for event in write.blocked {
+            self.check_ownership(event.lease, &owned);
+        }
+        for PendingHold { hold, quarantined, .. } in write.holds {
+            let Head { key, lease, event_id, .. } = hold.head;
+            if !self.check_ownership(lease, &owned) {
+                continue;
+            }
+            for event_id in hold.events {
+                self.buffer.remove(event_id);
+            }
+            let is_repaired = repaired.contains(&event_id);
+            self.holds
+                .on_written(&key, if is_repaired { Some(now) } else { hold.retry_after.map(|delay| now + delay) });
+            // The running read may predate the hold.
+            self.scanner.invalidate(key);
+            if let Some(event) = quarantined.filter(|_| !is_repaired) {
+                self.status.quarantined += 1;
+                self.commands.push_back(Command::ReportQuarantine(event));
+            }
+        }
+    }
+
+    fn on_holds_polled(&mut self, leases: &[Lease], result: Result<Vec<Routed<DueHold>>, StoreError>, now: Instant) {
+        let Some(page) = self.check_hold_result("read due holds", result, now) else { return };
+        self.probe_search_reads = self.probe_search_reads.saturating_sub(1);
+        self.holds.on_polled(&page, now);
+        let mut capacities = self.route_capacities();
+        for (due, route) in page {
+            let Some(&lease) = leases.iter().find(|lease| lease.lane == due.key.lane && self.is_active(lease.lane))
+            else {
+                continue;
+            };
+            let is_outdated = self.holds.is_outdated(&due);
+            let DueHold { key, event_id, state, attempts, retry_at, head } = due;
+            match head.map(|row| row.event) {
+                None => self.holds.queue_release(lease, key),
+                Some(_) if is_outdated => {}
+                Some(Err(corrupt)) => self.report_corrupt_event(event_id, &corrupt.problem),
+                Some(Ok(envelope)) => {
+                    let hold =
+                        Some(HoldInfo { attempts, version: (state != HoldState::Scheduled).then_some(retry_at) });
+                    let event = BufferedEvent { envelope, route, available_at: None, hold };
+                    if self.buffer.contains(&event_id) {
+                        self.holds.track_head(event_id, key.clone());
+                        self.buffer.replace(key, event);
+                    } else if self.try_reserve(&mut capacities, &key, event.route(), true) {
+                        self.holds.track_head(event_id, key.clone());
+                        self.buffer.insert(key, event);
+                    }
+                }
+            }
+        }
+    }
+
+    fn on_heads_confirmed(&mut self, heads: Vec<(Head, Confirmation)>, result: Result<(), StoreError>, now: Instant) {
+        self.check_hold_result("confirm published heads of holds", result, now);
+        for (head, confirmation) in heads {
+            let Head { lease, event_id, .. } = head;
+            match confirmation {
+                Confirmation::Confirmed => self.completions.push(LeasedEvent { lease, event_id }, now),
+                Confirmation::Outdated => {
+                    self.buffer.remove(event_id);
+                    self.holds.request_poll(now);
+                }
+                Confirmation::Unknown => self.holds.queue_confirmation(head),
+            }
+        }
+    }
+
+    fn on_hold_released(
+        &mut self,
+        lease: Option<Lease>,
+        key: OrderingKey,
+        result: Result<ReleaseProgress, StoreError>,
+        now: Instant,
+    ) {
+        let was_failing = self.holds.backoff().is_retrying(self.config.lease, now);
+        let progress = self.check_hold_result("release a hold", result, now);
+        let Some(lease) = lease else { return };
+        // Shutdown does not wait for a long or repeatedly failing release. The lane's next owner continues it.
+        let continues = match progress {
+            None => !(self.is_stopping() && was_failing),
+            Some(ReleaseProgress::LeaseLost) => {
+                self.check_ownership(lease, &[]);
+                false
+            }
+            Some(progress) => {
+                self.status.caught_up = false;
+                self.scanner.rescan(lease.lane, now);
+                progress == ReleaseProgress::Partial && !self.is_stopping()
+            }
+        };
+        if continues {
+            self.holds.queue_release(lease, key);
+        }
+    }
+
+    fn on_swept(&mut self, leases: Vec<Lease>, result: Result<u64, StoreError>, now: Instant) {
+        match self.check_hold_result("check for held events without a hold", result, now) {
+            None => self.holds.retry_sweep(leases),
+            Some(0) => {}
+            Some(events) => {
+                tracing::error!(relay = %self.id, events, "released events that were flagged as held without a hold");
+                self.scanner.wake(now);
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! What a relay reports to the application.
+
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::{event::Envelope, notify::Notifications, retention::CleanupStatus, telemetry::Health};
+
+/// A snapshot of a relay's state, from [`Relay::status`](crate::Relay::status). Counters start at 0 with the relay.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct RelayStatus {
+    /// Whether the relay's task is running. A stopped relay never restarts.
+    pub running: bool,
+    /// The number of lanes that the relay owns.
+    pub lanes: usize,
+    /// The number of live relays on this outbox, including this one.
+    pub live_relays: u64,
+    /// The number of events that were acknowledged by the broker and removed from the pending queue.
+    pub published: u64,
+    /// The number of events that are buffered, in flight, or waiting for their result to be stored.
+    pub in_memory: usize,
+    /// Whether the last lease renewal failed. If this persists, other relays take over the lanes.
+    pub database_unavailable: bool,
+    /// Whether the relay is retrying a failed read of pending events, or a failed write of publish results.
+    pub failing: bool,
+    /// The publisher's number of routes. This is 1 unless it is a [`Router`](crate::Router).
+    pub routes: usize,
+    /// The number of routes whose circuit breaker is open because the broker is unavailable.
+    pub paused_routes: usize,
+    /// The number of rejected publish attempts.
+    pub rejected: u64,
+    /// The number of times that the relay quarantined an event.
+    pub quarantined: u64,
+    /// Whether the relay receives notifications of commits in other processes.
+    pub notifications: Notifications,
+    /// The number of leases that expired and were taken over by another relay.
+    pub lost_lanes: u64,
+    /// The progress of deleting expired events.
+    pub cleanup: CleanupStatus,
+    /// Whether the buffer is empty and the last scan left no events to publish. Held events do not count.
+    pub caught_up: bool,
+    /// Whether a graceful shutdown has started.
+    pub stopping: bool,
+    /// The most recent database or publisher error. It is not cleared on recovery.
+    pub last_error: Option<Arc<str>>,
+}
+
+impl RelayStatus {
+    /// Returns the result for liveness and readiness probes.
+    ///
+    /// A running relay is live. It is not ready during shutdown, while database operations fail, or while events are
+    /// waiting and every route is unavailable.
+    pub fn health(&self) -> Health {
+        let error = self.last_error.as_deref();
+        if !self.running {
+            Health::ended("the relay has stopped", if self.stopping { None } else { error })
+        } else if self.stopping {
+            Health::waiting("the relay is shutting down", None)
+        } else if self.database_unavailable {
+            Health::waiting("the database is unavailable", error)
+        } else if self.failing {
+            Health::waiting("database operations are failing", error)
+        } else if self.paused_routes > 0 && self.paused_routes == self.routes && self.in_memory > 0 {
+            Health::waiting("the broker is unavailable", error)
+        } else {
+            Health::good()
+        }
+    }
+}
+
+/// A quarantined event, as passed to [`RelayBuilder::on_quarantine`](crate::RelayBuilder::on_quarantine).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Quarantined {
+    /// The event's ID.
+    pub event_id: Uuid,
+    /// The event's type, such as `order.placed`.
+    pub event_type: String,
+    /// The aggregate's type, such as `order`.
+    pub aggregate_type: String,
+    /// The aggregate's ID.
+    pub aggregate_id: String,
+    /// The event's sequence number within its aggregate.
+    pub aggregate_sequence: i64,
+    /// The number of rejected attempts.
+    pub attempts: u32,
+    /// The publisher's last error and its causes.
+    pub error: String,
+}
+
+impl Quarantined {
+    pub(super) fn new(Envelope { context, event_type, .. }: &Envelope, attempts: u32, error: String) -> Self {
+        Self {
+            event_id: context.event_id,
+            event_type: event_type.clone(),
+            aggregate_type: context.aggregate_type.clone(),
+            aggregate_id: context.aggregate_id.clone(),
+            aggregate_sequence: context.aggregate_sequence,
+            attempts,
+            error,
+        }
+    }
+}

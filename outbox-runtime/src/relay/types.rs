@@ -1,0 +1,203 @@
+//! The commands that the state machine emits and the inputs that it consumes.
+//!
+//! A result returns its command's data, including the lease or generation under which the command was issued.
+
+use chrono::{DateTime, Utc};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::status::Quarantined;
+use crate::{
+    db::StoreError,
+    event::Envelope,
+    store::outbox::{
+        completion::LeasedEvent,
+        holds::{DueHold, Head, NewHold, OrderingKey, ReleaseProgress, WriteResult},
+        lanes::Lease,
+        pending::{PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
+    },
+    transport::PublishError,
+};
+
+/// Work for the driver.
+#[derive(Debug)]
+pub(super) enum Command {
+    /// Must be answered with the matching [`Input`].
+    Database(Operation),
+    /// Must be answered with [`Input::Published`].
+    Publish(Batch),
+    /// Calls the user's callback. Has no result.
+    ReportQuarantine(Quarantined),
+}
+
+/// A database operation. At most one lease operation, one read, one completion and one hold operation run at a time.
+#[derive(Debug)]
+pub(super) enum Operation {
+    /// Records a heartbeat and extends the leases.
+    Renew(Vec<Lease>),
+    Claim {
+        limit: usize,
+        except: Vec<i16>,
+    },
+    ReleaseLanes(Vec<Lease>),
+
+    Scan(Scan),
+    CheckPredecessors(Scan, Vec<Routed<PendingRow>>, Vec<PredecessorCheck>),
+    Prefetch(Prefetch),
+
+    Complete(Vec<LeasedEvent>),
+
+    ConfirmHeads(Vec<Head>),
+    WriteHolds(HoldWrite),
+    ReleaseHold(Lease, OrderingKey),
+    Sweep(Vec<Lease>),
+    PollHolds {
+        leases: Vec<Lease>,
+        limit: usize,
+        after: Option<(DateTime<Utc>, Uuid)>,
+    },
+}
+
+/// An external event or the result of a command. A failed operation may have committed nevertheless.
+#[derive(Debug)]
+pub(super) enum Input {
+    /// A producer committed events.
+    Committed,
+    /// A producer appended events in a transaction that may commit soon.
+    Appended,
+    /// An operator changed a hold.
+    Repaired,
+    Shutdown,
+
+    /// The broker acknowledged this many leading events. The result is an error unless that is all of them.
+    Published(Batch, usize, Result<(), PublishError>),
+
+    Renewed(Result<LeaseRenewal, StoreError>),
+    Claimed(Result<Vec<Lease>, StoreError>),
+    LanesReleased(Vec<Lease>, Result<(), StoreError>),
+
+    Scanned(Scan, Result<Vec<Routed<PendingRow>>, StoreError>),
+    /// Contains the `(event, predecessor)` pairs whose predecessor is pending.
+    PredecessorsChecked(Scan, Vec<Routed<PendingRow>>, Result<Vec<(Uuid, Uuid)>, StoreError>),
+    Prefetched(Prefetch, Result<Vec<Routed<PendingRow>>, StoreError>),
+
+    /// Contains the lanes that were still owned.
+    Completed(Vec<LeasedEvent>, Result<Vec<i16>, StoreError>),
+
+    HeadsConfirmed(Vec<(Head, Confirmation)>, Result<(), StoreError>),
+    HoldsWritten(HoldWrite, Result<WriteResult, StoreError>),
+    /// The lease is `None` once it is known to be stale.
+    HoldReleased(Option<Lease>, OrderingKey, Result<ReleaseProgress, StoreError>),
+    Swept(Vec<Lease>, Result<u64, StoreError>),
+    HoldsPolled(Vec<Lease>, Result<Vec<Routed<DueHold>>, StoreError>),
+}
+
+/// A row and the publisher's route for its event. The route is `None` if routing panicked or there is no event.
+pub(super) type Routed<T> = (T, Option<usize>);
+
+#[derive(Debug)]
+pub(super) struct LeaseRenewal {
+    pub(super) live_relays: u64,
+    /// The lanes whose leases were extended.
+    pub(super) owned: Vec<i16>,
+}
+
+/// An event in the relay's memory.
+#[derive(Debug)]
+pub(super) struct BufferedEvent {
+    pub(super) envelope: Envelope,
+    /// `None` if routing panicked. Publishing then panics too, which counts as a rejection.
+    pub(super) route: Option<usize>,
+    pub(super) available_at: Option<Instant>,
+    /// Set if the event is the head of a hold.
+    pub(super) hold: Option<HoldInfo>,
+}
+
+impl BufferedEvent {
+    pub(super) fn id(&self) -> Uuid {
+        self.envelope.context.event_id
+    }
+
+    pub(super) fn sequence(&self) -> i64 {
+        self.envelope.context.aggregate_sequence
+    }
+
+    pub(super) fn route(&self) -> usize {
+        self.route.unwrap_or(0)
+    }
+
+    /// Returns the number of earlier attempts that were rejected.
+    pub(super) fn attempts(&self) -> u32 {
+        self.hold.map_or(0, |hold| hold.attempts)
+    }
+
+    pub(super) fn is_batchable(&self) -> bool {
+        self.hold.is_none() && self.route.is_some()
+    }
+
+    pub(super) fn to_head(&self, key: &OrderingKey, lease: Lease) -> Head {
+        Head { key: key.clone(), lease, event_id: self.id(), version: self.hold.and_then(|hold| hold.version) }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HoldInfo {
+    pub(super) attempts: u32,
+    /// See [`Head::version`].
+    pub(super) version: Option<DateTime<Utc>>,
+}
+
+/// Events of one aggregate that take the same route, in sequence order.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) key: OrderingKey,
+    pub(super) lease: Lease,
+    pub(super) route: usize,
+    pub(super) events: Vec<BufferedEvent>,
+    pub(super) started_at: Instant,
+}
+
+/// A read of the pending queue.
+#[derive(Debug)]
+pub(super) struct Scan {
+    pub(super) query: ScanQuery,
+    /// The generation of each lane in `query`.
+    pub(super) generations: Vec<u64>,
+    /// The number of new rows requested from each lane.
+    pub(super) rows_per_lane: usize,
+    pub(super) started_at: Instant,
+}
+
+/// A read of the events that follow an aggregate's queue.
+#[derive(Debug)]
+pub(super) struct Prefetch {
+    pub(super) query: PrefetchQuery,
+    pub(super) key: OrderingKey,
+    pub(super) generation: u64,
+}
+
+/// Holds to write and blocked events to flag, in one transaction.
+#[derive(Debug)]
+pub(super) struct HoldWrite {
+    pub(super) holds: Vec<PendingHold>,
+    pub(super) blocked: Vec<LeasedEvent>,
+}
+
+#[derive(Debug)]
+pub(super) struct PendingHold {
+    pub(super) hold: NewHold,
+    /// Reported once the hold is durable.
+    pub(super) quarantined: Option<Quarantined>,
+    /// Set after the hold failed on its own, so that it cannot fail a transaction with other holds.
+    pub(super) is_isolated: bool,
+}
+
+/// The result of confirming a published head.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Confirmation {
+    Confirmed,
+    /// The hold changed after the head was read, so the head must be read and published again.
+    Outdated,
+    /// The operation failed at or before this head.
+    Unknown,
+}

@@ -1,0 +1,57 @@
+//! Scheduling and throttling options for cleanup.
+
+use std::time::Duration;
+
+/// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
+///
+/// ```
+/// use std::time::Duration;
+/// use outbox_runtime::CleanupConfig;
+///
+/// // Run hourly, without pausing between batches.
+/// let config = CleanupConfig::default().interval(Duration::from_secs(3_600)).pause_factor(0);
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct CleanupConfig {
+    pub(super) interval: Duration,
+    pub(super) batch: u32,
+    pause_factor: u32,
+}
+
+impl Default for CleanupConfig {
+    fn default() -> Self {
+        Self { interval: Duration::from_mins(1), batch: 1_000, pause_factor: 4 }
+    }
+}
+
+impl CleanupConfig {
+    /// Sets the time from the end of one pass to the start of the next, across all processes.
+    ///
+    /// Defaults to 1 minute. Clamped to between 10 ms and 24 hours.
+    pub fn interval(mut self, interval: Duration) -> Self {
+        self.interval = interval.clamp(Duration::from_millis(10), Duration::from_hours(24));
+        self
+    }
+
+    /// Sets the maximum number of rows scanned and deleted at once.
+    ///
+    /// Defaults to 1,000. Clamped to between 1 and 10,000. Archiving loads a whole batch into memory, so use a smaller
+    /// value for large payloads.
+    pub fn batch(mut self, rows: u32) -> Self {
+        self.batch = rows.clamp(1, 10_000);
+        self
+    }
+
+    /// Sets the pause after each batch, as a multiple of the time that the batch took.
+    ///
+    /// Defaults to 4, so a pass is active for a fifth of the time. 0 disables pauses. A pause never exceeds 10 seconds
+    /// or a third of the cleanup lease.
+    pub fn pause_factor(mut self, factor: u32) -> Self {
+        self.pause_factor = factor;
+        self
+    }
+
+    pub(super) fn pause_after(&self, batch_duration: Duration) -> Duration {
+        batch_duration.saturating_mul(self.pause_factor).min(Duration::from_secs(10))
+    }
+}

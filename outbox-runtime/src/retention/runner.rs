@@ -1,0 +1,236 @@
+//! Claims the cleanup lease and runs passes, either periodically or on demand.
+
+use std::{error::Error, time::Duration};
+
+use sea_orm::DatabaseConnection;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    archive::SharedSink,
+    config::CleanupConfig,
+    error::CleanupError,
+    pass::{self, Outcome, Progress, Target},
+    policy::is_forever,
+    status::{CleanupReport, CleanupStatus, StatusReporter},
+};
+use crate::{
+    db::StoreError,
+    store::cleanup::lease::{CleanupLease, CleanupTask, TaskState},
+    telemetry::{chain, metrics},
+};
+
+/// Duration of the cleanup lease for consumers and manual cleanup. Relays use the duration of their lane leases.
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
+/// Keeps cleanup from competing with a relay's first queries.
+const RELAY_STARTUP_DELAY: Duration = Duration::from_secs(1);
+
+/// Cleans the event log or the inbox of one consumer.
+#[derive(Debug)]
+pub(crate) struct CleanupRunner {
+    task: CleanupTask,
+    target: Target,
+    retention_ms: i64,
+    config: CleanupConfig,
+    /// Fencing token of this runner's latest lease.
+    last_fence: Option<i64>,
+    /// Number of polls so far, which seeds the jitter.
+    polls: u64,
+}
+
+impl CleanupRunner {
+    /// Creates a runner for the event log that claims leases of `lease_ttl` as `owner`.
+    pub(crate) fn log(
+        db: &DatabaseConnection,
+        owner: String,
+        lease_ttl: Duration,
+        retention_ms: i64,
+        sink: Option<SharedSink>,
+        config: CleanupConfig,
+    ) -> Result<Self, StoreError> {
+        let task = CleanupTask::log(db, owner, lease_ttl)?;
+        Ok(Self { task, target: Target::Log { sink }, retention_ms, config, last_fence: None, polls: 0 })
+    }
+
+    /// Creates a runner for the inbox of `consumer`.
+    pub(crate) fn inbox(
+        db: &DatabaseConnection,
+        consumer: &str,
+        retention_ms: i64,
+        config: CleanupConfig,
+    ) -> Result<Self, StoreError> {
+        let task = CleanupTask::inbox(db, consumer, Uuid::now_v7().to_string(), DEFAULT_LEASE)?;
+        Ok(Self { task, target: Target::Inbox, retention_ms, config, last_fence: None, polls: 0 })
+    }
+
+    /// Returns the longest retention of this runner and all live relays.
+    pub(crate) async fn effective_retention_ms(&self) -> Result<i64, CleanupError> {
+        let state = self.task.load_or_create().await?;
+        if is_retained_forever(&state) {
+            return Err(CleanupError::RetainedForever);
+        }
+        Ok(self.retention_ms.max(state.relay_retention_ms.unwrap_or(0)))
+    }
+
+    /// Runs one pass, even if none is due. The time remaining until the next periodic pass is preserved.
+    pub(crate) async fn run_once(
+        &self,
+        on_progress: impl Fn(CleanupReport) + Send + Sync,
+    ) -> Result<CleanupReport, CleanupError> {
+        let state = self.task.load_or_create().await?;
+        if is_retained_forever(&state) {
+            return Err(CleanupError::RetainedForever);
+        }
+        if !state.lease_remaining.is_zero() {
+            return Err(CleanupError::Busy);
+        }
+        let lease = self.task.claim(&state).await?.ok_or(CleanupError::Busy)?;
+        let mut total = Progress::default();
+        let on_batch = |progress: &Progress| {
+            total.clone_from(progress);
+            on_progress(progress.report);
+        };
+        let shutdown = CancellationToken::new();
+        let result = pass::run(&lease, &self.target, self.retention_ms, self.config, &shutdown, on_batch).await;
+        if !matches!(result, Err(CleanupError::LeaseLost)) {
+            lease.release(state.due_in).await?;
+        }
+        result?;
+        match total.decode_error {
+            Some(error) => Err(CleanupError::Unreadable(error)),
+            None => Ok(total.report),
+        }
+    }
+
+    /// Runs passes as they become due, until `shutdown` is cancelled or the pool is closed.
+    ///
+    /// Failures are logged and retried after the configured interval.
+    pub(crate) async fn run(
+        mut self,
+        shutdown: CancellationToken,
+        on_status: impl FnMut(&CleanupStatus) + Send + 'static,
+    ) {
+        let mut reporter = StatusReporter::new(on_status);
+        if self.is_log() && timeout(RELAY_STARTUP_DELAY.min(self.config.interval), shutdown.cancelled()).await.is_ok() {
+            return;
+        }
+        loop {
+            let delay = match self.run_if_due(&shutdown, &mut reporter).await {
+                Ok(delay) => delay,
+                Err(error) => {
+                    self.report_failure(&mut reporter, "the log could not be cleaned", &error);
+                    if error.is_closed() {
+                        return;
+                    }
+                    self.config.interval
+                }
+            };
+            if timeout(delay, shutdown.cancelled()).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    /// Runs a pass if one is due and the lease is free. Returns the delay until the next poll.
+    async fn run_if_due(
+        &mut self,
+        shutdown: &CancellationToken,
+        reporter: &mut StatusReporter,
+    ) -> Result<Duration, StoreError> {
+        self.polls += 1;
+        let state = self.task.load_or_create().await?;
+        let retained_forever = is_retained_forever(&state);
+        reporter.update(|status| status.retained_forever = retained_forever);
+        let available_in = state.due_in.max(state.lease_remaining);
+        if retained_forever || !available_in.is_zero() {
+            return Ok(self.poll_delay(&state, available_in));
+        }
+        let Some(lease) = self.task.claim(&state).await? else {
+            return Ok(self.poll_delay(&state, self.config.interval));
+        };
+        self.last_fence = Some(lease.fence());
+        self.run_pass(lease, shutdown, reporter).await;
+        Ok(self.config.interval)
+    }
+
+    /// Returns the delay until the next poll, which is `minimum` plus jitter and at most about a day.
+    ///
+    /// The last lease holder polls without jitter. The others spread their polls over one interval per contender, so
+    /// the total polling rate does not grow with the number of processes.
+    fn poll_delay(&self, state: &TaskState, minimum: Duration) -> Duration {
+        if self.last_fence == Some(state.fence) && !is_retained_forever(state) {
+            return minimum + Duration::from_millis(1);
+        }
+        let spread = self.config.interval.saturating_mul(state.contenders);
+        let permille = xxh3_64_with_seed(self.task.owner().as_bytes(), self.polls) % 1_000;
+        minimum.saturating_add(spread / 1_000 * u32::try_from(permille).unwrap_or(0)).min(Duration::from_hours(24))
+    }
+
+    /// Runs a periodic pass, releases the lease and reports the outcome.
+    async fn run_pass(&self, lease: CleanupLease<'_>, shutdown: &CancellationToken, reporter: &mut StatusReporter) {
+        let started_at = Instant::now();
+        reporter.update(|status| status.running = true);
+        let mut counted = 0_u64;
+        let on_batch = |progress: &Progress| {
+            let deleted = progress.report.deleted - counted;
+            counted = progress.report.deleted;
+            // A consumer records its own metric.
+            if self.is_log() {
+                metrics::count(metrics::CLEANED, deleted);
+            }
+            reporter.update(|status| {
+                status.deleted += deleted;
+                status.kept = progress.report.kept;
+                if let Some(error) = &progress.decode_error {
+                    status.last_error = Some(error.as_str().into());
+                }
+            });
+        };
+        let result = pass::run(&lease, &self.target, self.retention_ms, self.config, shutdown, on_batch).await;
+
+        if !matches!(result, Err(CleanupError::LeaseLost)) {
+            // An interrupted pass stays due, so that another process can continue immediately.
+            let due_in = if matches!(result, Ok(Outcome::Cancelled)) { Duration::ZERO } else { self.config.interval };
+            if let Err(error) = lease.release(due_in).await {
+                let context = "the duty to clean could not be given back; it is free when its lease ends";
+                self.report_failure(reporter, context, &error);
+            }
+        }
+        // A lost lease has no source. It is not a failure, because the new owner continues the work.
+        if let Err(error) = &result
+            && let Some(source) = error.source()
+        {
+            self.report_failure(reporter, &error.to_string(), source);
+        }
+        reporter.update(|status| {
+            status.running = false;
+            if matches!(result, Ok(Outcome::Completed)) {
+                status.passes += 1;
+                status.last_pass_duration = Some(started_at.elapsed());
+            }
+        });
+    }
+
+    fn report_failure(&self, reporter: &mut StatusReporter, context: &str, error: &(dyn Error + 'static)) {
+        let cause = chain(error);
+        if self.is_log() {
+            let message = format!("{context}: {cause}");
+            tracing::warn!(relay = %self.task.owner(), "{message}");
+            metrics::count(metrics::CLEANUP_FAILURES, 1);
+            reporter.update(|status| status.last_error = Some(message.into()));
+        } else {
+            tracing::warn!(consumer = self.task.name(), cause, "the inbox could not be cleaned, trying again later");
+        }
+    }
+
+    fn is_log(&self) -> bool {
+        matches!(self.target, Target::Log { .. })
+    }
+}
+
+fn is_retained_forever(state: &TaskState) -> bool {
+    state.relay_retention_ms.is_some_and(is_forever)
+}

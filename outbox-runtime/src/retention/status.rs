@@ -1,0 +1,56 @@
+//! Progress reporting for cleanup.
+
+use std::{sync::Arc, time::Duration};
+
+/// The totals of one cleanup pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CleanupReport {
+    /// Number of deleted events.
+    pub deleted: u64,
+    /// Number of expired events kept because they are unpublished, were published late, may be needed by a running
+    /// replay or cannot be decoded for archiving.
+    pub kept: u64,
+}
+
+/// A snapshot of a relay's background cleanup. Counters start at zero when the relay starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CleanupStatus {
+    /// Whether this relay is running a pass. Only one relay per outbox does so at a time.
+    pub running: bool,
+    /// Number of passes that this relay has completed.
+    pub passes: u64,
+    /// Number of events that this relay's passes have deleted. Excludes events deleted on acknowledgement under
+    /// [`Retention::None`](crate::Retention::None).
+    pub deleted: u64,
+    /// Number of expired events that the latest pass [kept](CleanupReport::kept).
+    pub kept: u64,
+    /// Duration of the last completed pass.
+    pub last_pass_duration: Option<Duration>,
+    /// Whether cleanup is suspended because another live relay uses
+    /// [`Retention::Forever`](crate::Retention::Forever).
+    pub retained_forever: bool,
+    /// The most recent database, archive or decoding error. Not cleared on recovery.
+    pub last_error: Option<Arc<str>>,
+}
+
+/// Owns a [`CleanupStatus`] and passes every change to a callback.
+pub(super) struct StatusReporter {
+    status: CleanupStatus,
+    on_change: Box<dyn FnMut(&CleanupStatus) + Send>,
+}
+
+impl StatusReporter {
+    pub(super) fn new(on_change: impl FnMut(&CleanupStatus) + Send + 'static) -> Self {
+        Self { status: CleanupStatus::default(), on_change: Box::new(on_change) }
+    }
+
+    pub(super) fn update(&mut self, modify: impl FnOnce(&mut CleanupStatus)) {
+        let previous = self.status.clone();
+        modify(&mut self.status);
+        if self.status != previous {
+            (self.on_change)(&self.status);
+        }
+    }
+}

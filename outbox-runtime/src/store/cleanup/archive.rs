@@ -1,0 +1,132 @@
+//! Loads complete events for archiving.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::{
+    db::{Dialect, StoreError, autocommit, dialect::mysql},
+    event::redacted,
+};
+
+/// A published event with its publication time and repair, as passed to an [`ArchiveSink`](crate::ArchiveSink).
+#[derive(Clone, derive_more::Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct ArchivedEvent {
+    /// Unique ID of the event.
+    pub event_id: Uuid,
+    /// Name of the aggregate at the time the event was emitted.
+    pub aggregate_type: String,
+    /// ID of the aggregate.
+    pub aggregate_id: String,
+    /// Sequence number within the aggregate, starting at 1.
+    pub aggregate_sequence: i64,
+    /// Wire name of the event.
+    pub event_type: String,
+    /// Schema version of `payload`.
+    pub schema_version: i32,
+    /// The original payload, even if the event was repaired.
+    #[debug("{}", redacted(event_type, u16::try_from(*schema_version).unwrap_or(0), payload))]
+    pub payload: serde_json::Value,
+    /// Headers such as the correlation ID and trace context.
+    pub headers: serde_json::Value,
+    /// When the event was emitted, by the application's clock.
+    pub occurred_at: DateTime<Utc>,
+    /// When the event was stored, by the database clock.
+    pub recorded_at: DateTime<Utc>,
+    /// When the event was published, by the database clock. Only recorded for [late](crate::Retention::For) or
+    /// [audited](crate::RelayBuilder::audit_publications) publications.
+    pub published_at: Option<DateTime<Utc>>,
+    /// The repair that was published in place of the event.
+    pub repair: Option<ArchivedRepair>,
+}
+
+/// A replacement payload or skip marker that was published in place of an event.
+#[derive(Clone, derive_more::Debug, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct ArchivedRepair {
+    /// `replace` or `skip`.
+    pub kind: String,
+    /// The published payload.
+    // The event type is not available here, so the payload is redacted as that of an unknown type.
+    #[debug("{:?}", payload.as_ref().map(|payload| redacted("", 0, payload)))]
+    pub payload: Option<serde_json::Value>,
+    /// Schema version of `payload`.
+    pub schema_version: Option<i32>,
+    /// The person or process that made the repair.
+    pub actor: String,
+    /// The reason given for the repair.
+    pub reason: String,
+    /// When the repair was made, by the database clock.
+    pub repaired_at: DateTime<Utc>,
+}
+
+/// Loads the events in `ids`, oldest first.
+///
+/// Omits events that cannot be decoded. The second value describes the last such failure.
+pub(crate) async fn load(
+    db: &DatabaseConnection,
+    ids: &[Uuid],
+) -> Result<(Vec<ArchivedEvent>, Option<String>), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (source, filter) = if dialect == Dialect::MySql {
+        let keys = mysql::uuid_table("$1");
+        (format!("{keys} j STRAIGHT_JOIN outbox_events e ON e.event_id = j.event_id"), String::new())
+    } else {
+        ("outbox_events e".to_owned(), format!("WHERE {}", dialect.in_list("e.event_id", "$1")))
+    };
+    let tiebreaker = if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" };
+    let sql = format!(
+        "SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+           e.payload, e.headers, e.occurred_at, e.recorded_at,
+           u.published_at, u.event_id IS NOT NULL AS has_publication,
+           r.kind, r.payload AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason, r.repaired_at
+         FROM {source}
+         LEFT JOIN outbox_published u ON u.event_id = e.event_id
+         LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
+         {filter} ORDER BY e.recorded_at, {tiebreaker}"
+    );
+    let rows = autocommit::query_all(db, || dialect.statement(sql.as_str(), [dialect.uuids(ids)])).await?;
+    let mut events = Vec::with_capacity(rows.len());
+    let mut failure = None;
+    for row in &rows {
+        match decode(dialect, row) {
+            Ok(event) => events.push(event),
+            Err(error) => {
+                let id = dialect.get_uuid(row, "event_id").map_or_else(|_| "?".to_owned(), |id| id.to_string());
+                failure = Some(format!("event {id} cannot be read, so it is neither archived nor deleted: {error}"));
+            }
+        }
+    }
+    Ok((events, failure))
+}
+
+fn decode(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr> {
+    let repair = match row.try_get::<Option<String>>("", "kind")? {
+        Some(kind) => Some(ArchivedRepair {
+            kind,
+            payload: row.try_get("", "repair_payload")?,
+            schema_version: row.try_get("", "repair_version")?,
+            actor: row.try_get("", "actor")?,
+            reason: row.try_get("", "reason")?,
+            repaired_at: dialect.get_timestamp(row, "repaired_at")?,
+        }),
+        None => None,
+    };
+    let has_publication: bool = row.try_get("", "has_publication")?;
+    Ok(ArchivedEvent {
+        event_id: dialect.get_uuid(row, "event_id")?,
+        aggregate_type: row.try_get("", "aggregate_type")?,
+        aggregate_id: row.try_get("", "aggregate_id")?,
+        aggregate_sequence: row.try_get("", "aggregate_sequence")?,
+        event_type: row.try_get("", "event_type")?,
+        schema_version: row.try_get("", "schema_version")?,
+        payload: row.try_get("", "payload")?,
+        headers: row.try_get("", "headers")?,
+        occurred_at: dialect.get_timestamp(row, "occurred_at")?,
+        recorded_at: dialect.get_timestamp(row, "recorded_at")?,
+        published_at: has_publication.then(|| dialect.get_timestamp(row, "published_at")).transpose()?,
+        repair,
+    })
+}

@@ -1,0 +1,120 @@
+//! Deletes a consumer's expired inbox rows, together with their recorded effects.
+//!
+//! In every statement `$1` is the consumer, which also names the cleanup task, and `$2` the retention in milliseconds.
+
+use sea_orm::{ConnectionTrait as _, Value};
+use uuid::Uuid;
+
+use super::{
+    lease::CleanupLease,
+    scan::{Cursor, ExpiredBatch, event_ids},
+};
+use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed};
+
+const NOT_PARKED: &str =
+    "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
+
+/// Returns SQL for the time before which rows have expired.
+fn cutoff(dialect: Dialect) -> String {
+    format!("{} - {}", dialect.now(), dialect.interval("$2"))
+}
+
+/// Reads up to `limit` expired rows after `cursor`.
+pub(crate) async fn scan(
+    lease: &CleanupLease<'_>,
+    retention_ms: i64,
+    cursor: &Cursor,
+    limit: u32,
+) -> Result<ExpiredBatch, StoreError> {
+    let dialect = lease.dialect();
+    let cutoff = cutoff(dialect);
+    let expired = match dialect {
+        // The clock is volatile, so it only bounds the index scan from inside a subquery.
+        Dialect::Postgres => format!(
+            "SELECT event_id, processed_at FROM processed_events
+             WHERE consumer_name = $1 AND processed_at < (SELECT {cutoff}) AND (processed_at, event_id) > ($3, $4)
+             ORDER BY processed_at, event_id LIMIT $5"
+        ),
+        Dialect::MySql => format!(
+            "SELECT event_id, processed_at FROM processed_events FORCE INDEX (processed_events_age)
+             WHERE consumer_name = $1 AND processed_at < {cutoff}
+               AND (processed_at > $3 OR (processed_at = $3 AND event_id > $4))
+             ORDER BY processed_at, event_id LIMIT $5"
+        ),
+        Dialect::Sqlite => format!(
+            "SELECT event_id, processed_at, rowid AS row_id FROM processed_events
+             WHERE consumer_name = $1 AND processed_at < {cutoff} AND (processed_at, rowid) > ($3, $4)
+             ORDER BY processed_at, rowid LIMIT $5"
+        ),
+    };
+    let tiebreaker = if dialect == Dialect::Sqlite { "e.row_id" } else { "e.event_id" };
+    let sql = format!(
+        "SELECT e.event_id, e.processed_at AS stored_at, {tiebreaker} AS tiebreaker, {NOT_PARKED} AS deletable
+         FROM ({expired}) e ORDER BY e.processed_at, {tiebreaker}"
+    );
+    let [after_time, after_id] = cursor.values(dialect);
+    let values: [Value; 5] =
+        [lease.task_name().into(), retention_ms.into(), after_time, after_id, i64::from(limit).into()];
+    let statement = dialect.statement(sql, values);
+    let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
+    Ok(ExpiredBatch::decode(dialect, &rows, limit)?)
+}
+
+/// Deletes the rows in `ids` that are still deletable and returns their number.
+///
+/// Deletes nothing if the lease has been lost.
+pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
+    let (db, dialect) = (lease.db(), lease.dialect());
+    if dialect == Dialect::MySql {
+        return delete_mysql(lease, retention_ms, ids).await;
+    }
+    let (cutoff, is_candidate) = (cutoff(dialect), dialect.in_list("e.event_id", "$3"));
+    let deletable = format!(
+        "e.consumer_name = $1 AND {is_candidate} AND e.processed_at < {cutoff} AND {NOT_PARKED}
+         AND EXISTS (SELECT 1 FROM consumer_cleanup_leases d WHERE d.task = $1 AND d.owner = $4 AND d.fence = $5)"
+    );
+    let [consumer, owner, fence] = lease.values();
+    let values: [Value; 5] = [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence];
+    // Delete effects first: after a crash between the statements, they could not be found without their inbox row.
+    let sql = format!(
+        "DELETE FROM consumer_effects
+         WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM processed_events e WHERE {deletable})"
+    );
+    autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    let sql = format!("DELETE FROM processed_events AS e WHERE {deletable}");
+    autocommit::execute(db, &dialect.statement(sql, values)).await
+}
+
+async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
+    let (db, dialect) = (lease.db(), Dialect::MySql);
+    let (cutoff, keys) = (cutoff(dialect), mysql::uuid_table("$3"));
+    let statement = |sql: String, ids: &[Uuid]| {
+        dialect.statement(sql, [lease.task_name().into(), retention_ms.into(), dialect.uuids(ids)])
+    };
+    let tx = begin(db, read_committed(db)).await?;
+    let mut deleted = 0;
+    if lease.lock(&*tx).await? {
+        let sql = format!(
+            "SELECT e.event_id FROM {keys} j
+             STRAIGHT_JOIN processed_events e ON e.consumer_name = $1 AND e.event_id = j.event_id
+             WHERE e.processed_at < {cutoff} AND {NOT_PARKED}"
+        );
+        let confirmed = event_ids(dialect, &tx.query_all_raw(statement(sql, ids)).await?)?;
+        if !confirmed.is_empty() {
+            let sql = format!(
+                "DELETE f FROM {keys} j STRAIGHT_JOIN consumer_effects f FORCE INDEX (PRIMARY)
+                   ON f.consumer_name = $1 AND f.event_id = j.event_id"
+            );
+            tx.execute_raw(statement(sql, &confirmed)).await?;
+            // Check the age again: a rebuild may have replaced the row since the read.
+            let sql = format!(
+                "DELETE e FROM {keys} j STRAIGHT_JOIN processed_events e FORCE INDEX (PRIMARY)
+                   ON e.consumer_name = $1 AND e.event_id = j.event_id
+                 WHERE e.processed_at < {cutoff}"
+            );
+            deleted = tx.execute_raw(statement(sql, &confirmed)).await?.rows_affected();
+        }
+    }
+    tx.commit().await.map_err(TxError::Commit)?;
+    Ok(deleted)
+}

@@ -1,0 +1,70 @@
+//! Keyset pagination over expired rows.
+//!
+//! A scan applies its limit before it checks whether rows are deletable. The cursor therefore moves past rows that
+//! must stay, and each pass examines them only once.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DbErr, QueryResult, Value};
+use uuid::Uuid;
+
+use crate::{
+    db::Dialect,
+    fault::{Breakage, is_broken},
+};
+
+/// A position in a table's age index. The default precedes every row.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    timestamp: DateTime<Utc>,
+    event_id: Uuid,
+    /// Breaks ties instead of `event_id` on SQLite, whose indexes end with the row ID.
+    rowid: i64,
+}
+
+impl Cursor {
+    /// Returns the timestamp and the tiebreaker as statement parameters.
+    pub(super) fn values(&self, dialect: Dialect) -> [Value; 2] {
+        let tiebreaker = if dialect == Dialect::Sqlite { self.rowid.into() } else { dialect.uuid(self.event_id) };
+        [dialect.timestamp(self.timestamp), tiebreaker]
+    }
+}
+
+/// One page of expired rows, oldest first.
+#[derive(Debug)]
+pub(crate) struct ExpiredBatch {
+    /// Number of expired rows, including those that must stay.
+    pub(crate) scanned: u64,
+    pub(crate) deletable: Vec<Uuid>,
+    /// Start of the next page, or `None` if this is the last one.
+    pub(crate) next: Option<Cursor>,
+}
+
+impl ExpiredBatch {
+    /// Decodes the columns `event_id`, `stored_at`, `tiebreaker` and `deletable`.
+    pub(super) fn decode(dialect: Dialect, rows: &[QueryResult], limit: u32) -> Result<Self, DbErr> {
+        let mut deletable = Vec::with_capacity(rows.len());
+        for row in rows {
+            if row.try_get::<bool>("", "deletable")? || is_broken(Breakage::CleanupByAge) {
+                deletable.push(dialect.get_uuid(row, "event_id")?);
+            }
+        }
+        let scanned = rows.len() as u64;
+        let next = match rows.last() {
+            Some(row) if scanned >= u64::from(limit) => {
+                let timestamp = dialect.get_timestamp(row, "stored_at")?;
+                Some(if dialect == Dialect::Sqlite {
+                    Cursor { timestamp, event_id: Uuid::nil(), rowid: row.try_get("", "tiebreaker")? }
+                } else {
+                    Cursor { timestamp, event_id: dialect.get_uuid(row, "tiebreaker")?, rowid: 0 }
+                })
+            }
+            _ => None,
+        };
+        Ok(Self { scanned, deletable, next })
+    }
+}
+
+/// Decodes the `event_id` column of each row.
+pub(super) fn event_ids(dialect: Dialect, rows: &[QueryResult]) -> Result<Vec<Uuid>, DbErr> {
+    rows.iter().map(|row| dialect.get_uuid(row, "event_id")).collect()
+}

@@ -1,3 +1,0 @@
-SELECT lane, fence + 1 AS fence FROM outbox_lanes FORCE INDEX (PRIMARY)
-WHERE (claimed_by IS NULL OR claim_until < UTC_TIMESTAMP(6)) AND NOT JSON_CONTAINS(?2, CAST(lane AS CHAR))
-ORDER BY lane LIMIT ?1 FOR UPDATE SKIP LOCKED

@@ -1,2 +1,0 @@
-DROP TABLE consumer_cleanup_leases;
-DROP INDEX processed_events_age;

@@ -1,0 +1,34 @@
+//! The storage format of envelopes in `consumer_parked` and `consumer_repairs`.
+
+use sea_orm::{DbErr, QueryResult};
+use serde_json::Value;
+
+use crate::event::Envelope;
+
+/// Encodes an envelope as a JSON object.
+///
+/// PostgreSQL's `jsonb` rejects U+0000, so an envelope that contains it is stored as a string of JSON text instead.
+pub(super) fn encode(envelope: &Envelope) -> Result<Value, DbErr> {
+    let json_error = |error: serde_json::Error| DbErr::Json(error.to_string());
+    let text = serde_json::to_string(envelope).map_err(json_error)?;
+    // This also matches an escaped backslash followed by `u0000`, which is harmless.
+    if text.contains(r"\u0000") { Ok(text.into()) } else { serde_json::to_value(envelope).map_err(json_error) }
+}
+
+/// Decodes either form written by [`encode`].
+pub(super) fn decode(json: Value) -> Result<Envelope, String> {
+    let json = match json {
+        Value::String(text) => serde_json::from_str(&text).map_err(|error| error.to_string())?,
+        json => json,
+    };
+    if !json.is_object() {
+        // Serde's error would quote the value and leak the payload.
+        return Err("not an object".into());
+    }
+    serde_json::from_value(json).map_err(|error| error.to_string())
+}
+
+/// Decodes the `envelope` column.
+pub(super) fn from_row(row: &QueryResult) -> Result<Envelope, String> {
+    decode(row.try_get("", "envelope").map_err(|error| error.to_string())?)
+}

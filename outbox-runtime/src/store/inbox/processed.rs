@@ -1,0 +1,40 @@
+//! Deduplication by event ID (`processed_events`).
+
+use sea_orm::{ConnectionTrait, DbErr};
+use uuid::Uuid;
+
+use super::scope::ConsumerScope;
+use crate::db::Dialect;
+
+/// The events that a consumer has processed within its retention period.
+#[derive(Debug)]
+pub(crate) struct ProcessedEvents {
+    scope: ConsumerScope,
+}
+
+impl ProcessedEvents {
+    pub(super) fn new(scope: ConsumerScope) -> Self {
+        Self { scope }
+    }
+
+    /// Records an event as processed. Returns `false` if it already was. Requires the aggregate's position lock.
+    pub(crate) async fn insert(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
+        let sql = match self.scope.dialect() {
+            Dialect::Postgres | Dialect::Sqlite => {
+                "INSERT INTO processed_events (consumer_name, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING"
+            }
+            // `INSERT IGNORE` hides unrelated errors, and the row count of `ON DUPLICATE KEY` depends on a connection
+            // flag. The position lock rules out a concurrent insert.
+            Dialect::MySql => {
+                "INSERT INTO processed_events (consumer_name, event_id) SELECT $1, $2 FROM DUAL
+                 WHERE NOT EXISTS (SELECT 1 FROM processed_events p WHERE p.consumer_name = $1 AND p.event_id = $2)"
+            }
+        };
+        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await?.rows_affected() == 1)
+    }
+
+    pub(crate) async fn contains(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
+        let sql = "SELECT event_id FROM processed_events WHERE consumer_name = $1 AND event_id = $2";
+        Ok(tx.query_one_raw(self.scope.event_statement(sql, event_id, [])).await?.is_some())
+    }
+}

@@ -1,0 +1,241 @@
+//! Operator repairs of parked events, and their history (`consumer_repairs`).
+//!
+//! Events parked as `behind_parked` need no repair of their own, so they can be neither listed nor repaired.
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Value};
+use uuid::Uuid;
+
+use super::{
+    envelope,
+    parked::{ParkedEvents, RetryOrder},
+    positions::Positions,
+    processed::ProcessedEvents,
+    rebuild::RebuildLock,
+    scope::{AggregateRef, ConsumerScope},
+};
+use crate::{
+    db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
+    event::Envelope,
+};
+
+const SELECT_REPAIRABLE: &str = "\
+    SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count, last_error,
+      since, (SELECT p.last_sequence FROM consumer_positions p WHERE p.consumer_name = consumer_parked.consumer_name
+        AND p.aggregate_type = consumer_parked.aggregate_type
+        AND p.aggregate_id = consumer_parked.aggregate_id) AS last_sequence
+    FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked'";
+
+/// A parked event, with the columns shown to an operator.
+#[derive(Clone, Debug)]
+pub(crate) struct ParkedRow {
+    pub(crate) event_id: Uuid,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) aggregate_sequence: i64,
+    /// The envelope, or the error from decoding it.
+    pub(crate) envelope: Result<Envelope, String>,
+    pub(crate) reason: String,
+    pub(crate) attempts: u32,
+    pub(crate) error: Option<String>,
+    pub(crate) since: DateTime<Utc>,
+    /// The aggregate's last applied sequence.
+    pub(crate) position: Option<i64>,
+}
+
+impl ParkedRow {
+    fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
+        Ok(Self {
+            event_id: dialect.get_uuid(row, "event_id")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
+            aggregate_sequence: row.try_get("", "aggregate_sequence")?,
+            envelope: envelope::from_row(row),
+            reason: row.try_get("", "reason")?,
+            attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
+            error: row.try_get("", "last_error")?,
+            since: dialect.get_timestamp(row, "since")?,
+            position: row.try_get("", "last_sequence")?,
+        })
+    }
+
+    fn aggregate(&self) -> AggregateRef<'_> {
+        (&self.aggregate_type, &self.aggregate_id)
+    }
+}
+
+/// Returns up to `limit` parked events with an ID greater than `after`, ordered by ID.
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    consumer: &str,
+    after: Option<Uuid>,
+    limit: u32,
+) -> Result<Vec<ParkedRow>, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let sql = format!("{SELECT_REPAIRABLE} AND event_id > $2 ORDER BY event_id LIMIT $3");
+    let statement = scope.event_statement(sql, after.unwrap_or_default(), [i64::from(limit).into()]);
+    let rows = autocommit::query_all(db, || statement.clone()).await?;
+    rows.iter().map(|row| ParkedRow::decode(scope.dialect(), row)).collect()
+}
+
+/// Makes all quarantined events due, or only those of `aggregate_type`. Returns the number of events.
+pub(crate) async fn retry_all(
+    db: &DatabaseConnection,
+    consumer: &str,
+    aggregate_type: Option<&str>,
+) -> Result<u64, StoreError> {
+    let parked = ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence);
+    parked.retry_quarantined(db, aggregate_type).await
+}
+
+/// Why a repair cannot begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NotRepairable {
+    /// The event is not parked, or is only blocked by an earlier one.
+    NotParked,
+    /// A rebuild of the consumer is requested or running.
+    BeingRebuilt,
+}
+
+/// A transaction that repairs one parked event. Each repair method commits it.
+///
+/// It holds the position lock, so the consumer cannot apply events of the aggregate in the meantime.
+pub(crate) struct ParkedRepair {
+    tx: TransactionGuard,
+    scope: ConsumerScope,
+    row: ParkedRow,
+    position: i64,
+}
+
+impl ParkedRepair {
+    pub(crate) async fn begin(
+        db: &DatabaseConnection,
+        consumer: &str,
+        event_id: Uuid,
+    ) -> Result<Result<Self, NotRepairable>, StoreError> {
+        let scope = ConsumerScope::new(db, consumer)?;
+        let rebuild_lock = RebuildLock::new(scope.clone());
+        rebuild_lock.ensure_exists(db).await?;
+        let tx = begin(db, read_committed(db)).await?;
+        if rebuild_lock.try_share(&tx).await?.is_some() {
+            tx.rollback().await?;
+            return Ok(Err(NotRepairable::BeingRebuilt));
+        }
+        let select = scope.event_statement(format!("{SELECT_REPAIRABLE} AND event_id = $2"), event_id, []);
+        if let Some(row) = tx.query_one_raw(select.clone()).await? {
+            let row = ParkedRow::decode(scope.dialect(), &row)?;
+            let start = row.aggregate_sequence.saturating_sub(1);
+            let position = Positions::new(scope.clone()).lock(&tx, row.aggregate(), start).await?;
+            // The event may have changed or been applied during the lock wait.
+            if let Some(row) = tx.query_one_raw(select).await? {
+                let row = ParkedRow::decode(scope.dialect(), &row)?;
+                return Ok(Ok(Self { tx, scope, row, position }));
+            }
+        }
+        tx.rollback().await?;
+        Ok(Err(NotRepairable::NotParked))
+    }
+
+    pub(crate) fn row(&self) -> &ParkedRow {
+        &self.row
+    }
+
+    /// Returns the aggregate's last applied sequence.
+    pub(crate) fn position(&self) -> i64 {
+        self.position
+    }
+
+    /// Returns whether another parked event of the aggregate has the same sequence.
+    pub(crate) async fn has_duplicate_sequence(&self) -> Result<bool, StoreError> {
+        let sql = "SELECT event_id FROM consumer_parked
+                   WHERE consumer_name = $1 AND aggregate_type = $2 AND aggregate_id = $3 AND aggregate_sequence = $4
+                     AND event_id <> $5 LIMIT 1";
+        let values = [self.row.aggregate_sequence.into(), self.scope.dialect().uuid(self.row.event_id)];
+        Ok(self.tx.query_one_raw(self.scope.aggregate_statement(sql, self.row.aggregate(), values)).await?.is_some())
+    }
+
+    /// Returns whether this is the first parked event of its aggregate.
+    pub(crate) async fn is_head(&self) -> Result<bool, StoreError> {
+        let head = self.parked().head(&self.tx, self.row.aggregate()).await?;
+        Ok(head.is_some_and(|head| head.event_id == self.row.event_id))
+    }
+
+    /// Resets the event's attempt count and makes it due.
+    pub(crate) async fn retry(self) -> Result<(), StoreError> {
+        let now = self.scope.dialect().now();
+        let sql = format!(
+            "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now},
+               reason = CASE WHEN reason = 'quarantined' THEN 'failing' ELSE reason END
+             WHERE consumer_name = $1 AND event_id = $2 AND reason <> 'behind_parked'"
+        );
+        self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, [])).await?;
+        self.commit().await
+    }
+
+    /// Replaces the stored envelope and makes the event due. `kind` is `replace`, or `skip` for a skip marker.
+    pub(crate) async fn replace(
+        self,
+        kind: &'static str,
+        replacement: &Envelope,
+        actor: &str,
+        reason: &str,
+    ) -> Result<(), StoreError> {
+        let json = envelope::encode(replacement)?;
+        self.record(kind, Some(json.clone()), actor, reason).await?;
+        let now = self.scope.dialect().now();
+        let sql = format!(
+            "UPDATE consumer_parked SET envelope = $3, attempt_count = 0, retry_at = {now}, reason = 'failing'
+             WHERE consumer_name = $1 AND event_id = $2"
+        );
+        self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, [json.into()])).await?;
+        self.commit().await
+    }
+
+    /// Skips the event without advancing the position, for an event whose sequence is already passed or is shared with
+    /// another event. A later rebuild applies `marker` in its place.
+    pub(crate) async fn discard(self, marker: &Envelope, actor: &str, reason: &str) -> Result<(), StoreError> {
+        self.record("skip", Some(envelope::encode(marker)?), actor, reason).await?;
+        ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
+        let parked = self.parked();
+        parked.remove(&self.tx, self.row.event_id).await?;
+        parked.unblock_head(&self.tx, self.row.aggregate(), self.position).await?;
+        self.commit().await
+    }
+
+    /// Advances the position past the missing events and makes this event due.
+    pub(crate) async fn accept_gap(self, actor: &str, reason: &str) -> Result<(), StoreError> {
+        self.record("accept_gap", None, actor, reason).await?;
+        let positions = Positions::new(self.scope.clone());
+        positions.advance(&self.tx, self.row.aggregate(), self.row.aggregate_sequence - 1).await?;
+        self.retry().await
+    }
+
+    pub(crate) async fn rollback(self) -> Result<(), StoreError> {
+        Ok(self.tx.rollback().await?)
+    }
+
+    async fn commit(self) -> Result<(), StoreError> {
+        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
+    }
+
+    /// Adds the repair to the history. This copies the original envelope, so it must precede changes to the event.
+    async fn record(
+        &self,
+        kind: &'static str,
+        replacement: Option<serde_json::Value>,
+        actor: &str,
+        reason: &str,
+    ) -> Result<(), DbErr> {
+        let sql = "INSERT INTO consumer_repairs
+                     (repair_id, consumer_name, event_id, kind, original, actor, reason, replacement)
+                   SELECT $3, consumer_name, event_id, $4, envelope, $5, $6, $7
+                   FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
+        let repair_id = self.scope.dialect().uuid(Uuid::now_v7());
+        let values: [Value; 5] = [repair_id, kind.into(), actor.into(), reason.into(), replacement.into()];
+        self.tx.execute_raw(self.scope.event_statement(sql, self.row.event_id, values)).await.map(drop)
+    }
+
+    fn parked(&self) -> ParkedEvents {
+        ParkedEvents::new(self.scope.clone(), RetryOrder::Sequence)
+    }
+}

@@ -1,0 +1,130 @@
+-- Version 1 of the inbox schema for MySQL and MariaDB.
+--
+-- Each DDL statement commits implicitly, so all of them must be safe to rerun after an interrupted migration. Indexes
+-- are declared inside their tables because MySQL has no CREATE INDEX IF NOT EXISTS.
+--
+-- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
+-- spaces. The two databases name that collation differently.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE IF NOT EXISTS consumer_meta (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  schema_version integer NOT NULL
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE IF NOT EXISTS processed_events (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  PRIMARY KEY (consumer_name, event_id),
+  -- InnoDB appends the primary key, so event_id breaks ties.
+  KEY processed_events_age (consumer_name, processed_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Each consumer's position in each aggregate.
+CREATE TABLE IF NOT EXISTS consumer_positions (
+  consumer_name varchar(255) NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE IF NOT EXISTS consumer_parked (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope longtext NOT NULL,
+  reason varchar(32) NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at datetime(6),
+  last_error longtext,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
+  parked_before_rebuild boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (consumer_name, event_id),
+  KEY consumer_parked_order (consumer_name, aggregate_type, aggregate_id, aggregate_sequence),
+  KEY consumer_parked_due (consumer_name, retry_at),
+  -- Finds the events that block an aggregate without scanning those queued behind them.
+  KEY consumer_parked_heads (reason, consumer_name, since)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE IF NOT EXISTS consumer_cleanup_leases (
+  task varchar(255) PRIMARY KEY,
+  owner varchar(255),
+  lease_until datetime(6),
+  next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- History of repairs to parked events.
+CREATE TABLE IF NOT EXISTS consumer_repairs (
+  repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  kind varchar(16) NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
+  -- The envelope before the repair.
+  original longtext NOT NULL,
+  actor longtext NOT NULL,
+  reason longtext NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  replacement longtext,
+  PRIMARY KEY (repair_id),
+  KEY consumer_repairs_event (consumer_name, event_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+CREATE TABLE IF NOT EXISTS consumer_rebuild_locks (
+  consumer_name varchar(255) NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- The rebuild that last released the lock.
+  last_rebuild char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  -- The oldest event that the consumer had received when its state was cleared.
+  first_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE IF NOT EXISTS consumer_rebuilds (
+  consumer_name varchar(255) NOT NULL,
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  PRIMARY KEY (consumer_name)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE IF NOT EXISTS consumer_former_positions (
+  consumer_name varchar(255) NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE IF NOT EXISTS consumer_effects (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- Distinguishes events that were decoded from the same envelope.
+  part integer NOT NULL,
+  step varchar(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  state varchar(16) NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  busy_until datetime(6) NOT NULL,
+  attempt_count integer NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response longtext,
+  last_error longtext,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  ended_at datetime(6),
+  PRIMARY KEY (consumer_name, event_id, part, step)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

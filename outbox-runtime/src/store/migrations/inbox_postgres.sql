@@ -1,0 +1,148 @@
+-- Version 1 of the inbox schema for PostgreSQL.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE consumer_meta (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  schema_version integer NOT NULL
+);
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE processed_events (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  processed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at, event_id);
+
+-- Each consumer's position in each aggregate.
+CREATE TABLE consumer_positions (
+  consumer_name text NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+);
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE consumer_parked (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  envelope jsonb NOT NULL,
+  reason text NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at timestamptz,
+  last_error text,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
+  parked_before_rebuild boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX consumer_parked_order
+  ON consumer_parked (consumer_name, aggregate_type, aggregate_id, aggregate_sequence);
+CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+-- Finds the events that block an aggregate without scanning those queued behind them.
+CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE consumer_cleanup_leases (
+  task text PRIMARY KEY,
+  owner text,
+  lease_until timestamptz,
+  next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- History of repairs to parked events.
+CREATE TABLE consumer_repairs (
+  repair_id uuid PRIMARY KEY,
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  kind text NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
+  -- The envelope before the repair.
+  original jsonb NOT NULL,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  replacement jsonb
+);
+CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+-- IDs are text here and in consumer_rebuilds so that all databases can share the same queries.
+CREATE TABLE consumer_rebuild_locks (
+  consumer_name text PRIMARY KEY NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by text,
+  -- The rebuild that last released the lock.
+  last_rebuild text,
+  -- The oldest event that the consumer had received when its state was cleared.
+  first_event text
+);
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE consumer_rebuilds (
+  consumer_name text PRIMARY KEY NOT NULL,
+  replay_id text NOT NULL,
+  since timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE consumer_former_positions (
+  consumer_name text NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+);
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE consumer_effects (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- Distinguishes events that were decoded from the same envelope.
+  part integer NOT NULL,
+  step text NOT NULL,
+  state text NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id uuid NOT NULL,
+  busy_until timestamptz NOT NULL,
+  attempt_count integer NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response text,
+  last_error text,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  ended_at timestamptz,
+  PRIMARY KEY (consumer_name, event_id, part, step)
+);
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Table padding
+--
+-- See the same section in outbox_postgres.sql.
+
+ALTER TABLE consumer_parked SET (vacuum_truncate = false);
+ALTER TABLE consumer_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_effects SET (vacuum_truncate = false);
+ALTER TABLE processed_events SET (vacuum_truncate = false);
+SAVEPOINT padding;
+INSERT INTO consumer_parked
+  (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, last_error)
+SELECT '', gen_random_uuid(), '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+SELECT '', repeat(' ', 1850), n::text, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
+SELECT '', repeat(' ', 1850), n::text, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
+SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
+FROM generate_series(1, 100);
+INSERT INTO processed_events (consumer_name, event_id)
+SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
+ROLLBACK TO SAVEPOINT padding;
+RELEASE SAVEPOINT padding;

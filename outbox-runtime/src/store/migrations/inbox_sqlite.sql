@@ -1,0 +1,123 @@
+-- Version 1 of the inbox schema for SQLite.
+--
+-- Timestamps are microseconds since the Unix epoch. UUIDs (lowercase) and JSON are stored as text.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE consumer_meta (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  schema_version INTEGER NOT NULL
+);
+
+-- The IDs of processed events, for deduplication.
+CREATE TABLE processed_events (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  processed_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
+
+-- Each consumer's position in each aggregate.
+CREATE TABLE consumer_positions (
+  consumer_name TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+);
+
+-- Events that were received but cannot be applied yet.
+CREATE TABLE consumer_parked (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  envelope TEXT NOT NULL,
+  reason TEXT NOT NULL CHECK (reason IN
+    ('newer_version', 'gap', 'failing', 'quarantined', 'behind_parked', 'sequence_conflict')),
+  attempt_count INTEGER NOT NULL DEFAULT 0,
+  retry_at INTEGER,
+  last_error TEXT,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
+  parked_before_rebuild INTEGER NOT NULL DEFAULT 0,
+  PRIMARY KEY (consumer_name, event_id)
+);
+CREATE INDEX consumer_parked_order
+  ON consumer_parked (consumer_name, aggregate_type, aggregate_id, aggregate_sequence);
+CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
+-- Finds the events that block an aggregate without scanning those queued behind them.
+CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
+
+-- Leases that let one instance of each consumer at a time clean up the inbox.
+CREATE TABLE consumer_cleanup_leases (
+  task TEXT PRIMARY KEY NOT NULL,
+  owner TEXT,
+  lease_until INTEGER,
+  next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- History of repairs to parked events.
+CREATE TABLE consumer_repairs (
+  repair_id TEXT PRIMARY KEY,
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  kind TEXT NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
+  -- The envelope before the repair.
+  original TEXT NOT NULL,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  replacement TEXT
+);
+CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);
+
+-- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
+CREATE TABLE consumer_rebuild_locks (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  -- The rebuild that holds the lock.
+  locked_by TEXT,
+  -- The rebuild that last released the lock.
+  last_rebuild TEXT,
+  -- The oldest event that the consumer had received when its state was cleared.
+  first_event TEXT
+);
+
+-- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
+CREATE TABLE consumer_rebuilds (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  replay_id TEXT NOT NULL,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Positions before the current rebuild. Events up to them are being applied for the second time.
+CREATE TABLE consumer_former_positions (
+  consumer_name TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+);
+
+-- Journal of external calls, with one row per step of an event.
+CREATE TABLE consumer_effects (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- Distinguishes events that were decoded from the same envelope.
+  part INTEGER NOT NULL,
+  step TEXT NOT NULL,
+  state TEXT NOT NULL CHECK (state IN ('started', 'succeeded', 'failed', 'unknown')),
+  -- The latest attempt and its deadline.
+  call_id TEXT NOT NULL,
+  busy_until INTEGER NOT NULL,
+  attempt_count INTEGER NOT NULL DEFAULT 1,
+  -- JSON text, or NULL if the response was not stored.
+  response TEXT,
+  last_error TEXT,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  ended_at INTEGER,
+  PRIMARY KEY (consumer_name, event_id, part, step)
+);

@@ -1,0 +1,183 @@
+-- Version 1 of the outbox schema for MySQL and MariaDB.
+--
+-- Each DDL statement commits implicitly, so all of them must be safe to rerun after an interrupted migration. Indexes
+-- are declared inside their tables because MySQL has no CREATE INDEX IF NOT EXISTS.
+--
+-- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
+-- spaces. The two databases name that collation differently.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE IF NOT EXISTS outbox_meta (
+  only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  schema_version integer NOT NULL
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The event log. Rows are never updated.
+CREATE TABLE IF NOT EXISTS outbox_events (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  event_type varchar(128) NOT NULL,
+  schema_version integer NOT NULL CHECK (schema_version > 0),
+  payload longtext NOT NULL,
+  headers longtext NOT NULL DEFAULT ('{}'),
+  occurred_at datetime(6) NOT NULL,
+  recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  UNIQUE KEY outbox_events_sequence (aggregate_type, aggregate_id, aggregate_sequence),
+  KEY outbox_events_recorded (recorded_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The queue of unpublished events.
+CREATE TABLE IF NOT EXISTS outbox_pending (
+  lane smallint NOT NULL,
+  position bigint NOT NULL AUTO_INCREMENT,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  available_at datetime(6),
+  held tinyint(1) NOT NULL DEFAULT 0,
+  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
+  sequence_name varchar(64),
+  UNIQUE KEY outbox_pending_position (position),
+  KEY outbox_pending_reading (lane, held, position)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The last sequence number assigned to each aggregate.
+CREATE TABLE IF NOT EXISTS outbox_sequences (
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (aggregate_type, aggregate_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE IF NOT EXISTS outbox_lanes (
+  lane smallint PRIMARY KEY,
+  claimed_by varchar(255),
+  claim_until datetime(6),
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Relay heartbeats.
+CREATE TABLE IF NOT EXISTS outbox_relays (
+  relay_id varchar(255) PRIMARY KEY,
+  heartbeat_until datetime(6) NOT NULL,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms bigint
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE IF NOT EXISTS outbox_holds (
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  lane smallint NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  state varchar(32) NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through bigint,
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at datetime(6),
+  last_error longtext,
+  since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  PRIMARY KEY (aggregate_type, aggregate_id),
+  KEY outbox_holds_due (lane, retry_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE IF NOT EXISTS outbox_repairs (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  kind varchar(32) NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload longtext,
+  schema_version integer,
+  actor varchar(255) NOT NULL,
+  reason text NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Publication records. Not every published event has one.
+CREATE TABLE IF NOT EXISTS outbox_published (
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
+  published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  relay varchar(255) NOT NULL
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE IF NOT EXISTS outbox_cleanup_leases (
+  task varchar(255) PRIMARY KEY,
+  owner varchar(255),
+  lease_until datetime(6),
+  next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  fence bigint NOT NULL DEFAULT 0
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The progress and lease of each replay.
+CREATE TABLE IF NOT EXISTS outbox_replays (
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
+  selection longtext NOT NULL,
+  bound datetime(6) NOT NULL,
+  cursor_type varchar(64) NOT NULL,
+  cursor_id varchar(255) NOT NULL,
+  cursor_sequence bigint NOT NULL,
+  pass bigint NOT NULL DEFAULT 0,
+  sent bigint NOT NULL DEFAULT 0,
+  undecodable bigint NOT NULL DEFAULT 0,
+  rejected bigint NOT NULL DEFAULT 0,
+  state varchar(64) NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence bigint NOT NULL,
+  heartbeat_until datetime(6) NOT NULL,
+  started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Aggregates that a replay must revisit in a later pass.
+CREATE TABLE IF NOT EXISTS outbox_replay_deferred (
+  replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  aggregate_type varchar(64) NOT NULL,
+  aggregate_id varchar(255) NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Stored responses of transact_once.
+CREATE TABLE IF NOT EXISTS outbox_idempotency_keys (
+  idempotency_key varchar(255) NOT NULL PRIMARY KEY,
+  fingerprint char(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response longtext,
+  recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  KEY outbox_idempotency_keys_recorded (recorded_at)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE IF NOT EXISTS outbox_audit (
+  audit_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  kind varchar(16) NOT NULL,
+  actor longtext NOT NULL,
+  reason longtext NOT NULL,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type varchar(255),
+  aggregate_id varchar(255),
+  aggregate_sequence bigint,
+  event_type varchar(255),
+  PRIMARY KEY (audit_id),
+  KEY outbox_audit_event (event_id)
+) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- The publication state of every logged event, for operators.
+CREATE OR REPLACE SQL SECURITY INVOKER VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN 'published'
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h
+  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;

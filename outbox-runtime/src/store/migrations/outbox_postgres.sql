@@ -1,0 +1,207 @@
+-- Version 1 of the outbox schema for PostgreSQL.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE outbox_meta (
+  only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  schema_version integer NOT NULL
+);
+
+-- The event log. Rows are never updated.
+CREATE TABLE outbox_events (
+  event_id uuid PRIMARY KEY,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
+  event_type text NOT NULL,
+  schema_version integer NOT NULL CHECK (schema_version > 0),
+  payload jsonb NOT NULL,
+  headers jsonb NOT NULL DEFAULT '{}',
+  occurred_at timestamptz NOT NULL,
+  recorded_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  UNIQUE (aggregate_type, aggregate_id, aggregate_sequence)
+);
+-- event_id breaks ties. Without it, each cleanup batch would sort all rows that share a timestamp.
+CREATE INDEX outbox_events_age ON outbox_events (recorded_at, event_id);
+
+-- The queue of unpublished events.
+CREATE TABLE outbox_pending (
+  lane smallint NOT NULL,
+  position bigint GENERATED ALWAYS AS IDENTITY,
+  event_id uuid PRIMARY KEY,
+  available_at timestamptz,
+  held boolean NOT NULL DEFAULT false,
+  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
+  sequence_name text
+);
+CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+
+-- The last sequence number assigned to each aggregate.
+CREATE TABLE outbox_sequences (
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  last_sequence bigint NOT NULL,
+  PRIMARY KEY (aggregate_type, aggregate_id)
+);
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE outbox_lanes (
+  lane smallint PRIMARY KEY,
+  claimed_by text,
+  claim_until timestamptz,
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- Relay heartbeats.
+CREATE TABLE outbox_relays (
+  relay_id text PRIMARY KEY,
+  heartbeat_until timestamptz NOT NULL,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms bigint
+);
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE outbox_holds (
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  lane smallint NOT NULL,
+  event_id uuid NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  state text NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through bigint,
+  attempt_count integer NOT NULL DEFAULT 0,
+  retry_at timestamptz,
+  last_error text,
+  since timestamptz NOT NULL DEFAULT clock_timestamp(),
+  PRIMARY KEY (aggregate_type, aggregate_id)
+);
+CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE outbox_repairs (
+  event_id uuid PRIMARY KEY,
+  kind text NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload jsonb,
+  schema_version integer,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Publication records. Not every published event has one.
+CREATE TABLE outbox_published (
+  event_id uuid PRIMARY KEY,
+  published_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  relay text NOT NULL
+);
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE outbox_cleanup_leases (
+  task text PRIMARY KEY,
+  owner text,
+  lease_until timestamptz,
+  next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
+  fence bigint NOT NULL DEFAULT 0
+);
+
+-- The progress and lease of each replay.
+CREATE TABLE outbox_replays (
+  replay_id uuid PRIMARY KEY NOT NULL,
+  selection text NOT NULL,
+  bound timestamptz NOT NULL,
+  cursor_type text NOT NULL,
+  cursor_id text NOT NULL,
+  cursor_sequence bigint NOT NULL,
+  pass bigint NOT NULL DEFAULT 0,
+  sent bigint NOT NULL DEFAULT 0,
+  undecodable bigint NOT NULL DEFAULT 0,
+  rejected bigint NOT NULL DEFAULT 0,
+  state text NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL,
+  started_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Aggregates that a replay must revisit in a later pass.
+CREATE TABLE outbox_replay_deferred (
+  replay_id uuid NOT NULL,
+  aggregate_type text NOT NULL,
+  aggregate_id text NOT NULL,
+  aggregate_sequence bigint NOT NULL,
+  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+);
+
+-- Stored responses of transact_once.
+CREATE TABLE outbox_idempotency_keys (
+  idempotency_key text PRIMARY KEY NOT NULL,
+  fingerprint text NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response text,
+  recorded_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+CREATE INDEX outbox_idempotency_keys_recorded ON outbox_idempotency_keys (recorded_at);
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE outbox_audit (
+  audit_id uuid PRIMARY KEY,
+  repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  event_id uuid NOT NULL,
+  kind text NOT NULL,
+  actor text NOT NULL,
+  reason text NOT NULL,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type text,
+  aggregate_id text,
+  aggregate_sequence bigint,
+  event_type text
+);
+CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
+
+-- The publication state of every logged event, for operators.
+CREATE VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN 'published'
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h
+  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;
+
+-- ---------------------------------------------------------------------------------------------------------------------
+-- Table padding
+--
+-- A connection caches the sequential scan that it planned while a table was nearly empty, and keeps using it after a
+-- burst of inserts until the next ANALYZE. The planner prefers indexes once a table has enough pages, so this section
+-- allocates pages and stops VACUUM from truncating them. Four rows fill a page. The rows are rolled back, so neither
+-- other transactions nor logical decoding see them.
+--
+-- outbox_events needs more pages because it is queried by lists of IDs, which the planner assumes to have ten items.
+-- outbox_pending is not padded: relays replan their queries on it, and read it faster the smaller it is.
+
+ALTER TABLE outbox_events SET (vacuum_truncate = false);
+ALTER TABLE outbox_holds SET (vacuum_truncate = false);
+ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
+ALTER TABLE outbox_published SET (vacuum_truncate = false);
+ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
+SAVEPOINT padding;
+INSERT INTO outbox_events
+  (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
+SELECT gen_random_uuid(), '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp() FROM generate_series(1, 400) n;
+INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, last_error)
+SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_repairs (event_id, kind, actor, reason)
+SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
+INSERT INTO outbox_published (event_id, relay)
+SELECT gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
+INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
+SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
+ROLLBACK TO SAVEPOINT padding;
+RELEASE SAVEPOINT padding;

@@ -1,0 +1,177 @@
+-- Version 1 of the outbox schema for SQLite.
+--
+-- Timestamps are microseconds since the Unix epoch. UUIDs (lowercase) and JSON are stored as text.
+
+-- A single row, inserted when the rest of the migration has succeeded.
+CREATE TABLE outbox_meta (
+  only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  lanes INTEGER NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  schema_version INTEGER NOT NULL
+);
+
+-- The event log. Rows are never updated.
+CREATE TABLE outbox_events (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL CHECK (aggregate_sequence > 0),
+  event_type TEXT NOT NULL,
+  schema_version INTEGER NOT NULL CHECK (schema_version > 0),
+  payload TEXT NOT NULL,
+  headers TEXT NOT NULL DEFAULT '{}',
+  occurred_at INTEGER NOT NULL,
+  recorded_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  UNIQUE (aggregate_type, aggregate_id, aggregate_sequence)
+);
+CREATE INDEX outbox_events_recorded ON outbox_events (recorded_at);
+
+-- The queue of unpublished events.
+CREATE TABLE outbox_pending (
+  lane INTEGER NOT NULL,
+  position INTEGER PRIMARY KEY AUTOINCREMENT,
+  event_id TEXT NOT NULL UNIQUE,
+  available_at INTEGER,
+  held INTEGER NOT NULL DEFAULT 0,
+  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
+  sequence_name TEXT
+);
+CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
+
+-- The last sequence number assigned to each aggregate.
+CREATE TABLE outbox_sequences (
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  last_sequence INTEGER NOT NULL,
+  PRIMARY KEY (aggregate_type, aggregate_id)
+);
+
+-- Lane leases. The fence increases with every claim.
+CREATE TABLE outbox_lanes (
+  lane INTEGER PRIMARY KEY,
+  claimed_by TEXT,
+  claim_until INTEGER,
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- Relay heartbeats.
+CREATE TABLE outbox_relays (
+  relay_id TEXT PRIMARY KEY NOT NULL,
+  heartbeat_until INTEGER NOT NULL,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
+  retention_ms INTEGER
+);
+
+-- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
+CREATE TABLE outbox_holds (
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  lane INTEGER NOT NULL,
+  event_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  state TEXT NOT NULL CHECK (state IN ('retrying', 'scheduled', 'quarantined', 'releasing')),
+  released_through INTEGER,
+  attempt_count INTEGER NOT NULL DEFAULT 0,
+  retry_at INTEGER,
+  last_error TEXT,
+  since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  PRIMARY KEY (aggregate_type, aggregate_id)
+);
+CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
+
+-- Payloads and skip markers that are published instead of the logged event.
+CREATE TABLE outbox_repairs (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  kind TEXT NOT NULL CHECK (kind IN ('replace', 'skip')),
+  payload TEXT,
+  schema_version INTEGER,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Publication records. Not every published event has one.
+CREATE TABLE outbox_published (
+  event_id TEXT PRIMARY KEY NOT NULL,
+  published_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  relay TEXT NOT NULL
+);
+
+-- Leases that let one process at a time run each cleanup task.
+CREATE TABLE outbox_cleanup_leases (
+  task TEXT PRIMARY KEY NOT NULL,
+  owner TEXT,
+  lease_until INTEGER,
+  next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  fence INTEGER NOT NULL DEFAULT 0
+);
+
+-- The progress and lease of each replay.
+CREATE TABLE outbox_replays (
+  replay_id TEXT PRIMARY KEY NOT NULL,
+  selection TEXT NOT NULL,
+  bound INTEGER NOT NULL,
+  cursor_type TEXT NOT NULL,
+  cursor_id TEXT NOT NULL,
+  cursor_sequence INTEGER NOT NULL,
+  pass INTEGER NOT NULL DEFAULT 0,
+  sent INTEGER NOT NULL DEFAULT 0,
+  undecodable INTEGER NOT NULL DEFAULT 0,
+  rejected INTEGER NOT NULL DEFAULT 0,
+  state TEXT NOT NULL CHECK (state IN ('running', 'done', 'stopped', 'failed')),
+  fence INTEGER NOT NULL,
+  heartbeat_until INTEGER NOT NULL,
+  started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Aggregates that a replay must revisit in a later pass.
+CREATE TABLE outbox_replay_deferred (
+  replay_id TEXT NOT NULL,
+  aggregate_type TEXT NOT NULL,
+  aggregate_id TEXT NOT NULL,
+  aggregate_sequence INTEGER NOT NULL,
+  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+);
+
+-- Stored responses of transact_once.
+CREATE TABLE outbox_idempotency_keys (
+  idempotency_key TEXT PRIMARY KEY NOT NULL,
+  fingerprint TEXT NOT NULL,
+  -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
+  response TEXT,
+  recorded_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+CREATE INDEX outbox_idempotency_keys_recorded ON outbox_idempotency_keys (recorded_at);
+
+-- Append-only history of repairs. Rows outlive their events and contain no payloads.
+CREATE TABLE outbox_audit (
+  audit_id TEXT PRIMARY KEY NOT NULL,
+  repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  event_id TEXT NOT NULL,
+  kind TEXT NOT NULL,
+  actor TEXT NOT NULL,
+  reason TEXT NOT NULL,
+  -- The remaining columns are NULL if the event was missing from the log.
+  aggregate_type TEXT,
+  aggregate_id TEXT,
+  aggregate_sequence INTEGER,
+  event_type TEXT
+);
+CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
+
+-- The publication state of every logged event, for operators.
+CREATE VIEW outbox_status AS
+SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
+       e.occurred_at, e.recorded_at,
+       CASE WHEN p.event_id IS NULL THEN 'published'
+            WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
+            WHEN p.held THEN 'waiting'
+            ELSE 'pending' END AS state,
+       CASE WHEN h.event_id = e.event_id THEN h.attempt_count ELSE 0 END AS attempts,
+       CASE WHEN h.event_id = e.event_id THEN h.last_error END AS last_error,
+       l.claimed_by AS relay
+FROM outbox_events e
+LEFT JOIN outbox_pending p ON p.event_id = e.event_id
+LEFT JOIN outbox_holds h
+  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_lanes l ON l.lane = p.lane;

@@ -1,0 +1,165 @@
+//! Deletes the pending rows of events that the broker has acknowledged.
+
+use std::collections::BTreeSet;
+
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DatabaseTransaction, DbErr, Statement};
+use uuid::Uuid;
+
+use super::lanes::{Lease, lane_numbers, lease_values, lock_owned, select_owned};
+use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql::uuid_table, plans, read_committed};
+
+/// An event ID and the lease under which the event was read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LeasedEvent {
+    pub(crate) lease: Lease,
+    pub(crate) event_id: Uuid,
+}
+
+/// Retention bookkeeping that commits together with the deletion of pending rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CompletionOptions {
+    /// This relay's retention. The longest retention of all live relays applies.
+    pub(crate) retention_ms: i64,
+    /// Records every publication, instead of only those of events older than half the retention.
+    pub(crate) record_all: bool,
+    /// Deletes the log rows too, unless another live relay has a retention.
+    pub(crate) delete_log: bool,
+}
+
+/// Deletes the pending rows of `events` in the lanes that `relay` still owns, and returns those lanes.
+pub(crate) async fn complete(
+    db: &DatabaseConnection,
+    relay: &str,
+    events: &[LeasedEvent],
+    options: Option<CompletionOptions>,
+) -> Result<Vec<i16>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let leases = Vec::from_iter(events.iter().map(|event| event.lease).collect::<BTreeSet<_>>());
+    if dialect == Dialect::Postgres {
+        return lane_numbers(&autocommit::query_all(db, || postgres_statement(relay, &leases, events, options)).await?);
+    }
+    if dialect == Dialect::Sqlite && options.is_none() {
+        // Usually every lease is valid, and one statement suffices.
+        let sql = format!(
+            "DELETE FROM outbox_pending WHERE event_id IN (SELECT value FROM json_each($4))
+               AND (SELECT count(*) FROM ({})) = json_array_length($2)",
+            select_owned(dialect)
+        );
+        let ids = dialect.list(events.iter().map(|event| event.event_id));
+        let deleted =
+            db.execute_raw(dialect.statement(sql, lease_values(dialect, relay, &leases).chain([ids]))).await?;
+        if deleted.rows_affected() == events.len() as u64 {
+            return Ok(leases.iter().map(|lease| lease.lane).collect());
+        }
+    }
+
+    let tx = begin(db, read_committed(db)).await?;
+    let owned = lock_owned(&tx, relay, &leases).await?;
+    let mut ids: Vec<_> =
+        events.iter().filter(|event| owned.contains(&event.lease.lane)).map(|event| event.event_id).collect();
+    if !ids.is_empty() {
+        ids.sort_unstable();
+        if let Some(options) = options {
+            apply_retention(&tx, dialect, relay, &ids, options).await?;
+        }
+        tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, "true")).await?;
+    }
+    tx.commit().await.map_err(TxError::Commit)?;
+    Ok(owned)
+}
+
+fn postgres_statement(
+    relay: &str,
+    leases: &[Lease],
+    events: &[LeasedEvent],
+    options: Option<CompletionOptions>,
+) -> Statement {
+    let dialect = Dialect::Postgres;
+    // `IS TRUE` keeps the lane check a hash lookup; as a join it is a third slower. The subquery hides the array's
+    // length, so that the planner uses the primary key.
+    let delete = format!(
+        "WITH owned AS MATERIALIZED ({} FOR SHARE OF l), completed AS (
+           DELETE FROM outbox_pending
+           WHERE event_id = ANY ((SELECT $4::uuid[])::uuid[]) AND (lane IN (SELECT lane FROM owned)) IS TRUE",
+        select_owned(dialect)
+    );
+    let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);
+    let statement = if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
+        let sql = format!(
+            "{delete} RETURNING event_id
+             ), longest AS MATERIALIZED (
+               SELECT GREATEST($5, max(retention_ms)) * interval '1 millisecond' AS retention
+               FROM outbox_relays WHERE heartbeat_until > clock_timestamp()
+             ), recorded AS (
+               INSERT INTO outbox_published (event_id, published_at, relay)
+               SELECT c.event_id, clock_timestamp(), $1
+               FROM completed c JOIN outbox_events e ON e.event_id = c.event_id CROSS JOIN longest
+               WHERE $6 OR (retention > interval '0' AND e.recorded_at < clock_timestamp() - retention / 2)
+               ON CONFLICT (event_id) DO UPDATE SET published_at = excluded.published_at, relay = excluded.relay
+             ), log AS (
+               DELETE FROM outbox_events e USING completed c, longest
+               WHERE e.event_id = c.event_id AND $7 AND retention = interval '0' RETURNING e.event_id
+             ), repairs AS (
+               DELETE FROM outbox_repairs r USING log WHERE r.event_id = log.event_id
+             )
+             SELECT lane FROM owned"
+        );
+        dialect.statement(sql, values.chain([retention_ms.into(), record_all.into(), delete_log.into()]))
+    } else {
+        dialect.statement(format!("{delete}) SELECT lane FROM owned"), values)
+    };
+    if events.len() > 64 {
+        plans::has_much(&statement.sql);
+    }
+    statement
+}
+
+/// Records publications and deletes log rows on SQLite and MySQL. Must run before the pending rows are deleted.
+async fn apply_retention(
+    tx: &DatabaseTransaction,
+    dialect: Dialect,
+    relay: &str,
+    ids: &[Uuid],
+    options: CompletionOptions,
+) -> Result<(), DbErr> {
+    // As a subquery of a write, this would lock every relay's row on MySQL.
+    let now = dialect.now();
+    let sql = format!("SELECT COALESCE(max(retention_ms), 0) FROM outbox_relays WHERE heartbeat_until > {now}");
+    let longest = tx.query_one_raw(dialect.statement(sql, [])).await?.map_or(Ok(0), |row| row.try_get_by(0))?;
+    let retention_ms = options.retention_ms.max(longest);
+
+    let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let sql = format!(
+        "INSERT INTO outbox_published (event_id, published_at, relay)
+         SELECT e.event_id, {now}, $2 FROM {input} j
+         {join} outbox_pending p ON p.event_id = j.event_id {join} outbox_events e ON e.event_id = p.event_id
+         WHERE $3 OR ($4 > 0 AND e.recorded_at < {now} - {}) {}",
+        dialect.interval("$4"),
+        dialect.upsert("event_id", &["published_at", "relay"])
+    );
+    let values = [dialect.uuids(ids), relay.into(), options.record_all.into(), ((retention_ms + 1) / 2).into()];
+    tx.execute_raw(dialect.statement(sql, values)).await?;
+
+    if options.delete_log && retention_ms == 0 {
+        // A scalar subquery, because MySQL may turn `EXISTS` into a join that scans and locks the queue.
+        let is_pending = "(SELECT 1 FROM outbox_pending p WHERE p.event_id = t.event_id) = 1";
+        tx.execute_raw(delete_by_id(dialect, "outbox_events", ids, is_pending)).await?;
+        let is_orphaned = "NOT EXISTS (SELECT 1 FROM outbox_events e WHERE e.event_id = t.event_id)";
+        tx.execute_raw(delete_by_id(dialect, "outbox_repairs", ids, is_orphaned)).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the rows of `table`, aliased as `t`, that have one of `ids` and satisfy `condition`.
+fn delete_by_id(dialect: Dialect, table: &str, ids: &[Uuid], condition: &str) -> Statement {
+    let sql = if dialect == Dialect::MySql {
+        format!(
+            "DELETE t FROM {} j STRAIGHT_JOIN {table} t FORCE INDEX (PRIMARY) ON t.event_id = j.event_id
+             WHERE {condition}",
+            uuid_table("$1")
+        )
+    } else {
+        format!("DELETE FROM {table} AS t WHERE {} AND {condition}", dialect.in_list("t.event_id", "$1"))
+    };
+    dialect.statement(sql, [dialect.uuids(ids)])
+}

@@ -1,0 +1,220 @@
+//! Table sizes and the state of relays and consumers, for status reports and metrics.
+
+use std::time::Duration;
+
+use sea_orm::{DatabaseConnection, FromQueryResult, QueryResult};
+use uuid::Uuid;
+
+use super::{
+    doctor::table_names,
+    query::{fetch, fetch_as, fetch_one, get_age, get_unsigned, millis_between, millis_since},
+};
+use crate::db::{Dialect, StoreError};
+
+/// The maximum number of rows in each of the two samples of [`parked_groups`].
+const PARKED_SAMPLE: i64 = 20_000;
+
+/// Tables that grow, or that are updated so often that dead rows would slow them down.
+const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds',
+    'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'processed_events', 'consumer_parked',
+    'consumer_positions', 'consumer_effects'";
+
+/// The size of a table. Values that the database does not report are `None`; MySQL reports estimates.
+#[derive(Debug, FromQueryResult)]
+#[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "only metrics report sizes"))]
+pub(crate) struct TableStats {
+    pub(crate) name: String,
+    pub(crate) data_bytes: Option<i64>,
+    pub(crate) index_bytes: Option<i64>,
+    pub(crate) dead_rows: Option<i64>,
+}
+
+/// Returns the monitored tables that exist and on which the role has a privilege.
+pub(crate) async fn tables(db: &DatabaseConnection) -> Result<Vec<TableStats>, StoreError> {
+    let sql = match Dialect::of(db)? {
+        Dialect::Postgres => format!(
+            "SELECT CAST(s.relname AS text) AS name, pg_table_size(s.relid) AS data_bytes,
+               pg_indexes_size(s.relid) AS index_bytes, s.n_dead_tup AS dead_rows
+             FROM pg_stat_user_tables s
+             WHERE pg_table_is_visible(s.relid) AND has_table_privilege(s.relid, 'SELECT, INSERT')
+               AND s.relname IN ({MONITORED_TABLES})"
+        ),
+        Dialect::MySql => format!(
+            "SELECT CAST(table_name AS CHAR) AS name, CAST(data_length AS SIGNED) AS data_bytes,
+               CAST(index_length AS SIGNED) AS index_bytes, CAST(NULL AS SIGNED) AS dead_rows
+             FROM information_schema.tables WHERE table_schema = DATABASE() AND table_name IN ({MONITORED_TABLES})"
+        ),
+        Dialect::Sqlite => format!(
+            "SELECT name, CAST(NULL AS INTEGER) AS data_bytes, CAST(NULL AS INTEGER) AS index_bytes,
+               CAST(NULL AS INTEGER) AS dead_rows
+             FROM sqlite_master WHERE type = 'table' AND name IN ({MONITORED_TABLES})"
+        ),
+    };
+    fetch_as(db, &sql).await
+}
+
+/// Counts the relays with a current heartbeat and the lanes without a current lease.
+#[cfg(feature = "metrics")]
+pub(crate) async fn live_relays_and_free_lanes(db: &DatabaseConnection) -> Result<(u64, u64), StoreError> {
+    let now = Dialect::of(db)?.now();
+    let sql = format!(
+        "SELECT (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live,
+           (SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NULL OR claim_until < {now}) AS free"
+    );
+    let row = fetch_one(db, &sql).await?;
+    Ok((get_unsigned(&row, "live")?, get_unsigned(&row, "free")?))
+}
+
+/// A relay that is running, or that stopped without deregistering.
+#[derive(Debug)]
+pub(crate) struct Heartbeat {
+    pub(crate) relay: String,
+    /// Negative if the heartbeat has expired.
+    pub(crate) expires_in_ms: i64,
+    /// The time since the relay started.
+    pub(crate) age: Duration,
+}
+
+/// Returns all registered relays, oldest first.
+pub(crate) async fn heartbeats(db: &DatabaseConnection) -> Result<Vec<Heartbeat>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let expires_in = millis_between(dialect, dialect.now(), "heartbeat_until");
+    let age = millis_since(dialect, "started_at");
+    let sql = format!(
+        "SELECT relay_id, {expires_in} AS expires_in_ms, {age} AS age_ms
+         FROM outbox_relays ORDER BY started_at, relay_id"
+    );
+    let rows = fetch(db, &sql, &[]).await?;
+    let decode = |row: &QueryResult| {
+        Ok(Heartbeat {
+            relay: row.try_get("", "relay_id")?,
+            expires_in_ms: row.try_get("", "expires_in_ms")?,
+            age: get_age(row)?,
+        })
+    };
+    rows.iter().map(decode).collect()
+}
+
+/// A lane and its latest lease, if any.
+#[derive(Debug, FromQueryResult)]
+pub(crate) struct LaneLease {
+    pub(crate) lane: i16,
+    pub(crate) claimed_by: Option<String>,
+    /// Negative if the lease has expired.
+    pub(crate) expires_in_ms: Option<i64>,
+}
+
+/// Returns all lanes in ascending order.
+pub(crate) async fn lane_leases(db: &DatabaseConnection) -> Result<Vec<LaneLease>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let expires_in = millis_between(dialect, dialect.now(), "claim_until");
+    let sql = format!("SELECT lane, claimed_by, {expires_in} AS expires_in_ms FROM outbox_lanes ORDER BY lane");
+    fetch_as(db, &sql).await
+}
+
+/// Returns the used fraction of PostgreSQL's notification queue, or `None` on other databases.
+pub(crate) async fn notification_queue_usage(db: &DatabaseConnection) -> Result<Option<f64>, StoreError> {
+    if Dialect::of(db)? != Dialect::Postgres {
+        return Ok(None);
+    }
+    let row = fetch_one(db, "SELECT pg_notification_queue_usage() AS usage").await?;
+    Ok(Some(row.try_get("", "usage")?))
+}
+
+/// The events that one consumer has parked for one reason.
+#[derive(Debug)]
+pub(crate) struct ParkedGroup {
+    pub(crate) consumer: String,
+    pub(crate) reason: String,
+    pub(crate) events: u64,
+    pub(crate) oldest: Duration,
+}
+
+/// Counts parked events by consumer and reason.
+///
+/// Blocked events (`behind_parked`) are sampled separately so that they cannot crowd out an event that needs a repair.
+pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedGroup>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let select = "SELECT consumer_name, reason, since FROM";
+    let samples = match dialect {
+        // The table never shrinks. EXISTS can use an index, which avoids scanning it while it is empty.
+        Dialect::Postgres => format!(
+            "({select} consumer_parked WHERE reason <> 'behind_parked' LIMIT $1)
+             UNION ALL
+             ({select} (
+                 {select} consumer_parked WHERE (SELECT EXISTS (SELECT 1 FROM consumer_parked)) LIMIT $1) first_rows
+               WHERE reason = 'behind_parked')"
+        ),
+        // MySQL has no partial indexes. Listing the reasons lets it use `consumer_parked_heads`.
+        Dialect::MySql => format!(
+            "({select} consumer_parked
+               WHERE reason IN ('newer_version', 'gap', 'failing', 'quarantined', 'sequence_conflict') LIMIT $1)
+             UNION ALL
+             ({select} ({select} consumer_parked LIMIT $1) first_rows WHERE reason = 'behind_parked')"
+        ),
+        Dialect::Sqlite => format!(
+            "{select} ({select} consumer_parked WHERE reason <> 'behind_parked' LIMIT $1)
+             UNION ALL
+             {select} ({select} consumer_parked LIMIT $1) WHERE reason = 'behind_parked'"
+        ),
+    };
+    let age = millis_since(dialect, "min(since)");
+    let sql = format!(
+        "SELECT consumer_name, reason, count(*) AS total, {age} AS age_ms
+         FROM ({samples}) sampled GROUP BY consumer_name, reason"
+    );
+    let rows = fetch(db, &sql, &[PARKED_SAMPLE.into()]).await?;
+    let decode = |row: &QueryResult| {
+        Ok(ParkedGroup {
+            consumer: row.try_get("", "consumer_name")?,
+            reason: row.try_get("", "reason")?,
+            events: get_unsigned(row, "total")?,
+            oldest: get_age(row)?,
+        })
+    };
+    rows.iter().map(decode).collect()
+}
+
+/// An unfinished rebuild of a consumer.
+#[derive(Debug)]
+pub(crate) struct RebuildRow {
+    pub(crate) consumer: String,
+    pub(crate) replay_id: Uuid,
+    pub(crate) age: Duration,
+    /// `None` if the replay is recorded in another database or the role cannot read it.
+    pub(crate) is_running: Option<bool>,
+}
+
+/// Returns the unfinished rebuilds, oldest first, or none if the role cannot read them.
+pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<RebuildRow>, StoreError> {
+    let tables = table_names(db).await?;
+    if !tables.contains("consumer_rebuilds") {
+        return Ok(Vec::new());
+    }
+    let age = millis_since(Dialect::of(db)?, "since");
+    let sql = format!(
+        "SELECT consumer_name, replay_id, {age} AS age_ms FROM consumer_rebuilds ORDER BY since, consumer_name"
+    );
+    let mut rebuilds = Vec::new();
+    for row in StoreError::unless_denied(fetch(db, &sql, &[]).await)?.unwrap_or_default() {
+        // This column is text on PostgreSQL too.
+        let id: String = row.try_get("", "replay_id")?;
+        let replay_id = Uuid::parse_str(&id)
+            .map_err(|_| StoreError::Corrupt { table: "consumer_rebuilds", found: format!("replay_id: {id}") })?;
+        let is_running = if tables.contains("outbox_replays") { replay_liveness(db, replay_id).await? } else { None };
+        let consumer = row.try_get("", "consumer_name")?;
+        rebuilds.push(RebuildRow { consumer, replay_id, age: get_age(&row)?, is_running });
+    }
+    Ok(rebuilds)
+}
+
+/// Returns whether a process is running the replay, or `None` if its row is missing or the role cannot read it.
+async fn replay_liveness(db: &DatabaseConnection, replay_id: Uuid) -> Result<Option<bool>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let now = dialect.now();
+    let sql = format!(
+        "SELECT state = 'running' AND heartbeat_until > {now} AS is_running FROM outbox_replays WHERE replay_id = $1"
+    );
+    let rows = StoreError::unless_denied(fetch(db, &sql, &[dialect.uuid(replay_id)]).await)?.unwrap_or_default();
+    Ok(rows.first().map(|row| row.try_get("", "is_running")).transpose()?)
+}
