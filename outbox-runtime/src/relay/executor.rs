@@ -91,7 +91,7 @@ impl Executor {
                 with_timeout(timeout, self.renew(&leases).boxed()).instrument(span::claim(relay_id)).await,
             ),
             Operation::Claim { limit, except } => {
-                let claim = self.claim(limit, &except).boxed().instrument(span::claim(relay_id));
+                let claim = self.lanes.claim(limit, &except).boxed().instrument(span::claim(relay_id));
                 Input::Claimed(with_timeout(timeout, claim).await)
             }
             Operation::ReleaseLanes(leases) => {
@@ -141,13 +141,6 @@ impl Executor {
 
     async fn renew(&self, leases: &[Lease]) -> Result<LeaseRenewal, StoreError> {
         Ok(LeaseRenewal { live_relays: self.lanes.heartbeat().await?, owned: self.lanes.renew(leases).await? })
-    }
-
-    async fn claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
-        reach(FaultPoint::BeforeClaim).await?;
-        let leases = self.lanes.claim(limit, except).await?;
-        reach(FaultPoint::AfterClaim).await?;
-        Ok(leases)
     }
 
     async fn complete(&self, events: &[LeasedEvent]) -> Result<Vec<i16>, StoreError> {

@@ -1,6 +1,9 @@
 //! Lanes, their leases and relay heartbeats. Expiry uses the database clock.
 
-use std::time::Duration;
+use std::{
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult, QueryResult, Value};
 use serde_json::json;
@@ -43,7 +46,7 @@ pub(crate) struct Lease {
 }
 
 /// One relay's access to `outbox_lanes` and `outbox_relays`.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Lanes {
     db: DatabaseConnection,
     dialect: Dialect,
@@ -51,6 +54,8 @@ pub(crate) struct Lanes {
     ttl: Duration,
     /// The log retention that this relay advertises, if it has one configured.
     retention_ms: Option<i64>,
+    /// Whether the last attempt to claim lanes may have committed without returning them.
+    has_unconfirmed_claim: AtomicBool,
 }
 
 impl Lanes {
@@ -60,7 +65,14 @@ impl Lanes {
         ttl: Duration,
         retention_ms: Option<i64>,
     ) -> Result<Self, StoreError> {
-        Ok(Self { dialect: Dialect::of(&db)?, db, relay_id, ttl, retention_ms })
+        Ok(Self {
+            dialect: Dialect::of(&db)?,
+            db,
+            relay_id,
+            ttl,
+            retention_ms,
+            has_unconfirmed_claim: AtomicBool::new(false),
+        })
     }
 
     /// Records a heartbeat and returns the number of live relays, including this one.
@@ -97,12 +109,25 @@ impl Lanes {
         autocommit::execute(&self.db, &self.dialect.statement(sql, [(&self.relay_id).into()])).await.map(drop)
     }
 
-    /// Claims up to `limit` free or expired lanes that are not in `except`.
+    /// Claims up to `limit` free or expired lanes. `except` must include the lanes that the caller already owns.
+    ///
+    /// After an attempt with an unknown outcome, this also claims lanes that are assigned to this relay's ID. It does
+    /// not do so otherwise, because a predecessor with the same ID may still be publishing.
     pub(crate) async fn claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
+        reach(FaultPoint::BeforeClaim).await?;
+        let leases = self.try_claim(limit, except).await?;
+        reach(FaultPoint::AfterClaim).await?;
+        self.has_unconfirmed_claim.store(false, Ordering::Relaxed);
+        Ok(leases)
+    }
+
+    async fn try_claim(&self, limit: usize, except: &[i16]) -> Result<Vec<Lease>, StoreError> {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, ttl, excluded) = (dialect.now(), dialect.interval("$4"), dialect.in_list("lane", "$2"));
-        let free =
-            format!("WHERE (claimed_by IS NULL OR claim_until < {now}) AND NOT {excluded} ORDER BY lane LIMIT $3");
+        let free = format!(
+            "WHERE (claimed_by IS NULL OR claim_until < {now} OR ($5 AND claimed_by = $1)) AND NOT {excluded}
+             ORDER BY lane LIMIT $3"
+        );
         let assign = format!("SET claimed_by = $1, claim_until = {now} + {ttl}");
         let sql = match dialect {
             // `MATERIALIZED` stops the planner from running the locking subquery twice.
@@ -121,7 +146,8 @@ impl Lanes {
         };
         let statement = || {
             let (except, limit) = (dialect.list(except.iter().copied()), i64::try_from(limit).unwrap_or(i64::MAX));
-            dialect.statement(&sql, [relay_id.into(), except, limit.into(), millis(self.ttl).into()])
+            let recover = self.has_unconfirmed_claim.swap(true, Ordering::Relaxed);
+            dialect.statement(&sql, [relay_id.into(), except, limit.into(), millis(self.ttl).into(), recover.into()])
         };
         if *dialect != Dialect::MySql {
             let rows = autocommit::query_all(db, statement).await?;
