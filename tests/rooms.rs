@@ -1,106 +1,173 @@
-//! Which room of the library may use which: data flows one way, so that producer, relay and consumer may be three
-//! programs.
+//! Checks the structure of the runtime's source code against the rules in ARCHITECTURE.md.
 
-use std::{fs, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
-/// Room, and the rooms that it may name in `use crate::…`.
-const MAY_USE: [(&str, &[&str]); 12] = [
-    ("fault", &["fault"]),
-    ("event", &["event"]),
-    ("broker", &["broker", "event"]),
-    ("store", &["store", "fault", "event", "observe", "waits"]),
-    ("aggregate", &["aggregate", "fault", "store", "event", "observe", "waits"]),
-    ("publish", &["publish", "broker", "event", "consume", "observe", "waits"]),
-    ("relay", &["relay", "fault", "publish", "store", "event", "observe", "waits"]),
-    ("operate", &["operate", "fault", "consume", "relay", "publish", "store", "event", "observe", "waits"]),
-    ("cli", &["cli", "operate", "evolve", "publish", "broker", "store", "event", "observe"]),
-    ("consume", &["consume", "fault", "broker", "store", "event", "observe", "waits"]),
-    ("testing", &["testing", "aggregate", "fault", "consume", "publish", "store", "event"]),
-    ("evolve", &["evolve", "aggregate", "event", "observe"]),
+use regex::Regex;
+
+/// A top-level module may import modules of earlier layers only.
+const LAYERS: [&[&str]; 13] = [
+    &["event", "fault", "backoff"],
+    &["telemetry"],
+    &["db"],
+    &["store"],
+    &["notify"],
+    &["retention"],
+    &["transport"],
+    &["broker"],
+    &["aggregate", "relay", "consumer"],
+    &["replay"],
+    &["admin"],
+    &["schema"],
+    &["cli", "testing", "prelude", "__private"],
 ];
 
-#[test]
-fn rooms_use_only_what_is_upstream() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src");
-    let mut wrong = Vec::new();
-    for (room, allowed) in MAY_USE {
-        visit(&source.join(room), &mut |file, text| {
-            for used in rooms_used(text) {
-                if !allowed.contains(&used.as_str()) {
-                    wrong.push(format!("{}: {room} uses {used}", file.display()));
-                }
-            }
-        });
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// A database's messages are translated.
-#[test]
-fn errors_are_not_known_by_their_texts() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src");
-    let mut wrong = Vec::new();
-    visit(&source, &mut |file, text| {
-        let library = text.split("#[cfg(test)]").next().unwrap_or_default();
-        for (nth, line) in library.lines().enumerate() {
-            let is_code = !line.trim_start().starts_with("//");
-            let signs = [".message()", "to_string().contains(", "to_string().starts_with(", "to_string().find("];
-            // The name of a key of ours is in no language.
-            let names_a_key = line.contains("\"outbox_events_sequence'\"");
-            // Serde's words are never translated.
-            let names_a_field = line.contains("starts_with(\"missing field `\")");
-            if is_code && !names_a_key && !names_a_field && signs.iter().any(|sign| line.contains(sign)) {
-                wrong.push(format!("{}:{}", file.display(), nth + 1));
-            }
-        }
-    });
-    assert!(wrong.is_empty(), "errors known by their texts: {wrong:?}");
-}
-
-pub fn visit(path: &Path, look: &mut impl FnMut(&Path, &str)) {
-    for entry in fs::read_dir(path).unwrap() {
+/// Calls `inspect` with the path and text of each Rust file below `directory`.
+pub fn visit(directory: &Path, inspect: &mut impl FnMut(&Path, &str)) {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            visit(&path, look);
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
-            look(&path, &fs::read_to_string(&path).unwrap());
+            visit(&path, inspect);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            inspect(&path, &fs::read_to_string(&path).unwrap());
         }
     }
 }
 
-/// The names after `crate::`, also inside `use crate::{a::…, b::…}`.
-fn rooms_used(text: &str) -> Vec<String> {
-    let name = |text: &str| -> String { text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect() };
-    let mut used = Vec::new();
-    for (at, _) in text.match_indices("crate::") {
-        let line_start = text[..at].rfind('\n').map_or(0, |nth| nth + 1);
-        // What a macro names is used where it is called.
-        if text[line_start..at].trim_start().starts_with("//") || text[..at].ends_with('$') {
-            continue;
+/// Returns each file's code, without comments and inline test modules, by module path.
+fn modules() -> BTreeMap<String, String> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src");
+    let ignored = Regex::new(r"(?m)^\s*//.*|mod tests \{(?s:.*)").unwrap();
+    let mut modules = BTreeMap::new();
+    visit(&root, &mut |file, text| {
+        let path = Path::new("crate").join(file.strip_prefix(&root).unwrap()).with_extension("");
+        let segments =
+            path.iter().map(|segment| segment.to_str().unwrap()).filter(|name| !["mod", "lib"].contains(name));
+        modules.insert(segments.collect::<Vec<_>>().join("::"), ignored.replace_all(text, "").into_owned());
+    });
+    modules
+}
+
+type Graph = BTreeMap<String, BTreeSet<String>>;
+
+/// Returns the modules whose items each module uses. Re-exports are followed, and do not count as uses.
+fn dependencies(modules: &BTreeMap<String, String>) -> Graph {
+    let group = Regex::new(r"([\w:]+)::\{([^{}]*)\}").unwrap();
+    let reexport = Regex::new(r"pub\S* use [^;]*;").unwrap();
+    let path = Regex::new(r"[$\w]+(::\w+)+").unwrap();
+    let paths = |code: &str| path.find_iter(code).map(|found| found.as_str().to_owned()).collect::<BTreeSet<_>>();
+    let (mut mentioned, mut used) = (Graph::new(), Graph::new());
+    for (module, code) in modules {
+        let mut code = code.clone();
+        while group.is_match(&code) {
+            let expand = |found: &regex::Captures| {
+                let items = found[2].split(',').map(str::trim).filter(|item| !item.is_empty());
+                items.map(|item| format!("{}::{item}", &found[1])).collect::<Vec<_>>().join(",")
+            };
+            code = group.replace_all(&code, expand).into_owned();
         }
-        let after = &text[at + "crate::".len()..];
-        let Some(group) = after.strip_prefix('{') else {
-            used.push(name(after));
-            continue;
-        };
-        let mut depth = 0_usize;
-        let mut item = String::new();
-        for c in group.chars() {
-            match c {
-                '{' => depth += 1,
-                '}' if depth == 0 => break,
-                '}' => depth -= 1,
-                ',' if depth == 0 => {
-                    used.push(name(item.trim()));
-                    item.clear();
-                    continue;
-                }
-                _ => {}
-            }
-            item.push(c);
-        }
-        used.push(name(item.trim()));
+        mentioned.insert(module.clone(), paths(&code));
+        used.insert(module.clone(), paths(&reexport.replace_all(&code, "")));
     }
-    used.retain(|name| !name.is_empty());
+    for (module, paths) in &mut used {
+        *paths = paths.iter().map(|path| resolve(&mentioned, module, path)).filter(|target| target != module).collect();
+    }
     used
+}
+
+/// Returns the module that defines the item at `path`, or `origin` for a local or external item.
+fn resolve(mentioned: &Graph, origin: &str, path: &str) -> String {
+    let mut module = origin.to_owned();
+    for segment in path.split("::") {
+        let child = format!("{module}::{segment}");
+        match segment {
+            "self" => {}
+            "crate" => module.truncate("crate".len()),
+            "super" => module.truncate(module.rfind("::").unwrap()),
+            _ if mentioned.contains_key(&child) => module = child,
+            _ => {
+                let import = mentioned[&module].iter().find(|path| path.ends_with(&format!("::{segment}")));
+                return import
+                    .filter(|_| module != origin)
+                    .map_or(module.clone(), |path| resolve(mentioned, &module, path));
+            }
+        }
+    }
+    module
+}
+
+/// Returns the modules that are on a cycle or between two cycles.
+fn cycles(mut graph: Graph) -> Graph {
+    loop {
+        let previous = graph.clone();
+        graph.retain(|module, targets| {
+            targets.retain(|target| previous.contains_key(target));
+            !targets.is_empty() && previous.values().any(|targets| targets.contains(module))
+        });
+        if graph == previous {
+            return graph;
+        }
+    }
+}
+
+#[test]
+fn modules_import_only_earlier_layers() {
+    let top = |module: &str| module.split("::").nth(1).map(str::to_owned);
+    let layer = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name)).expect(name);
+    let mut violations = Vec::new();
+    for (module, targets) in dependencies(&modules()) {
+        for target in targets {
+            if top(&module).zip(top(&target)).is_some_and(|(from, to)| from != to && layer(&from) <= layer(&to)) {
+                violations.push(format!("{module} imports {target}"));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn files_have_no_import_cycles() {
+    let mut modules = modules();
+    let found = cycles(dependencies(&modules));
+    assert!(found.is_empty(), "{found:#?}");
+
+    modules.get_mut("crate::relay::status").unwrap().push_str("use crate::{relay::{Relay}};");
+    assert!(cycles(dependencies(&modules)).contains_key("crate::relay::handle"), "a cycle went undetected");
+}
+
+#[test]
+fn inherent_methods_are_in_the_file_of_their_type() {
+    let header = Regex::new(r"(?m)^impl\b[^{]*").unwrap();
+    let generics = Regex::new(r"->|<[^<>-]*>").unwrap();
+    let mut misplaced = Vec::new();
+    for (module, code) in modules() {
+        for found in header.find_iter(&code) {
+            let mut header = found.as_str().to_owned();
+            while generics.is_match(&header) {
+                header = generics.replace_all(&header, "").into_owned();
+            }
+            let words: Vec<_> = header.split_whitespace().collect();
+            let is_defined = ["struct", "enum"].iter().any(|kind| code.contains(&format!("{kind} {}", words[1])));
+            if words.get(2) != Some(&"for") && !is_defined {
+                misplaced.push(format!("{module}: {}", words[1]));
+            }
+        }
+    }
+    assert!(misplaced.is_empty(), "{misplaced:#?}");
+}
+
+/// Database servers translate their messages.
+#[test]
+fn errors_are_not_classified_by_message() {
+    let patterns = [".message()", "to_string().contains(", "to_string().starts_with(", "to_string().find("];
+    // Constraint names and serde's messages are the same in every locale.
+    let exceptions = ["\"outbox_events_sequence'\"", "starts_with(\"missing field `\")"];
+    for (module, code) in modules() {
+        for line in code.lines().filter(|line| patterns.iter().any(|pattern| line.contains(pattern))) {
+            assert!(exceptions.iter().any(|exception| line.contains(exception)), "{module}: {line}");
+        }
+    }
 }

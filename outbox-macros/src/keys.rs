@@ -1,14 +1,14 @@
-//! The grammar shared by all our attributes: `key`, `key = value` and `key(list)`, separated by commas.
+//! The grammar shared by all attributes: comma-separated `key`, `key = value` and `key(list)` arguments.
 //!
-//! A wrong key or value is noted and skipped, so that the ones after it are still read. A key that is nearly
-//! right is noted and then read as the key that was meant: one typo is one error, not also a missing key.
+//! The parser records an invalid argument and resumes at the next comma. A misspelled key is reported and then treated
+//! as its closest match, so that it is not also reported as missing.
 
 use proc_macro2::{Span, TokenStream, TokenTree};
-use syn::{Ident, LitStr, Path, Token, ext::IdentExt as _, parse::ParseStream};
+use syn::{Ident, Lit, LitInt, LitStr, Path, Token, ext::IdentExt as _, parse::ParseStream};
 
-use crate::collector::Collector;
+use crate::diagnostics::Diagnostics;
 
-/// One key as written, and what it stands for.
+/// A recognized key. Its methods parse the value and include `example` in their error messages.
 #[derive(Debug)]
 pub(crate) struct Key {
     pub(crate) name: &'static str,
@@ -16,8 +16,8 @@ pub(crate) struct Key {
 }
 
 impl Key {
-    /// Reads `= value`, or says what the key wants.
-    pub(crate) fn equals(&self, input: ParseStream<'_>, example: &str) -> syn::Result<()> {
+    /// Consumes `=` and checks that a value follows.
+    pub(crate) fn expect_equals(&self, input: ParseStream<'_>, example: &str) -> syn::Result<()> {
         if input.peek(Token![=]) {
             input.parse::<Token![=]>()?;
             if !input.is_empty() && !input.peek(Token![,]) {
@@ -27,19 +27,30 @@ impl Key {
         Err(syn::Error::new(self.span, format!("`{}` needs a value: `{example}`", self.name)))
     }
 
-    /// Reads `= "text"`.
-    pub(crate) fn text(&self, input: ParseStream<'_>, example: &str) -> syn::Result<LitStr> {
-        self.equals(input, example)?;
+    /// Parses `= "string"`.
+    pub(crate) fn string(&self, input: ParseStream<'_>, example: &str) -> syn::Result<LitStr> {
+        self.expect_equals(input, example)?;
         if input.peek(LitStr) {
             return input.parse();
         }
         Err(input.error(format!("`{}` is a string: `{example}`", self.name)))
     }
 
-    /// Reads `= name`.
+    /// Parses `= 123`.
+    pub(crate) fn integer(&self, input: ParseStream<'_>, example: &str) -> syn::Result<LitInt> {
+        self.expect_equals(input, example)?;
+        let invalid = |span| syn::Error::new(span, format!("`{}` is a whole number: `{example}`", self.name));
+        match input.parse() {
+            Ok(Lit::Int(number)) => Ok(number),
+            Ok(other) => Err(invalid(other.span())),
+            Err(error) => Err(invalid(error.span())),
+        }
+    }
+
+    /// Parses `= ident`.
     pub(crate) fn ident(&self, input: ParseStream<'_>, example: &str) -> syn::Result<Ident> {
-        self.equals(input, example)?;
-        refuse_text(input, example)?;
+        self.expect_equals(input, example)?;
+        reject_string(input, example)?;
         let name: Ident = input
             .parse()
             .map_err(|error| syn::Error::new(error.span(), format!("`{}` is a name: `{example}`", self.name)))?;
@@ -49,14 +60,14 @@ impl Key {
         Ok(name)
     }
 
-    /// Reads `= path`.
+    /// Parses `= path`.
     pub(crate) fn path(&self, input: ParseStream<'_>, example: &str) -> syn::Result<Path> {
-        self.equals(input, example)?;
-        refuse_text(input, example)?;
+        self.expect_equals(input, example)?;
+        reject_string(input, example)?;
         path(input, &format!("`{}` is a path: `{example}`", self.name))
     }
 
-    /// Reads nothing: the key says it all.
+    /// Checks that the key has no value.
     pub(crate) fn flag(&self, input: ParseStream<'_>) -> syn::Result<()> {
         if input.peek(Token![=]) || input.peek(syn::token::Paren) {
             return Err(input.error(format!("`{0}` takes no value: `{0}`", self.name)));
@@ -64,7 +75,7 @@ impl Key {
         Ok(())
     }
 
-    /// Reads `(list)`, handing the list to `inner`.
+    /// Parses `(…)`, passing the contents to `inner`.
     pub(crate) fn list<T>(
         &self,
         input: ParseStream<'_>,
@@ -78,7 +89,7 @@ impl Key {
     }
 }
 
-/// Reads `(…)`. Nothing is left over of a list that is wrong: syn would call the rest a second mistake.
+/// Parses `(…)` with `inner`. On failure, consumes the remaining tokens so that syn does not report them too.
 pub(crate) fn parenthesized<T>(
     input: ParseStream<'_>,
     inner: impl FnOnce(ParseStream<'_>) -> syn::Result<T>,
@@ -92,55 +103,54 @@ pub(crate) fn parenthesized<T>(
     result
 }
 
-/// Reads the path of an item; `wanted` is the message if there is none.
-pub(crate) fn path(input: ParseStream<'_>, wanted: &str) -> syn::Result<Path> {
+/// Parses a path, failing with `message` if the input does not start with one.
+pub(crate) fn path(input: ParseStream<'_>, message: &str) -> syn::Result<Path> {
     if !input.peek(Ident::peek_any) && !input.peek(Token![::]) {
-        return Err(input.error(wanted));
+        return Err(input.error(message));
     }
     input.parse()
 }
 
-fn refuse_text(input: ParseStream<'_>, example: &str) -> syn::Result<()> {
+fn reject_string(input: ParseStream<'_>, example: &str) -> syn::Result<()> {
     if input.peek(LitStr) {
         return Err(input.error(format!("no quotes here: `{example}`")));
     }
     Ok(())
 }
 
-/// Reads all keys of an attribute; `value` reads what follows a key. Returns the keys that were met, also those
-/// whose value is wrong: they are not missing.
+/// Parses all arguments, calling `value` after each key. Returns the keys present, including those with invalid values.
 pub(crate) fn each_key(
     input: ParseStream<'_>,
     valid: &[&'static str],
-    errors: &Collector,
+    errors: &Diagnostics,
     mut value: impl FnMut(&Key, ParseStream<'_>) -> syn::Result<()>,
 ) -> syn::Result<Vec<&'static str>> {
-    let mut met = Vec::new();
+    let mut seen_keys = Vec::new();
     each_item(input, errors, |input| {
-        let Some(key) = key(input, valid, errors) else { return skip_to_comma(input) };
-        met.push(key.name);
+        let Some(key) = parse_key(input, valid, errors) else { return skip_to_comma(input) };
+        seen_keys.push(key.name);
         value(&key, input)
     })?;
-    Ok(met)
+    Ok(seen_keys)
 }
 
-/// Reads a list separated by commas. An item that is wrong is noted and skipped.
+/// Parses a comma-separated list, reporting and skipping invalid items.
 pub(crate) fn each_item(
     input: ParseStream<'_>,
-    errors: &Collector,
+    errors: &Diagnostics,
     mut item: impl FnMut(ParseStream<'_>) -> syn::Result<()>,
 ) -> syn::Result<()> {
     while !input.is_empty() {
         match item(input) {
             Ok(()) if input.is_empty() || input.peek(Token![,]) => {}
             Ok(()) => {
-                errors.add(input.error("expected `,`"));
-                // Only the comma is missing.
+                errors.push(input.error("expected `,`"));
+                // Assume that the comma was forgotten and the next item starts here.
                 if input.peek(Ident::peek_any) {
                     continue;
                 }
             }
-            Err(error) => errors.add(error),
+            Err(error) => errors.push(error),
         }
         skip_to_comma(input)?;
         if input.peek(Token![,]) {
@@ -150,22 +160,39 @@ pub(crate) fn each_item(
     Ok(())
 }
 
-fn key(input: ParseStream<'_>, valid: &[&'static str], errors: &Collector) -> Option<Key> {
-    let Ok(written) = input.call(Ident::parse_any) else {
-        errors.add(input.error(format!("expected {}", one_of(valid))));
+/// Parses a list like [`each_item`] and appends the valid items to `items`.
+pub(crate) fn collect_items<T>(
+    input: ParseStream<'_>,
+    errors: &Diagnostics,
+    item: fn(ParseStream<'_>) -> syn::Result<T>,
+    items: &mut Vec<T>,
+) -> syn::Result<()> {
+    each_item(input, errors, |input| {
+        items.push(item(input)?);
+        Ok(())
+    })
+}
+
+pub(crate) fn field_name(input: ParseStream<'_>, example: &str) -> syn::Result<Ident> {
+    input.parse().map_err(|error| syn::Error::new(error.span(), format!("expected the name of a field: `{example}`")))
+}
+
+fn parse_key(input: ParseStream<'_>, valid: &[&'static str], errors: &Diagnostics) -> Option<Key> {
+    let Ok(ident) = input.call(Ident::parse_any) else {
+        errors.push(input.error(format!("expected {}", one_of(valid))));
         return None;
     };
-    let (text, span) = (written.unraw().to_string(), written.span());
+    let (text, span) = (ident.unraw().to_string(), ident.span());
     if let Some(name) = valid.iter().find(|name| **name == text) {
         return Some(Key { name, span });
     }
-    errors.at(span, format!("unknown key `{text}`: {}", choice(&text, valid)));
-    nearest(&text, valid).map(|name| Key { name, span })
+    errors.push_at(span, format!("unknown key `{text}`: {}", suggest(&text, valid)));
+    closest_match(&text, valid).map(|name| Key { name, span })
 }
 
-/// What was probably meant by a name that is not valid, and all that are.
-pub(crate) fn choice(text: &str, valid: &[&str]) -> String {
-    let hint = nearest(text, valid).map(|name| format!("did you mean `{name}`? ")).unwrap_or_default();
+/// Formats a hint with the closest match for `text`, if any, and all valid names.
+pub(crate) fn suggest(text: &str, valid: &[&str]) -> String {
+    let hint = closest_match(text, valid).map(|name| format!("did you mean `{name}`? ")).unwrap_or_default();
     format!("{hint}expected {}", one_of(valid))
 }
 
@@ -176,21 +203,21 @@ fn skip_to_comma(input: ParseStream<'_>) -> syn::Result<()> {
     Ok(())
 }
 
-/// A value that may be given once.
+/// The value of a key that may appear at most once.
 #[derive(Debug)]
-pub(crate) struct Once<T>(Option<T>);
+pub(crate) struct SingleValue<T>(Option<T>);
 
-impl<T> Default for Once<T> {
+impl<T> Default for SingleValue<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<T> Once<T> {
-    /// Keeps the first value. A second one is a mistake at its key.
-    pub(crate) fn set(&mut self, key: &Key, value: T, errors: &Collector) {
+impl<T> SingleValue<T> {
+    /// Stores the value, or reports a duplicate key and keeps the first value.
+    pub(crate) fn set(&mut self, key: &Key, value: T, errors: &Diagnostics) {
         if self.0.is_some() {
-            errors.at(key.span, format!("`{}` is given twice", key.name));
+            errors.push_at(key.span, format!("`{}` is given twice", key.name));
         } else {
             self.0 = Some(value);
         }
@@ -201,7 +228,7 @@ impl<T> Once<T> {
     }
 }
 
-/// "`a`, `b` or `c`".
+/// Formats names as "`a`, `b` or `c`".
 pub(crate) fn one_of(names: &[&str]) -> String {
     match names {
         [] => String::new(),
@@ -213,15 +240,15 @@ pub(crate) fn one_of(names: &[&str]) -> String {
     }
 }
 
-/// The name that was probably meant: at most two letters away, and no more than half of its length.
-fn nearest<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
-    let scored = names.iter().map(|name| (distance(text, name), *name));
+/// Returns the closest name if its edit distance is at most 2 and at most half the name's length.
+fn closest_match<'n>(text: &str, names: &[&'n str]) -> Option<&'n str> {
+    let scored = names.iter().map(|name| (edit_distance(text, name), *name));
     let (distance, name) = scored.min_by_key(|(distance, _)| *distance)?;
     (distance <= 2 && distance * 2 <= name.len()).then_some(name)
 }
 
-/// Levenshtein's distance, with neighbours swapped counted as two.
-fn distance(a: &str, b: &str) -> usize {
+/// Computes the Levenshtein distance. A transposition counts as two edits.
+fn edit_distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut previous: Vec<usize> = (0..=b.len()).collect();
     for (row, left) in a.chars().enumerate() {
@@ -243,26 +270,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typos_find_the_key_that_was_meant() {
+    fn suggests_closest_key() {
         let valid = ["root", "name", "events", "reads", "version", "formerly", "nested", "crate"];
-        for (typo, meant) in
+        for (typo, expected) in
             [("rot", "root"), ("nmae", "name"), ("event", "events"), ("read", "reads"), ("formely", "formerly")]
         {
-            assert_eq!(nearest(typo, &valid), Some(meant), "{typo}");
+            assert_eq!(closest_match(typo, &valid), Some(expected), "{typo}");
         }
-        assert_eq!(nearest("table", &valid), None);
-        assert_eq!(nearest("", &valid), None);
+        assert_eq!(closest_match("table", &valid), None);
+        assert_eq!(closest_match("", &valid), None);
     }
 
     #[test]
-    fn distances() {
+    fn computes_edit_distance() {
         for (a, b, expected) in [("", "", 0), ("a", "", 1), ("", "abc", 3), ("kitten", "sitting", 3), ("ab", "ba", 2)] {
-            assert_eq!(distance(a, b), expected, "{a} {b}");
+            assert_eq!(edit_distance(a, b), expected, "{a} {b}");
         }
     }
 
     #[test]
-    fn choices_read_as_a_sentence() {
+    fn formats_alternatives() {
         assert_eq!(one_of(&[]), "");
         assert_eq!(one_of(&["a"]), "`a`");
         assert_eq!(one_of(&["a", "b", "c"]), "`a`, `b` or `c`");

@@ -1,11 +1,11 @@
-//! Derive and attribute macros of [`outbox-runtime`](https://docs.rs/outbox-runtime), which re-exports them.
+//! Procedural macros for [`outbox-runtime`](https://docs.rs/outbox-runtime). Use them through its re-exports.
 //!
-//! Each macro goes through three rooms: `parse` knows the grammar, `check` knows the rules, `expand` knows the
-//! tokens and decides nothing. Mistakes are collected on the way and all reported at once; the item and its
-//! impls are emitted nevertheless, so that one mistake gives one error.
+//! Each macro has three stages: `parse` reads the attribute syntax, `check` validates it, and `expand` generates code.
+//! Errors are collected and reported together. Invalid input still expands as far as possible, to avoid follow-up
+//! errors.
 
 mod aggregate;
-mod collector;
+mod diagnostics;
 mod event;
 mod event_set;
 mod keys;
@@ -14,12 +14,13 @@ mod names;
 mod robustness;
 #[cfg(test)]
 mod snapshots;
+mod syntax;
 
 use proc_macro::TokenStream;
 
-/// Makes a struct with named fields an event that can be emitted.
+/// Derives `Payload` and `DomainEvent` for a struct with named fields.
 ///
-/// The struct also derives `Serialize`, `Deserialize` and `JsonSchema`; the payload is stored as JSON.
+/// Payloads are stored as JSON, so the struct must also implement `Serialize`, `Deserialize` and `JsonSchema`.
 ///
 /// ```ignore
 /// /// An order was placed.
@@ -30,21 +31,29 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// | key | means |
-/// | --- | --- |
-/// | `type = "…"` | the wire name, which is stored with every event. One that is given up goes into `formerly`. 1 to 128 characters: a letter, then letters, digits, `.`, `_`, `-` (all ASCII); `outbox.` is reserved |
-/// | `version = N` | the version of the payload's shape, counted from 1 |
-/// | `retired` | may still be read, but no longer emitted |
-/// | `formerly = "…"` | a wire name that it had; what is stored under it is still read. May be given several times |
-/// | `redact(field, …)` | people may not see these: errors, logs, the command line and `Debug` of `Envelope` and the like show `[redacted]`, but not the `Debug` that you derive on the event. Handlers, tables and brokers get the value |
-/// | `crate = path` | where to find `outbox_runtime`, if it is re-exported or renamed |
+/// # `#[event]` arguments
 ///
-/// A redacted field is hidden with everything in it, in older versions too, also under names that it had there. A field that was removed
-/// may be named as well. A struct written by hand for an older version says its own.
+/// - `type = "…"` (required): the event type, which is stored with every event. It has 1 to 128 ASCII characters: a
+///   letter followed by letters, digits, `.`, `_` or `-`. The prefix `outbox.` is reserved.
+/// - `version = N` (required): the schema version, starting at 1.
+/// - `retired`: the event can be decoded but no longer emitted.
+/// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated.
+/// - `redact(field, …)`: the fields to mask in diagnostics.
+/// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 ///
-/// The struct is the newest version. Each version above 1 has one line that says how it came to be, and the structs of the
-/// older ones (`OrderPlacedV1`, …) and the conversions are generated from these lines. `OrderPlacedV2` also names the struct
-/// itself while 2 is its version, so that a function which converts need not change afterwards.
+/// # Redaction
+///
+/// Redacted fields appear as `[redacted]` in errors, logs, CLI output and the `Debug` output of library types such as
+/// `Envelope`. Handlers, the database, brokers and the event's own `Debug` implementation still see the value.
+///
+/// Redaction covers a field's entire contents and follows it through renames into generated older versions. Removed
+/// fields can be listed too. A handwritten older struct needs its own `redact`.
+///
+/// # Versioning
+///
+/// The struct defines the latest version. Each version after the first needs one `#[changed]` attribute. From this
+/// changelog, the macro generates the older structs (`OrderPlacedV1`, …) and the upcasts between them. From version 2
+/// on, the latest struct also gets a versioned alias, so upcasters keep compiling when you add a version.
 ///
 /// ```ignore
 /// #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -59,41 +68,48 @@ use proc_macro::TokenStream;
 /// }
 /// ```
 ///
-/// | in a line | means |
-/// | --- | --- |
-/// | `in = N` | the version that it led to |
-/// | `added(field = default, …)` | older payloads have no such field, and get the default |
-/// | `renamed(old => new, …)` | |
-/// | `removed(field: Type, …)` | with the serde attributes that it had, see below |
-/// | `retyped(field: Old)` | by `From<Old>`; with `with = path` by a `fn(Old) -> New`, with `try_with = path` by a `fn(Old) -> Result<New, E>` |
-/// | `with = path` | beside these: a `fn(NameV1, &EventContext) -> Result<NameV2, BoxError>` converts the whole payload |
-/// | `from = Old` | a struct written by hand, with a history of its own, is the version before; by `with = path`, or by an `UpcastFrom<Old>` of yours |
-/// | `json = path` | the struct of the version before is gone: a `fn(serde_json::Value, &EventContext) -> Result<serde_json::Value, E>` converts the JSON |
+/// - `in = N` (required): the version that introduced the change.
+/// - `added(field = default, …)`: new fields, with the values to use for older payloads.
+/// - `renamed(old => new, …)`: renamed fields.
+/// - `removed(field: Type, …)`: removed fields, with their types and any serde attributes.
+/// - `retyped(field: Old)`: a field whose type changed. It is converted with `From<Old>`, unless you add `with = path`
+///   for a `fn(Old) -> New` or `try_with = path` for a `fn(Old) -> Result<New, E>`.
+/// - `with = path`: upcasts the whole payload with a `fn(NameV1, &EventContext) -> Result<NameV2, BoxError>`. The field
+///   changes above still define the older struct.
+/// - `from = Old`: uses a handwritten event, which has its own changelog, as the previous version. Add `with = path` or
+///   implement `UpcastFrom<Old>`.
+/// - `json = path`: upcasts a previous version that has no struct, with a
+///   `fn(serde_json::Value, &EventContext) -> Result<serde_json::Value, E>`.
 ///
-/// Attributes of serde on the struct hold for the generated structs too, but for `crate`, `default`, `from`, `try_from`, `into`
-/// and `remote`, and for `transparent` where there was not just one field. Those on a field hold for the older field too, but if
-/// it is `retyped` from another type only `rename`, `alias` and `flatten` do. Attributes that stand before a name in a line are
-/// all that the older field has:
+/// # Attributes of older versions
 ///
-/// | in a line | the older field |
-/// | --- | --- |
-/// | `removed(#[serde(default)] tags: Vec<String>)` | could be left out |
-/// | `retyped(#[serde(with = "ts_seconds")] #[schemars(with = "i64")] at: DateTime<Utc>)` | had this type, and was written in another way |
-/// | `retyped(#[serde()] at: DateTime<Utc>)` | had this type, and no attributes |
+/// Generated structs inherit allowed lints and serde container attributes, except `crate`, `default`, `from`,
+/// `try_from`, `into` and `remote`. They inherit `transparent` only if they have a single required field.
 ///
-/// A lint that is allowed for the struct is allowed for the generated ones.
+/// Fields inherit their attributes too, but a field whose type changed keeps only `rename`, `alias` and `flatten`.
+/// Attributes written in `removed` or `retyped` replace all inherited ones:
 ///
-/// What is emitted has to be readable again. So a field that is not always written (`skip_serializing_if`) is an `Option` or has a
-/// `default`, a field has the same name for writing and for reading, or an `alias`, and no field borrows (`&str`).
+/// - `removed(#[serde(default)] tags: Vec<String>)`: the field was optional.
+/// - `retyped(#[serde(with = "ts_seconds")] #[schemars(with = "i64")] at: DateTime<Utc>)`: the field had a different
+///   encoding.
+/// - `retyped(#[serde()] at: DateTime<Utc>)`: the field had no attributes.
+///
+/// # Restrictions
+///
+/// Every emitted event must deserialize again, so:
+///
+/// - A field with `skip_serializing_if` must be an `Option` or have a `default`.
+/// - A field must serialize and deserialize under the same name, or have a matching `alias`.
+/// - Fields must own their data: use `String` instead of `&str`.
 #[proc_macro_derive(DomainEvent, attributes(event, changed))]
 pub fn derive_domain_event(input: TokenStream) -> TokenStream {
     event::derive(input.into()).into()
 }
 
-/// Makes an enum a closed set of events: what one consumer reads.
+/// Derives `EventSet` for an enum of the events that a consumer handles.
 ///
-/// Each variant holds exactly one event struct, or a `Box` of one, and no two of them share a name, as `type` or `formerly`. The
-/// sets of events of an aggregate are generated by [`macro@aggregate`] already.
+/// Each variant must contain exactly one event, optionally boxed. No two events may share a `type` or `formerly` name.
+/// [`macro@aggregate`] already generates such an enum for each aggregate.
 ///
 /// ```ignore
 /// #[derive(Debug, EventSet)]
@@ -110,19 +126,20 @@ pub fn derive_domain_event(input: TokenStream) -> TokenStream {
 /// }
 /// ```
 ///
-/// | key | means |
-/// | --- | --- |
-/// | `split(Old, with = path)` | a stored `Old` stands for none, one or several events of this set; `path` is a `fn(Old, &EventContext) -> Result<Vec<Self>, BoxError>` |
-/// | `crate = path` | where to find `outbox_runtime`, if it is re-exported or renamed |
+/// # `#[event]` arguments
+///
+/// - `split(Old, with = path)`: converts a stored `Old` into zero or more events of this set, with a
+///   `fn(Old, &EventContext) -> Result<Vec<Self>, BoxError>`.
+/// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_derive(EventSet, attributes(event))]
 pub fn derive_event_set(input: TokenStream) -> TokenStream {
     event_set::derive(input.into()).into()
 }
 
-/// Generates the root of an aggregate, on a SeaORM entity: the row and the events not saved yet.
+/// Generates an aggregate root for a SeaORM entity. The root holds the row and its unsaved events.
 ///
-/// It stands above or below `#[sea_orm::model]`, or beside `DeriveEntityModel` in the older entity format. If the
-/// entity has no `#[sea_orm(…)]` attribute, it stands above the derives: it cannot see those above it.
+/// Place the attribute above or below `#[sea_orm::model]`, or `#[derive(DeriveEntityModel)]` in the older entity
+/// format. If the entity has no `#[sea_orm(…)]` attribute, place it above the derives so that it can detect them.
 ///
 /// ```ignore
 /// #[aggregate(root = Order, name = "order", events(OrderPlaced, OrderPaid))]
@@ -145,18 +162,21 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// }
 /// ```
 ///
-/// Beside the root `Order` it generates the enum `OrderEvent` of all its events, an `EventSet`.
+/// This generates the root `Order` and the enum `OrderEvent`, which implements `EventSet`.
 ///
-/// | key | means |
-/// | --- | --- |
-/// | `root = Name` | the name of the type to generate |
-/// | `name = "…"` | the aggregate's type. It is stored with every event. 1 to 64 characters: a letter, then letters, digits, `.`, `_`, `-` (all ASCII) |
-/// | `events(A, path::B)` | what the root may emit |
-/// | `reads(Retired, split(Old, with = path))` | what the generated enum reads beside that: retired events, and old events that now stand for none, one or several others; `path` is a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>` |
-/// | `version = column` | an integer column that is raised by every save. A row changed by somebody else is a conflict, and `load` takes no lock |
-/// | `formerly = "…"` | the first `name` this aggregate had. Its sequence numbers go on |
-/// | `nested` | the row is the `ActiveModelEx`, and is saved with its children |
-/// | `crate = path` | where to find `outbox_runtime`, if it is re-exported or renamed |
+/// # Arguments
+///
+/// - `root = Name` (required): the name of the generated root.
+/// - `name = "…"` (required): the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a
+///   letter followed by letters, digits, `.`, `_` or `-`.
+/// - `events(A, path::B)`: the events that the root can emit.
+/// - `reads(Retired, split(Old, with = path))`: additional events that the enum decodes. `split` converts an old event
+///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.
+/// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
+///   lock, and `save` reports a concurrent change as a conflict.
+/// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename.
+/// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too. Cannot be combined with `version`.
+/// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_attribute]
 pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
     aggregate::attribute(args.into(), &item.into()).into()

@@ -1,35 +1,38 @@
-//! Names that are stored: event types and aggregate names.
+//! Validation of event type and aggregate type names.
 
 use syn::LitStr;
 
-use crate::collector::Collector;
+use crate::diagnostics::Diagnostics;
 
-/// The longest `type` of an event, in characters.
-pub(crate) const EVENT_TYPE: usize = 128;
-/// The longest `name` of an aggregate, in characters.
-pub(crate) const AGGREGATE_NAME: usize = 64;
+/// Must match `outbox_runtime::MAX_EVENT_TYPE`.
+pub(crate) const MAX_EVENT_TYPE: usize = 128;
+/// Must match `outbox_runtime::MAX_AGGREGATE_TYPE`.
+pub(crate) const MAX_AGGREGATE_TYPE: usize = 64;
 
-/// The prefix of the types that the outbox itself writes, such as `outbox.skipped`.
-const RESERVED: &str = "outbox.";
+/// The prefix of the library's own event types, such as `outbox.skipped`.
+const RESERVED_PREFIX: &str = "outbox.";
 
-pub(crate) fn check_event_type(ty: &LitStr, errors: &Collector) {
-    if ty.value().starts_with(RESERVED) {
-        errors.over(ty, format!("types that start with `{RESERVED}` are reserved for the outbox itself"));
-    } else if let Err(problem) = check(&ty.value(), EVENT_TYPE) {
-        errors.over(ty, format!("the type of an event {problem}"));
+pub(crate) fn check_event_type(event_type: &LitStr, errors: &Diagnostics) {
+    if event_type.value().starts_with(RESERVED_PREFIX) {
+        errors.push_spanned(
+            event_type,
+            format!("types that start with `{RESERVED_PREFIX}` are reserved for the outbox itself"),
+        );
+    } else if let Err(problem) = check_name(&event_type.value(), MAX_EVENT_TYPE) {
+        errors.push_spanned(event_type, format!("the type of an event {problem}"));
     }
 }
 
-pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Collector) {
-    if let Err(problem) = check(&name.value(), AGGREGATE_NAME) {
-        errors.over(name, format!("the name of an aggregate {problem}"));
+pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Diagnostics) {
+    if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
+        errors.push_spanned(name, format!("the name of an aggregate {problem}"));
     }
 }
 
-fn check(text: &str, longest: usize) -> Result<(), String> {
+fn check_name(text: &str, max_length: usize) -> Result<(), String> {
     let length = text.chars().count();
-    if length > longest {
-        return Err(format!("has at most {longest} characters; this one has {length}"));
+    if length > max_length {
+        return Err(format!("has at most {max_length} characters; this one has {length}"));
     }
     let Some(first) = text.chars().next() else {
         return Err("cannot be empty".into());
@@ -37,8 +40,8 @@ fn check(text: &str, longest: usize) -> Result<(), String> {
     if !first.is_ascii_alphabetic() {
         return Err(format!("starts with an ASCII letter, not with `{}`", first.escape_debug()));
     }
-    let stranger = text.chars().find(|found| !found.is_ascii_alphanumeric() && !matches!(found, '.' | '_' | '-'));
-    match stranger {
+    let invalid = text.chars().find(|found| !found.is_ascii_alphanumeric() && !matches!(found, '.' | '_' | '-'));
+    match invalid {
         Some(found) => {
             Err(format!("consists of ASCII letters, digits, `.`, `_` and `-`; `{}` is none", found.escape_debug()))
         }
@@ -51,17 +54,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_names() {
+    fn accepts_valid_names() {
         for name in ["a", "order.placed", "Order_2-x", &"x".repeat(64)] {
-            assert_eq!(check(name, AGGREGATE_NAME), Ok(()), "{name}");
+            assert_eq!(check_name(name, MAX_AGGREGATE_TYPE), Ok(()), "{name}");
         }
-        assert_eq!(check(&"x".repeat(128), EVENT_TYPE), Ok(()));
+        assert_eq!(check_name(&"x".repeat(128), MAX_EVENT_TYPE), Ok(()));
     }
 
     #[test]
-    fn bad_names() {
+    fn rejects_invalid_names() {
         for name in ["", "1a", ".a", "a b", "ä", "aä", "a\0", "a/b", &"x".repeat(65)] {
-            assert!(check(name, AGGREGATE_NAME).is_err(), "{name}");
+            assert!(check_name(name, MAX_AGGREGATE_TYPE).is_err(), "{name}");
         }
     }
 }

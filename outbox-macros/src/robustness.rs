@@ -1,5 +1,4 @@
-//! No input makes a macro panic: every right and wrong input of the ui tests, with each of its tokens missing,
-//! doubled or the last.
+//! Checks that the macros do not panic on mutations of the attributes in the UI tests.
 
 #![allow(clippy::expect_used)]
 
@@ -10,21 +9,21 @@ use quote::quote;
 use syn::{Attribute, Item, Meta};
 
 #[test]
-fn no_input_panics() {
+fn mutated_inputs_do_not_panic() {
     let mut attributes = BTreeMap::new();
-    for folder in ["pass", "fail"] {
-        let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/ui").join(folder);
+    for directory in ["pass", "fail"] {
+        let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/ui").join(directory);
         for entry in fs::read_dir(inputs).expect("the ui files are beside this crate") {
             let path = entry.expect("a readable entry").path();
             if path.extension().is_some_and(|extension| extension == "rs") {
                 let source = fs::read_to_string(path).expect("a readable file");
-                collect(&syn::parse_file(&source).expect("a Rust file").items, &mut attributes);
+                collect_attributes(&syn::parse_file(&source).expect("a Rust file").items, &mut attributes);
             }
         }
     }
     assert!(attributes.len() > 100, "found {}", attributes.len());
     for ((name, _), args) in attributes {
-        for args in variations(&args) {
+        for args in mutations(&args) {
             if name == "aggregate" {
                 crate::aggregate::attribute(
                     args.clone(),
@@ -57,7 +56,7 @@ fn no_input_panics() {
 }
 
 #[test]
-fn the_highest_version_has_one_before_it() {
+fn maximum_version_expands() {
     let expanded = crate::event::derive(quote!(
         #[event(type = "a", version = 65535)]
         #[changed(in = 65535, from = Old)]
@@ -66,14 +65,14 @@ fn the_highest_version_has_one_before_it() {
     assert!(!expanded.to_string().contains("compile_error"), "{expanded}");
 }
 
-/// By name and text: many files have the same.
-fn collect(items: &[Item], found: &mut BTreeMap<(String, String), TokenStream>) {
+/// Collects attribute arguments, deduplicated by attribute name and text.
+fn collect_attributes(items: &[Item], found: &mut BTreeMap<(String, String), TokenStream>) {
     for item in items {
         let attributes: &[Attribute] = match item {
             Item::Struct(item) => &item.attrs,
             Item::Enum(item) => &item.attrs,
             Item::Mod(item) => {
-                collect(item.content.as_ref().map_or(&[], |(_, items)| items), found);
+                collect_attributes(item.content.as_ref().map_or(&[], |(_, items)| items), found);
                 continue;
             }
             _ => continue,
@@ -86,21 +85,23 @@ fn collect(items: &[Item], found: &mut BTreeMap<(String, String), TokenStream>) 
     }
 }
 
-/// The tokens as they are, and with one change each, inside groups too.
-fn variations(tokens: &TokenStream) -> Vec<TokenStream> {
+/// Returns `tokens` and every variant in which the input is truncated or one token is removed, duplicated or wrapped in
+/// an invisible group. Recurses into groups.
+fn mutations(tokens: &TokenStream) -> Vec<TokenStream> {
     let tokens: Vec<TokenTree> = tokens.clone().into_iter().collect();
     let mut all = vec![tokens.iter().cloned().collect()];
     for (index, token) in tokens.iter().enumerate() {
         let (before, rest) = tokens.split_at(index);
         let after = rest.get(1..).unwrap_or_default();
-        let with = |middle: &[TokenTree]| before.iter().chain(middle).chain(after).cloned().collect::<TokenStream>();
+        let replace_with =
+            |middle: &[TokenTree]| before.iter().chain(middle).chain(after).cloned().collect::<TokenStream>();
         all.push(before.iter().cloned().collect());
-        all.push(with(&[]));
-        all.push(with(&[token.clone(), token.clone()]));
-        all.push(with(&[Group::new(Delimiter::None, token.clone().into()).into()]));
+        all.push(replace_with(&[]));
+        all.push(replace_with(&[token.clone(), token.clone()]));
+        all.push(replace_with(&[Group::new(Delimiter::None, token.clone().into()).into()]));
         if let TokenTree::Group(group) = token {
-            for inner in variations(&group.stream()) {
-                all.push(with(&[Group::new(group.delimiter(), inner).into()]));
+            for inner in mutations(&group.stream()) {
+                all.push(replace_with(&[Group::new(group.delimiter(), inner).into()]));
             }
         }
     }

@@ -1,4 +1,4 @@
-// The aggregate of the documentation's examples; included by them.
+// An example aggregate that doctests import with `include!`.
 #[allow(dead_code)]
 mod order {
     use outbox_runtime::prelude::*;

@@ -29,20 +29,20 @@ pub type Json = serde_json::Value;
     note = "add `default` to its `#[serde(…)]`, make it an `Option`, or say `skip` if it is never written",
     note = "of other types that hold an `Option` only serde knows that they may be missing: `default` does them no harm"
 )]
-pub trait MayBeMissing {}
+pub trait OptionalField {}
 
-impl<T> MayBeMissing for Option<T> {}
-impl<T: MayBeMissing> MayBeMissing for Box<T> {}
-impl<T: MayBeMissing> MayBeMissing for Arc<T> {}
+impl<T> OptionalField for Option<T> {}
+impl<T: OptionalField> OptionalField for Box<T> {}
+impl<T: OptionalField> OptionalField for Arc<T> {}
 
 /// Deserializes `raw`, which must have version `P::VERSION`.
 pub fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
     crate::event::parse(raw)
 }
 
-/// Returns whether the type of `raw` is `ty` or one of its former names.
-pub fn is_named(raw: &RawEvent, ty: &str, formerly: &[&str]) -> bool {
-    event::is_named(raw, ty, formerly)
+/// Returns whether the type of `raw` is `event_type` or one of its former names.
+pub fn has_type(raw: &RawEvent, event_type: &str, formerly: &[&str]) -> bool {
+    event::has_type(raw, event_type, formerly)
 }
 
 /// Deserializes `raw`, upcasting it if it is older than `P::VERSION`.
@@ -56,7 +56,7 @@ where
 
 /// Returns the payload of `raw`, which must have version `P::VERSION`.
 pub fn json<P: Payload>(raw: &RawEvent) -> Result<Json, DecodeError> {
-    event::as_read::<P>(raw).map(|()| raw.payload.clone())
+    event::check_type_and_version::<P>(raw).map(|()| raw.payload.clone())
 }
 
 /// Decodes like [`parse_or_upcast`], for a version that is represented as [`Json`].
@@ -70,11 +70,11 @@ where
 
 /// Deserializes the output of a JSON upcaster.
 pub fn from_json<P: Payload + DeserializeOwned>(json: &Json) -> Result<P, BoxError> {
-    Ok(event::as_shaped(json)?)
+    Ok(event::deserialize_payload(json)?)
 }
 
 fn is_older<P: Payload>(raw: &RawEvent) -> bool {
-    event::is_of::<P>(raw) && (1..P::VERSION).contains(&raw.version)
+    event::has_type_of::<P>(raw) && (1..P::VERSION).contains(&raw.version)
 }
 
 fn upcast<P, Old>(raw: &RawEvent) -> Result<P, DecodeError>
@@ -83,12 +83,16 @@ where
     Old: Payload,
 {
     // The newest version defines the accepted type names. A handwritten `Old` may not list all of them.
-    let old = if event::is_of::<Old>(raw) {
+    let old = if event::has_type_of::<Old>(raw) {
         Old::load(raw)?
     } else {
-        Old::load(&RawEvent { ty: Old::TYPE.to_owned(), ..raw.clone() })?
+        Old::load(&RawEvent { event_type: Old::TYPE.to_owned(), ..raw.clone() })?
     };
-    P::upcast_from(old, &raw.context).map_err(|source| DecodeError::Upcast { ty: P::TYPE, from: Old::VERSION, source })
+    P::upcast_from(old, &raw.context).map_err(|source| DecodeError::Upcast {
+        event_type: P::TYPE,
+        from: Old::VERSION,
+        source,
+    })
 }
 
 /// Compares event type names in a const context. An empty name never matches, because it marks an event that has
@@ -108,8 +112,8 @@ pub const fn same_name(a: &str, b: &str) -> bool {
 }
 
 /// Returns whether two events share a current or former type name, which would make decoding ambiguous.
-pub const fn share_a_name(ty: &str, mut formerly: &[&str], other: &str, others: &[&str]) -> bool {
-    if same_name(ty, other) || is_one_of(ty, others) || is_one_of(other, formerly) {
+pub const fn names_overlap(event_type: &str, mut formerly: &[&str], other: &str, others: &[&str]) -> bool {
+    if same_name(event_type, other) || is_one_of(event_type, others) || is_one_of(other, formerly) {
         return true;
     }
     while let [name, rest @ ..] = formerly {

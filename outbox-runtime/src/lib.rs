@@ -7,34 +7,38 @@
 //!  order.save(&db)                  │                              │
 //!  ┌─────── one transaction ──────┐ │                              │ ┌─────── one transaction ───────┐
 //!  │ row · sequence · log · queue │─┼─▶ claim lane ▸ read ▸ publish┼▶│ position · inbox row · handler│
-//!  └──────────────────────────────┘ │        acknowledged ▸ mark   │ └───────── then acknowledge ────┘
+//!  └──────────────────────────────┘ │        ack ▸ complete        │ └───────── then acknowledge ────┘
 //! ```
 //!
-//! - **Emit and save**: [`aggregate`](macro@aggregate) on the entity generates a root; its `save` writes the row,
-//!   the aggregate's next sequence number and the events in one transaction. [`transact`] reruns a whole
-//!   transaction when the database asks for it.
-//! - **Relay**: [`Relay`] publishes what was committed through a [`Publisher`]: at least once, in sequence order per
-//!   aggregate, through crashes, hand-overs and outages.
-//! - **Consume**: [`Consumer`] runs your handler in the transaction that writes its inbox row, so that a duplicate
-//!   changes nothing; what cannot be applied now is parked.
+//! - **Emit and save.** [`#[aggregate]`](macro@aggregate) generates an aggregate root for a SeaORM entity. Its `save`
+//!   method writes the row and its events in one transaction. [`transact`] retries a transaction after a deadlock or
+//!   serialization failure.
+//! - **Relay.** A [`Relay`] reads committed events and sends them to a [`Publisher`].
+//! - **Consume.** A [`Consumer`] runs your handler in the transaction that records the event in its inbox, so
+//!   duplicates have no effect. Events that cannot be applied yet are parked in the database.
 //!
-//! It promises at-least-once publication and exactly-once *effect* in the consumer's own database. It does not
-//! promise exactly-once delivery, which nobody can. A call to a third system is made safe by an idempotency key:
-//! see [`Consumer::calls`].
+//! [`replay`] resends stored events, and [`admin`] inspects and repairs a running system.
 //!
-//! # A small program
+//! # Guarantees
+//!
+//! Events are published at least once and in sequence order per aggregate, even across crashes, relay failover and
+//! broker outages. An event may be delivered more than once, but a handler's changes to the consumer's database are
+//! committed exactly once. Calls to external systems need an idempotency key: see [`Effects`].
+//!
+//! # Example
 //!
 //! ```
 //! use outbox_runtime::prelude::*;
 //! use sea_orm::{ConnectionTrait as _, Database, Schema};
 //! use sea_orm_migration::{MigrationTrait, MigratorTrait};
 //!
-//! include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs")); // the entity with `#[aggregate]` and two methods
+//! // Defines the `Order` aggregate with the methods `place` and `raise`.
+//! include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 //!
 //! struct Migrator;
 //! impl MigratorTrait for Migrator {
 //!     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-//!         outbox_runtime::migrations() // first; then your own
+//!         outbox_runtime::migrations() // Append your own migrations.
 //!     }
 //! }
 //!
@@ -49,38 +53,40 @@
 //!     println!("{} of order {}: {event:?}", delivery.aggregate_sequence(), delivery.aggregate_id());
 //!     Ok(())
 //! });
-//! let billed = billing.status();
+//! let mut billing_status = billing.status();
 //! tokio::spawn(billing.run(bus.source("billing")?));
 //! let relay = Relay::builder(db.clone(), bus).start().await?;
 //!
 //! let id = Order::place(4_200).save(&db).await?.id;
 //! transact(&db, TxPolicy::default(), async |tx| {
-//!     let mut order = Order::load(tx, id).await?; // locked: check, change and sequence under one lock
+//!     let mut order = Order::load(tx, id).await?; // Locks the row until the transaction ends.
 //!     order.raise(100);
 //!     order.save(tx).await?;
 //!     Ok::<_, BoxError>(())
 //! })
 //! .await?;
 //!
-//! billed.clone().wait_for(|status| status.applied == 2).await?;
+//! billing_status.wait_for(|status| status.applied == 2).await?;
 //! relay.stop().await?;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! # Features
+//! # Feature flags
 //!
-//! | feature | brings |
+//! At least one database feature must be enabled.
+//!
+//! | Feature | Enables |
 //! | --- | --- |
-//! | `sqlite` (default) | the tables on SQLite |
-//! | `postgres` | the tables on PostgreSQL |
-//! | `mysql` | the tables on MySQL 8.4 and MariaDB 10.11 |
-//! | `kafka`, `nats`, `rabbitmq`, `redis` | a publisher and a source for each of these brokers |
-//! | `http` | a publisher of webhooks |
-//! | `opentelemetry` | one trace from `emit` to the consumer's handler, through the headers of the event |
-//! | `metrics` | counters, histograms and gauges through the `metrics` facade |
-//! | `cli` | the command line `outbox`, also to mount in a program of one's own |
-//! | `testing` | for tests: the lock of schemas (`schema`), and tools for tests of your own (`testing`) |
+//! | `sqlite` (default) | SQLite support |
+//! | `postgres` | PostgreSQL support |
+//! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
+//! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker |
+//! | `http` | A webhook publisher |
+//! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
+//! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
+//! | `cli` | The `outbox` command-line tool, which you can also embed in your own binary |
+//! | `testing` | Test utilities (`testing`) and event schema compatibility checks (`schema`) |
 
 extern crate self as outbox_runtime;
 
@@ -116,7 +122,7 @@ pub use telemetry::metrics;
 #[doc(hidden)]
 pub mod __private;
 
-// Crates whose types stand in this interface, in the versions that it takes.
+// Dependencies that appear in the public API, re-exported so that users get matching versions.
 #[cfg(feature = "nats")]
 pub use async_nats;
 #[cfg(feature = "cli")]
@@ -145,7 +151,7 @@ pub use broker::NatsPublisher;
 #[cfg(feature = "nats")]
 pub use broker::NatsSource;
 #[cfg(feature = "rabbitmq")]
-pub use broker::RabbitBroker;
+pub use broker::RabbitConnector;
 #[cfg(feature = "rabbitmq")]
 pub use broker::RabbitPublisher;
 #[cfg(feature = "rabbitmq")]
@@ -156,8 +162,8 @@ pub use broker::RedisPublisher;
 pub use broker::RedisSource;
 pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, partition_of};
 pub use consumer::{
-    CallError, Calls, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError, Effects, Gap, HandlerError,
-    Handlers, MAX_RESPONSE, Missing, NoHandlers, On, OrderPolicy, Reconcile, Reconciling, UnknownTypes,
+    CallError, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction, HandlerError,
+    Handlers, MAX_EFFECT_RESPONSE, NoHandlers, On, OnEffects, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes,
 };
 pub use db::{StoreError, Tx, TxError};
 pub use event::{
@@ -169,7 +175,7 @@ pub use event::{
 pub use notify::Notifications;
 #[cfg(feature = "postgres")]
 pub use notify::{Notifier, NotifierError, NotifierStatus};
-/// Makes a struct with named fields an event that can be emitted.
+/// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -183,7 +189,7 @@ pub use notify::{Notifier, NotifierError, NotifierStatus};
 /// ```
 #[doc(inline)]
 pub use outbox_macros::DomainEvent;
-/// Makes an enum a closed set of events: what one consumer reads.
+/// Derives `EventSet` for an enum that lists the events a consumer handles.
 ///
 /// ```
 /// use outbox_runtime::{RawEvent, prelude::*};
@@ -203,7 +209,7 @@ pub use outbox_macros::DomainEvent;
 /// ```
 #[doc(inline)]
 pub use outbox_macros::EventSet;
-/// Makes a SeaORM entity an aggregate: generates its root, the enum of its events, and what `save` needs.
+/// Turns a SeaORM entity into an aggregate by generating its root type and an enum of its events.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -242,16 +248,17 @@ pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, C
 pub use store::{DEFAULT_LANES, MAX_LANES, inbox_migrations, lane_of, migrations, outbox_migrations};
 pub use telemetry::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
 pub use transport::{
-    Acknowledge, Acknowledged, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
+    AckFuture, Acknowledge, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
 };
 
-/// Compares the schemas of all events with their lock files: needs the feature `testing`.
+/// Asserts that all event schemas match their lock files. Requires the `testing` feature.
 #[cfg(not(feature = "testing"))]
 #[macro_export]
 macro_rules! assert_schemas_locked {
     ($($directory:tt)*) => {
         ::core::compile_error!(
-            "`assert_schemas_locked!` needs the feature `testing` of `outbox-runtime`: switch it on in `[dev-dependencies]`"
+            "`assert_schemas_locked!` needs the feature `testing` of `outbox-runtime`: switch it on in \
+             `[dev-dependencies]`"
         )
     };
 }

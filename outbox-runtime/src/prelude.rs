@@ -1,8 +1,4 @@
-//! What a program that emits, relays or consumes events needs every day.
-//!
-//! ```
-//! use outbox_runtime::prelude::*;
-//! ```
+//! Re-exports the items commonly needed to emit, relay and consume events.
 
 pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};

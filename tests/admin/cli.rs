@@ -101,14 +101,14 @@ each_database! {
         assert_eq!((&sent["events"], &sent["held"][0]["from_sequence"]), (&2.into(), &1.into()), "{sent}");
 
         // Nobody is there to confirm, and nothing changes.
-        let skip = ["quarantine", "skip", &id, "--who", "ada", "--why", "sent by hand"];
+        let skip = ["quarantine", "skip", &id, "--actor", "ada", "--reason", "sent by hand"];
         let asked = outbox(&db, &skip).await;
         assert_eq!(asked.code, ExitCode::from(4), "{asked:?}");
         let planned = done(&db, &[&skip[..], &["--dry-run"]].concat()).await;
         assert!(planned.text.contains("would be skipped"), "{planned:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
-        let released = done(&db, &["release", "--dry-run", "--json"]).await.json();
-        assert_eq!(released["events"], 1);
+        let retried = done(&db, &["quarantine", "retry", "--all", "--dry-run", "--json"]).await.json();
+        assert_eq!(retried["events"], 1);
 
         done(&db, &[&skip[..], &["--yes"]].concat()).await;
         publisher.recorder.wait_for(5).await;
@@ -137,7 +137,7 @@ each_database! {
         let id = done(&db, &["quarantine", "list", "--json"]).await.json()[0]["event_id"].as_str().unwrap().to_owned();
         done(&db, &["quarantine", "retry", &id]).await;
         assert_eq!(done(&db, &["quarantine", "list", "--json"]).await.json(), serde_json::json!([]));
-        done(&db, &["quarantine", "skip", &id, "--who", "ada", "--why", "it will fail again", "--yes"]).await;
+        done(&db, &["quarantine", "skip", &id, "--actor", "ada", "--reason", "it will fail again", "--yes"]).await;
         let recorder = Recorder::new();
         let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
         recorder.wait_for(2).await;
@@ -166,7 +166,7 @@ each_database! {
         assert_eq!(held["relays"][0]["lanes"], 64, "{held}");
         assert_eq!(held["lanes"][63]["relay"], held["relays"][0]["relay"]);
         drop(relay);
-        let top = done(&db, &["top", "--json", "--every", "100ms", "--times", "25"]).await;
+        let top = done(&db, &["top", "--json", "--interval", "100ms", "--count", "25"]).await;
         let lines: Vec<Value> = top.text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines.len(), 25);
         let last = &lines[24];
@@ -289,7 +289,7 @@ each_database! {
         let forms: [&[&str]; 2] = [&[], &["--json"]];
         let mut said = Vec::new();
         for form in forms {
-            let all = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--go-on", "--yes"];
+            let all = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--continue-on-error", "--yes"];
             let cli = cli::Cli::try_parse_from(all.iter().chain(form)).unwrap().publisher("bus", publisher.clone());
             let mut text = Vec::new();
             assert_eq!(cli::run_to(cli, &mut text, &mut std::io::sink()).await, ExitCode::SUCCESS);
@@ -298,7 +298,8 @@ each_database! {
         let named = format!("event {second} (`order.raised` version 1, number 2 of order");
         assert!(said[0].contains(&named) && said[0].contains("the broker says 422"), "{said:?}");
         let json: Value = serde_json::from_str(&said[1]).unwrap();
-        assert_eq!((json["rejected"].as_u64(), json["named"][0]["event_id"].as_str()), (Some(1), Some(&*second)), "{json}");
+        let reported = json["bad_events"][0]["event_id"].as_str();
+        assert_eq!((json["rejected"].as_u64(), reported), (Some(1), Some(&*second)), "{json}");
     }
 }
 
@@ -352,4 +353,17 @@ fn no_password_is_shown_where_somebody_logs_the_command() {
     let all = ["outbox", "--database-url", "postgres://ada:secret@db", "replay", "--to", "nats://ada:secret@broker"];
     let cli = cli::Cli::try_parse_from(all).unwrap();
     assert!(!format!("{cli:?}").contains("secret"), "{cli:?}");
+}
+
+#[test]
+fn retry_requires_either_an_event_id_or_all() {
+    let parses = |args: &[&str]| cli::Cli::try_parse_from(["outbox", "quarantine", "retry"].iter().chain(args)).is_ok();
+    let id = "01a28724-b7e8-703b-8da1-aec946b7bcb9";
+    assert!(parses(&[id]));
+    assert!(parses(&["--all", "--consumer", "billing", "--aggregate-type", "order"]));
+    assert!(!parses(&[]));
+    assert!(!parses(&["--aggregate-type", "order"]));
+    assert!(!parses(&[id, "--all"]));
+    assert!(!parses(&[id, "--aggregate-type", "order"]));
+    assert!(!parses(&["--all", "--consumer", "billing", "--event-type", "order.placed"]));
 }

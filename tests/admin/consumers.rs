@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-const BY: [&str; 5] = ["--who", "ada", "--why", "lost in the move", "--yes"];
+const AUDIT: [&str; 5] = ["--actor", "ada", "--reason", "lost in the move", "--yes"];
 
 each_database! {
     async fn an_event_that_a_consumer_refuses_is_replaced(db: TestDb) {
@@ -52,16 +52,16 @@ each_database! {
         let id = bad.context.event_id.to_string();
         // Nothing is missing before it, and a dry run knows.
         let accept = ["quarantine", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
-        let refused = outbox(&db, &[&accept[..], &BY].concat()).await;
+        let refused = outbox(&db, &[&accept[..], &AUDIT].concat()).await;
         assert!(refused.code == ExitCode::FAILURE && refused.complaint.contains("missing"), "{refused:?}");
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
         let replace = ["quarantine", "replace", &id, "--consumer", "billing", "--payload", path];
         std::fs::write(path, r#"{"amount": "many"}"#).unwrap();
-        let refused = outbox(&db, &[&replace[..], &BY].concat()).await;
+        let refused = outbox(&db, &[&replace[..], &AUDIT].concat()).await;
         assert!(refused.complaint.contains("does not parse") && refused.complaint.contains("amount"), "{refused:?}");
         std::fs::write(path, r#"{"amount": 7}"#).unwrap();
-        done(&db, &[&replace[..], &BY].concat()).await;
+        done(&db, &[&replace[..], &AUDIT].concat()).await;
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(db.count("SELECT amount FROM ledger").await, 7);
         let noted = "SELECT count(*) FROM consumer_repairs WHERE actor = 'ada' AND reason = 'lost in the move'";
@@ -84,11 +84,11 @@ each_database! {
         let id = early.context.event_id.to_string();
         let shown = done(&db, &["quarantine", "show", &id, "--consumer", "billing"]).await;
         assert!(shown.text.contains("reason      gap") && shown.text.contains("number 2 of its aggregate has not come"), "{shown:?}");
-        let accept = [&["quarantine", "accept-gap", &id, "--consumer", "billing"][..], &BY].concat();
+        let accept = [&["quarantine", "accept-gap", &id, "--consumer", "billing"][..], &AUDIT].concat();
         done(&db, &[&accept[..], &["--dry-run"]].concat()).await;
         let retried = outbox(&db, &["quarantine", "retry", &id, "--consumer", "billing"]).await;
         assert!(retried.complaint.contains("trying again does not help: number 2"), "{retried:?}");
-        let skipped = outbox(&db, &[&["quarantine", "skip", &id, "--consumer", "billing"][..], &BY].concat()).await;
+        let skipped = outbox(&db, &[&["quarantine", "skip", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
         assert!(skipped.complaint.contains("waits for number 2"), "{skipped:?}");
         let misspelt = outbox(&db, &["quarantine", "show", &id, "--consumer", "biling"]).await;
         assert!(misspelt.complaint.contains("With --consumer: billing"), "{misspelt:?}");

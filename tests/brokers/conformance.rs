@@ -19,7 +19,7 @@ macro_rules! each_case {
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             #[ignore = "requires a broker"]
             async fn $name() {
-                let interrupts = matches!(Case::$case, Case::Outage | Case::Run);
+                let interrupts = matches!(Case::$case, Case::Outage | Case::Batch);
                 let kafka = if interrupts { Kafka::private().await } else { Kafka::start().await };
                 check(&kafka, Case::$case).await.unwrap();
             })*
@@ -66,7 +66,7 @@ each_case! {
     a_large_event_is_rejected_and_others_go_on: TooLarge,
     an_outage_ends_by_itself: Outage,
     a_slow_consumer_gets_everything: SlowConsumer,
-    a_run_ends_at_the_first_failure: Run,
+    a_run_ends_at_the_first_failure: Batch,
 }
 
 /// Takes runs, and has a failure in every seventh event.
@@ -126,7 +126,7 @@ impl Broker for InRuns {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publisher_that_lets_later_events_of_a_run_through_is_caught() {
-    check(&InRuns::new(false), Case::Run).await.unwrap();
-    let caught = check(&InRuns::new(true), Case::Run).await.unwrap_err();
+    check(&InRuns::new(false), Case::Batch).await.unwrap();
+    let caught = check(&InRuns::new(true), Case::Batch).await.unwrap_err();
     assert!(caught.to_string().contains("came after event"), "{caught}");
 }

@@ -1,7 +1,8 @@
 //! Messages that no outbox has published.
 
 use outbox_runtime::{
-    Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT, admin::parked,
+    Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT,
+    admin::repair::{self, Reason, Target},
     testing::conformance::Broker as _,
 };
 
@@ -32,8 +33,8 @@ async fn a_foreign_message_is_quarantined_and_others_go_on(db: TestDb) {
     publisher.publish(&foreign).await.unwrap();
     status.wait_for(|status| status.applied == 1 && status.quarantined == 3).await.unwrap();
     running.abort();
-    let events = parked::list(&db.conn, "ledger", None, 10).await.unwrap();
+    let events = repair::list(&db.conn, Target::Consumer("ledger"), None, 10).await.unwrap();
     assert_eq!(events.len(), 3);
-    assert!(events.iter().all(|event| event.reason == parked::Reason::Quarantined && event.event_type == UNREADABLE_EVENT));
+    assert!(events.iter().all(|event| event.reason == Reason::Quarantined && event.event_type == UNREADABLE_EVENT));
 }
 }

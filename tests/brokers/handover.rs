@@ -26,7 +26,7 @@ async fn a_nats_partition_does_not_wait_for_a_run_that_has_ended() {
     }
     let client = nats.client().await;
     // Longer than this test may take.
-    let source = || NatsSource::new(client.clone(), "ledger").redelivery(Duration::from_mins(5));
+    let source = || NatsSource::new(client.clone(), "ledger").ack_wait(Duration::from_mins(5));
     let gate = Gate::new(|_| true);
     let passes = gate.clone();
     let first =

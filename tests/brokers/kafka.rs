@@ -153,7 +153,7 @@ impl Broker for Kafka {
         self.set_available(true).await
     }
 
-    fn too_large(&self) -> Option<usize> {
+    fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    BoxError, NatsPublisher, NatsSource, RabbitBroker, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource,
+    BoxError, NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource,
     async_nats, lapin,
     redis::{AsyncConnectionConfig, Client, aio::MultiplexedConnection},
     testing::conformance::Broker,
@@ -66,7 +66,7 @@ impl Broker for Nats {
     }
 
     async fn source(&self, group: &str) -> Result<NatsSource, BoxError> {
-        Ok(NatsSource::new(self.client().await, group).redelivery(Duration::from_secs(2)))
+        Ok(NatsSource::new(self.client().await, group).ack_wait(Duration::from_secs(2)))
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
@@ -79,7 +79,7 @@ impl Broker for Nats {
         Ok(())
     }
 
-    fn too_large(&self) -> Option<usize> {
+    fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
     }
 }
@@ -121,7 +121,7 @@ impl Broker for Redis {
     type Source = RedisSource;
 
     async fn publisher(&self) -> Result<RedisPublisher, BoxError> {
-        Ok(RedisPublisher::new(self.client())?.largest(1 << 20))
+        Ok(RedisPublisher::new(self.client())?.max_message_size(1 << 20))
     }
 
     async fn source(&self, group: &str) -> Result<RedisSource, BoxError> {
@@ -138,7 +138,7 @@ impl Broker for Redis {
         Ok(())
     }
 
-    fn too_large(&self) -> Option<usize> {
+    fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
     }
 }
@@ -187,8 +187,8 @@ impl Rabbit {
         format!("amqp://guest:guest@{}", self.address)
     }
 
-    fn broker(&self) -> RabbitBroker {
-        RabbitBroker::at(self.address())
+    fn broker(&self) -> RabbitConnector {
+        RabbitConnector::new(self.address())
     }
 
     pub fn exchange(&self) -> &str {
@@ -214,12 +214,12 @@ impl Broker for Rabbit {
 
     async fn publisher(&self) -> Result<RabbitPublisher, BoxError> {
         let exchange = self.exchange.clone();
-        Ok(RabbitPublisher::new(self.broker()).exchange(move |_| exchange.clone()).largest(1 << 20))
+        Ok(RabbitPublisher::new(self.broker()).exchange(move |_| exchange.clone()).max_message_size(1 << 20))
     }
 
     async fn source(&self, _: &str) -> Result<RabbitSource, BoxError> {
         let source = RabbitSource::new(self.broker(), &self.exchange).exchange(&self.exchange);
-        Ok(if self.is_replicated { source.replicated() } else { source })
+        Ok(if self.is_replicated { source.quorum_queues() } else { source })
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
@@ -238,7 +238,7 @@ impl Broker for Rabbit {
         Ok(())
     }
 
-    fn too_large(&self) -> Option<usize> {
+    fn oversized_payload_bytes(&self) -> Option<usize> {
         Some(1 << 20)
     }
 }

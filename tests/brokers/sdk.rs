@@ -75,7 +75,7 @@ async fn from_http_in_both_modes() {
     let receiver = Receiver::start().await;
     for form in [CloudEvents::default(), CloudEvents::default().structured()] {
         let event = tricky();
-        HttpPublisher::new(receiver.url()).unwrap().form(form).publish(&event).await.unwrap();
+        HttpPublisher::new(receiver.url()).unwrap().format(form).publish(&event).await.unwrap();
         let request = receiver.take();
         check(&event, &read(&json!({ "binding": "http", "headers": request.headers, "body": request.body })));
     }

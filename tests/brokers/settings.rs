@@ -18,7 +18,7 @@ fn a_kafka_producer_that_could_lose_events_is_refused() {
         ("message.timeout.ms", "0"),
     ] {
         let refused = KafkaPublisher::new(kafka(name, value));
-        assert!(matches!(refused, Err(BrokerError::Setting { .. })), "{name}={value}: {refused:?}");
+        assert!(matches!(refused, Err(BrokerError::InvalidSetting { .. })), "{name}={value}: {refused:?}");
     }
     assert!(KafkaPublisher::new(kafka("acks", "all")).is_ok());
     assert!(matches!(KafkaPublisher::new(kafka("no.such.thing", "1")), Err(BrokerError::Client { .. })));
@@ -28,6 +28,9 @@ fn a_kafka_producer_that_could_lose_events_is_refused() {
 async fn a_kafka_consumer_that_would_skip_events_is_refused() {
     for value in ["latest", "error"] {
         let refused = KafkaSource::subscribe(kafka("auto.offset.reset", value), "billing", &["outbox"]);
-        assert!(matches!(refused, Err(BrokerError::Setting { name: "auto.offset.reset", .. })), "{value}: {refused:?}");
+        assert!(
+            matches!(refused, Err(BrokerError::InvalidSetting { name: "auto.offset.reset", .. })),
+            "{value}: {refused:?}"
+        );
     }
 }

@@ -220,7 +220,7 @@ each_database! {
             assert_eq!(delivery.response("count")?, Some(event.amount));
             add(event, delivery, tx).await
         };
-        within(Consumer::builder(db.conn.clone(), "billing").batch(9).calls(call).on(check).run(source)).await.unwrap();
+        within(Consumer::builder(db.conn.clone(), "billing").batch(9).effects(call).on(check).run(source)).await.unwrap();
         assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
     }
 }

@@ -5,7 +5,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use outbox_runtime::{Consumer, Delivery, Missing, OrderPolicy, Tx, admin::parked};
+use outbox_runtime::{
+    Consumer, Delivery, GapAction, OrderPolicy, Tx,
+    admin::repair::{self, RepairFilter, Target},
+};
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
@@ -35,7 +38,7 @@ async fn goes_on_with_what_is_parked(db: TestDb, batch: usize) {
     }
     until(&mut status, |status| status.applied == 3 && status.parked == 2).await;
     works.store(true, Ordering::SeqCst);
-    parked::retry_all(&db.conn, "billing", None).await.unwrap();
+    repair::retry_all(&db.conn, Target::Consumer("billing"), &RepairFilter::default()).await.unwrap();
     let status = until(&mut status, |status| status.applied == 5).await;
     assert_eq!(status.conflicts, 0);
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);
@@ -60,7 +63,7 @@ each_database! {
             Box::pin(async move {
                 let row = "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('billing', 'a', 99, 1)";
                 tx.execute_unprepared(row).await?;
-                Ok(Missing::Awaited)
+                Ok(GapAction::Wait)
             })
         });
         let consumer = Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>);

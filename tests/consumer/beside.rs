@@ -1,6 +1,9 @@
 //! A run beside slow handlers, other writers, and a rebuild that nobody goes on with.
 
-use outbox_runtime::{Consumer, Delivery, Envelope, Tx, admin::parked as repairs};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, Tx,
+    admin::repair::{self, RepairFilter, Target},
+};
 use sea_orm::{ConnectionTrait, TransactionTrait as _};
 use uuid::Uuid;
 
@@ -39,7 +42,8 @@ each_database! {
         let (_second_broker, source) = Broker::new();
         tokio::spawn(second.run(source));
         until(&mut status, |status| status.running).await;
-        assert_eq!(within(repairs::retry_all(&db.conn, "billing", None)).await.unwrap(), 0);
+        let all = RepairFilter::default();
+        assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all)).await.unwrap(), 0);
         gate.open();
         db.until("SELECT count(*) FROM ledger", 1).await;
     }
@@ -67,7 +71,7 @@ async fn two_runs_may_park_one_event_at_once() {
     other.commit().await.unwrap();
     assert_eq!(broker.acknowledged().await, one.context.event_id);
     let status = until(&mut status, |status| status.duplicates == 1).await;
-    assert_eq!(status.refused, 0);
+    assert_eq!(status.write_errors, 0);
 }
 
 /// As a rebuild does, whose process then dies.

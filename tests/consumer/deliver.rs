@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    admin::{parked as repairs, quarantine::By},
+    admin::repair::{self, Audit, Target},
 };
 
 use super::fixture::*;
@@ -79,7 +79,7 @@ each_database! {
         make_ledger(&db.conn).await;
         let (mut broker, source) = Broker::new();
         let consumer = Consumer::builder(db.conn.clone(), "ledger")
-            .gap_alarm(std::time::Duration::from_millis(20))
+            .gap_alert_after(std::time::Duration::from_millis(20))
             .on(add::<1>);
         let mut status = consumer.status();
         let run = tokio::spawn(consumer.run(source));
@@ -141,8 +141,8 @@ each_database! {
             broker.settle(delivery).await;
         }
         assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
-        let by = By { who: "ada", why: "restored" };
-        repairs::skip(&db.conn, "billing", stranger.context.event_id, by).await.unwrap();
+        let audit = Audit { actor: "ada", reason: "restored" };
+        repair::skip(&db.conn, Target::Consumer("billing"), stranger.context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
     }
@@ -152,7 +152,7 @@ each_database! {
     async fn a_gap_behind_a_parked_event_is_told_and_can_be_accepted(db: TestDb) {
         make_ledger(&db.conn).await;
         let alarm = std::time::Duration::from_millis(20);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alarm(alarm).on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(alarm).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -162,8 +162,8 @@ each_database! {
         }
         until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
-        let by = By { who: "ada", why: "lost" };
-        repairs::accept_gap(&db.conn, "billing", late.context.event_id, by).await.unwrap();
+        let audit = Audit { actor: "ada", reason: "lost" };
+        repair::accept_gap(&db.conn, "billing", late.context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 11]);
     }
@@ -181,7 +181,7 @@ each_database! {
         }
         until(&mut status, |status| status.applied == 4 && status.conflicts == 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["6 sequence_conflict 0", "7 behind_parked 0"]);
-        assert_eq!(repairs::list(&db.conn, "billing", None, 9).await.unwrap().len(), 1);
+        assert_eq!(repair::list(&db.conn, Target::Consumer("billing"), None, 9).await.unwrap().len(), 1);
     }
 }
 

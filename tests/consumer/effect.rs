@@ -49,10 +49,7 @@ impl Cut {
 
 /// The key of the step `charge`, as any program can compute it.
 fn key_of(event: &outbox_runtime::Envelope) -> Uuid {
-    let mut hash = Vec::from(event.context.event_id.as_bytes());
-    hash.extend(b"0/charge/billing");
-    let digest = sha1_smol::Sha1::from(hash).digest().bytes();
-    uuid::Builder::from_sha1_bytes(digest[..16].try_into().unwrap()).into_uuid()
+    Uuid::new_v5(&event.context.event_id, b"0/charge/billing")
 }
 
 /// Charges first, and books the receipt then.
@@ -65,7 +62,7 @@ pub fn billing(
     let at_end = cut.clone();
     Consumer::builder(db, "billing")
         .retries(soon())
-        .calls(async move |event: Added, _: Delivery, effects: Effects| {
+        .effects(async move |event: Added, _: Delivery, effects: Effects| {
             let charge = async |key| {
                 cut.pass(Point::Call).await;
                 let receipt = gateway.charge(key, event.amount).await?;
@@ -185,7 +182,7 @@ fn asking(
     source: mpsc::Receiver<Incoming>,
 ) -> impl Future<Output = Result<(), ConsumeError>> + Send {
     Consumer::builder(db, "billing")
-        .calls(async move |event: Added, _: Delivery, effects: Effects| {
+        .effects(async move |event: Added, _: Delivery, effects: Effects| {
             entered.send_modify(|times| *times += 1);
             let find = async |key| gateway.find(key).await;
             let receipt = effects.reconciled("charge", find, async |key| gateway.charge_anew(key, event.amount).await);
@@ -255,7 +252,7 @@ each_database! {
         let client = gateway.client();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let outcomes = Arc::clone(&seen);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).calls(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).effects(
             async move |event: Added, _: Delivery, effects: Effects| {
                 // The first call hangs; the second may take as long as it wants.
                 let is_first = outcomes.lock().unwrap().is_empty();

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
-    ConsumeError, Consumer, Delivery, EffectError, Effects, HandlerError, MAX_RESPONSE, REPLAY_HEADER, Tx,
+    ConsumeError, Consumer, Delivery, EffectError, Effects, HandlerError, MAX_EFFECT_RESPONSE, REPLAY_HEADER, Tx,
 };
 use uuid::Uuid;
 
@@ -25,11 +25,11 @@ each_database! {
         let count = Arc::clone(&calls);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(soon())
-            .calls(async move |event: Added, _: Delivery, effects: Effects| {
+            .effects(async move |event: Added, _: Delivery, effects: Effects| {
                 let call = async |_| {
                     count.lock().unwrap().push(event.amount);
                     // Two quotation marks come on top.
-                    Ok("x".repeat(MAX_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
+                    Ok("x".repeat(MAX_EFFECT_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
                 };
                 effects.idempotent("mail", call).await?;
                 Ok(())
@@ -39,7 +39,7 @@ each_database! {
                 if delivery.attempt() < 3 {
                     return Err("once more".into());
                 }
-                assert_eq!(response.map(|response| response.len()), Some(MAX_RESPONSE - 2));
+                assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
                 Ok(())
             });
         let mut status = consumer.status();
@@ -71,13 +71,13 @@ each_database! {
         let count = Arc::clone(&calls);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(soon())
-            .calls(async move |_: Added, _: Delivery, effects: Effects| {
+            .effects(async move |_: Added, _: Delivery, effects: Effects| {
                 let print = async || {
                     *count.lock().unwrap() += 1;
                     Ok("out of ink".to_owned())
                 };
                 match effects.at_least_once("print", print).await {
-                    Err(EffectError::NotKept { why, .. }) if why.contains("refused") => Ok(()),
+                    Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("refused") => Ok(()),
                     other => Err(format!("{other:?}").into()),
                 }
             });
@@ -106,7 +106,7 @@ async fn a_success_that_is_not_noted_at_once_is_noted_later_and_repeats_nothing(
     let calls = Arc::new(Mutex::new(0));
     let count = Arc::clone(&calls);
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .calls(async move |_: Added, _: Delivery, effects: Effects| {
+        .effects(async move |_: Added, _: Delivery, effects: Effects| {
             let send = async || {
                 *count.lock().unwrap() += 1;
                 Ok("sent".to_owned())
@@ -147,9 +147,9 @@ each_database! {
             let (mut broker, source) = Broker::new();
             let consumer = Consumer::builder(db.conn.clone(), "billing");
             if calls_again {
-                tokio::spawn(consumer.calls_in_replays_too(call).on(tell).run(source));
+                tokio::spawn(consumer.effects_including_replays(call).on(tell).run(source));
             } else {
-                tokio::spawn(consumer.calls(call).on(tell).run(source));
+                tokio::spawn(consumer.effects(call).on(tell).run(source));
             }
             // The first event is charged live. The second comes with a replay alone.
             for sequence in 1..=2 {
@@ -172,7 +172,7 @@ each_database! {
     async fn names_of_steps_differ_and_parts_have_keys_of_their_own(db: TestDb) {
         let keys = Arc::new(Mutex::new(Vec::new()));
         let all = Arc::clone(&keys);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).calls(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).effects(
             async move |event: Added, delivery: Delivery, effects: Effects| {
                 let answered = |key: Uuid| {
                     all.lock().unwrap().push(key);
@@ -236,7 +236,7 @@ async fn calls_without_their_table_end_the_run_at_its_start() {
     db.run("DROP TABLE consumer_effects").await;
     let (_broker, source) = Broker::new();
     let mail = async |_: Added, _: Delivery, _: Effects| Ok::<_, HandlerError>(());
-    let ended = within(Consumer::builder(db.conn.clone(), "mail").calls(mail).run(source)).await;
+    let ended = within(Consumer::builder(db.conn.clone(), "mail").effects(mail).run(source)).await;
     assert!(matches!(ended, Err(ConsumeError::Tables(_))));
     let (broker, source) = Broker::new();
     drop(broker);

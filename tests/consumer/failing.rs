@@ -17,7 +17,11 @@ struct Closed;
 
 impl EventSet for Closed {
     fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
-        if raw.ty == "ledger.closed" { Ok(vec![Self]) } else { Err(DecodeError::UnknownType { ty: raw.ty.clone() }) }
+        if raw.event_type == "ledger.closed" {
+            Ok(vec![Self])
+        } else {
+            Err(DecodeError::UnknownType { event_type: raw.event_type.clone() })
+        }
     }
 }
 
@@ -140,7 +144,7 @@ each_database! {
         make_ledger(&db.conn).await;
         // The old run has ended before it would look again.
         let hour = std::time::Duration::from_hours(1);
-        let old = Consumer::builder(db.conn.clone(), "billing").upgrade_wait(hour).on(add::<1>);
+        let old = Consumer::builder(db.conn.clone(), "billing").upgrade_retry_interval(hour).on(add::<1>);
         let (old_status, (mut broker, source)) = (old.status(), Broker::new());
         let run = tokio::spawn(old.run(source));
         let new = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
@@ -154,7 +158,7 @@ each_database! {
         outbox_runtime::testing::advance_clock(&db.conn, hour).await.expect("it passes");
         db.until("SELECT count(*) FROM ledger", 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!((old_status.borrow().newer, old_status.borrow().failures), (1, 0));
+        assert_eq!((old_status.borrow().parked_for_upgrade, old_status.borrow().failures), (1, 0));
     }
 }
 
@@ -172,7 +176,7 @@ each_database! {
         assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
         assert!(last_errors(&db.conn, "a").await[0].contains("ledger.closed"));
         let counted = *status.borrow();
-        assert_eq!((counted.newer, counted.ignored, counted.failures, counted.quarantined), (1, 1, 0, 0));
+        assert_eq!((counted.parked_for_upgrade, counted.ignored, counted.failures, counted.quarantined), (1, 1, 0, 0));
         drop(broker);
         within(run).await.expect("no panic").expect("closed");
 
@@ -320,7 +324,7 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
         let status = until(&mut status, |status| status.failures == 1).await;
-        assert_eq!((status.parked, status.refused), (1, 0));
+        assert_eq!((status.parked, status.write_errors), (1, 0));
     }
 }
 

@@ -23,16 +23,16 @@ pub struct Added<const NEWEST: u16 = 1> {
 impl<const NEWEST: u16> EventSet for Added<NEWEST> {
     fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
         const TYPE: &str = "ledger.added";
-        match &*raw.ty {
+        match &*raw.event_type {
             "ledger.nothing" => Ok(Vec::new()),
             "ledger.added_twice" => Ok(vec![Self { amount: 1 }, Self { amount: 2 }]),
             TYPE if raw.version > NEWEST => {
-                Err(DecodeError::NewerVersion { ty: TYPE, found: raw.version, known: NEWEST })
+                Err(DecodeError::NewerVersion { event_type: TYPE, found: raw.version, known: NEWEST })
             }
             TYPE => serde_json::from_value(raw.payload["amount"].clone()).map(|amount| vec![Self { amount }]).map_err(
-                |source| DecodeError::Payload { ty: TYPE, version: raw.version, path: "amount".into(), source },
+                |source| DecodeError::Payload { event_type: TYPE, version: raw.version, path: "amount".into(), source },
             ),
-            other => Err(DecodeError::UnknownType { ty: other.to_owned() }),
+            other => Err(DecodeError::UnknownType { event_type: other.to_owned() }),
         }
     }
 }

@@ -22,7 +22,7 @@ each_database! {
             let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
             let status = consumer.status();
             match within(consumer.run(source)).await {
-                Err(ConsumeError::Setting(text)) => {
+                Err(ConsumeError::InvalidConfig(text)) => {
                     assert!(!status.borrow().health().live, "it does not run");
                     text
                 }

@@ -13,9 +13,9 @@ use crate::support::{TestDb, each_database};
 #[test]
 fn consumers_are_declared_once_each() {
     assert_eq!(LocalBus::new(Vec::<String>::new()).err(), Some(LocalBusError::NoConsumers));
-    assert_eq!(LocalBus::new(["a", "b", "a"]).err(), Some(LocalBusError::DeclaredTwice("a".into())));
+    assert_eq!(LocalBus::new(["a", "b", "a"]).err(), Some(LocalBusError::DuplicateConsumer("a".into())));
     let bus = LocalBus::new(["a"]).expect("one");
-    assert_eq!(bus.source("b").err(), Some(LocalBusError::Unknown("b".into())));
+    assert_eq!(bus.source("b").err(), Some(LocalBusError::UnknownConsumer("b".into())));
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ async fn events_that_it_does_not_apply_are_counted_by_their_reason() {
         metrics::CONSUMER_FAILURES,
         metrics::CONSUMER_IGNORED,
         metrics::CONSUMER_LAG_SECONDS,
-        metrics::CONSUMER_NEWER,
+        metrics::CONSUMER_NEWER_VERSION,
         metrics::CONSUMER_QUARANTINED,
     ];
     let expected = of_each.map(|name| (name.to_owned(), vec!["consumer=billing".to_owned()], 1));
@@ -54,10 +54,10 @@ async fn calls_to_others_are_counted_by_how_they_ended() {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .retries(soon())
-        .calls(async |event: Added, _: Delivery, effects: Effects| {
+        .effects(async |event: Added, _: Delivery, effects: Effects| {
             effects.idempotent("charge", async |_| Ok(())).await?;
             effects
-                .idempotent("ship", async |_| if event.amount == 1 { Ok(()) } else { Err(CallError::refused("no")) })
+                .idempotent("ship", async |_| if event.amount == 1 { Ok(()) } else { Err(CallError::rejected("no")) })
                 .await?;
             Ok(())
         })
@@ -69,7 +69,7 @@ async fn calls_to_others_are_counted_by_how_they_ended() {
     broker.settle(&event("a", 2)).await;
     until(&mut status, |status| status.applied == 1 && status.quarantined == 1).await;
     let calls: Vec<_> =
-        counted(&snapshotter).into_iter().filter(|(name, ..)| name == metrics::CONSUMER_CALLS).collect();
+        counted(&snapshotter).into_iter().filter(|(name, ..)| name == metrics::CONSUMER_EFFECTS).collect();
     let labels = |state: &str| vec!["consumer=billing".to_owned(), format!("state={state}")];
     assert_eq!((&calls[0].1, &calls[1].1), (&labels("failed"), &labels("succeeded")));
     // Both charges and one of the parcels; a step that has succeeded is not called again.

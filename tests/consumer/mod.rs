@@ -18,6 +18,7 @@ mod metrics;
 mod order;
 mod outage;
 mod plans;
+mod readiness;
 mod rebuild;
 mod rebuild_broken;
 mod rebuild_live;

@@ -6,11 +6,8 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, Handlers, Missing, OrderPolicy, Tx,
-    admin::{
-        parked as repairs,
-        quarantine::{By, RepairError},
-    },
+    Consumer, Delivery, GapAction, Handlers, OrderPolicy, Tx,
+    admin::repair::{self, Audit, RepairError, Target},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
@@ -36,11 +33,11 @@ each_database! {
         assert_eq!((counted.quarantined, counted.overdue_gaps, counted.applied), (1, 1, 1));
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
         assert_eq!(last_errors(&db.conn, "a").await[0], "number 3 has come, and number 2 is missing");
-        let by = By { who: "ada", why: "lost" };
-        let refused = repairs::skip(&db.conn, "billing", three.context.event_id, by).await;
-        assert!(matches!(refused, Err(RepairError::BehindGap { missing: 2, .. })), "{refused:?}");
+        let audit = Audit { actor: "ada", reason: "lost" };
+        let refused = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
+        assert!(matches!(refused, Err(RepairError::BlockedByGap { missing: 2, .. })), "{refused:?}");
         // Asked for again while the gap is there, it is rejected again.
-        repairs::retry(&db.conn, "billing", three.context.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 2).await;
         drop(broker);
         within(run).await.unwrap().unwrap();
@@ -52,11 +49,11 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 2)).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        repairs::retry(&db.conn, "billing", three.context.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
         // What waited behind it has a gap of its own.
         until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
-        repairs::accept_gap(&db.conn, "billing", six.context.event_id, by).await.unwrap();
+        repair::accept_gap(&db.conn, "billing", six.context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4, 6]);
     }
@@ -75,7 +72,7 @@ each_database! {
                     "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('state', '{id}', -{missing}, 0)"
                 ))
                 .await?;
-                Ok(Missing::MadeUpFor)
+                Ok(GapAction::Apply)
             })
         });
         let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).order(order).on(
@@ -93,7 +90,7 @@ each_database! {
             broker.settle(event).await;
         }
         let counted = until(&mut status, |status| status.applied == 2 && status.duplicates == 1).await;
-        assert_eq!((counted.out_of_turn, counted.failures), (1, 2));
+        assert_eq!((counted.out_of_order, counted.failures), (1, 2));
         assert_eq!(effects(&db.conn, "a").await, [1, -3, 5], "what was written went with the attempts that failed");
         assert_eq!(*gaps.lock().unwrap(), [(1, 5); 3]);
         // A late one is not applied on top of the state that has its effect.
@@ -105,7 +102,7 @@ each_database! {
 each_database! {
     async fn code_that_waits_is_asked_again_at_the_alarm_and_may_give_up(db: TestDb) {
         make_ledger(&db.conn).await;
-        let answers = Arc::new(Mutex::new(vec![Missing::Lost, Missing::Awaited]));
+        let answers = Arc::new(Mutex::new(vec![GapAction::Quarantine, GapAction::Wait]));
         let order = || {
             let answers = Arc::clone(&answers);
             OrderPolicy::reconcile(move |gap, _| {
@@ -115,7 +112,7 @@ each_database! {
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(soon())
-            .gap_alarm(Duration::from_millis(20))
+            .gap_alert_after(Duration::from_millis(20))
             .order(order())
             .on(add::<1>);
         let mut status = consumer.status();
@@ -138,7 +135,7 @@ each_database! {
         let order = OrderPolicy::reconcile(|_, tx| {
             Box::pin(async move {
                 drop(tx.execute_unprepared("INSERT INTO no_such_table VALUES (1)").await);
-                Ok(Missing::MadeUpFor)
+                Ok(GapAction::Apply)
             })
         });
         let consumer = ledger(db.conn.clone(), order);
@@ -154,7 +151,7 @@ each_database! {
             ended = run => panic!("{ended:?}"),
             counted = told => counted,
         };
-        assert_eq!((counted.applied, counted.refused), (1, 0));
+        assert_eq!((counted.applied, counted.write_errors), (1, 0));
         assert!(last_errors(&db.conn, "a").await[0].contains("a statement failed inside the transaction"));
     }
 }
@@ -189,7 +186,7 @@ each_database! {
         }
         let counted = until(&mut status, |status| status.applied == 6 && status.quarantined == 1).await;
         assert_eq!((counted.duplicates, counted.conflicts, counted.failures), (2, 0, 5));
-        assert!((5..=6).contains(&counted.out_of_turn), "{counted:?}");
+        assert!((5..=6).contains(&counted.out_of_order), "{counted:?}");
         assert_eq!(parked(&db.conn, "a").await, ["8 quarantined 3"]);
         assert_eq!(mark(&db.conn, "a").await, Some(9));
         drop(broker);
@@ -214,7 +211,7 @@ each_database! {
         let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
         for (name, order) in [
             ("ignoring", OrderPolicy::Ignore),
-            ("reconciling", OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(Missing::Awaited) }))),
+            ("reconciling", OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Wait) }))),
         ] {
             let mut brokers = Vec::new();
             for turn in 0..2 {

@@ -166,7 +166,7 @@ async fn a_call_after_a_long_outage_has_its_whole_time() {
     let called = tokio::sync::watch::Sender::new(0);
     let calls = called.clone();
     let consumer = Consumer::builder(db.connect().await, "billing")
-        .calls(async move |_: Added, _: Delivery, effects: Effects| {
+        .effects(async move |_: Added, _: Delivery, effects: Effects| {
             let call = async || {
                 calls.send_modify(|calls| *calls += 1);
                 tokio::task::spawn(async {}).await?;

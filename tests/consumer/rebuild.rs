@@ -7,7 +7,7 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    admin::{parked as repairs, quarantine},
+    admin::repair::{self, Audit, RepairError, Target},
     replay::{OnBadEvent, Replay, Selection},
 };
 use sea_orm::{ConnectOptions, Database};
@@ -206,7 +206,7 @@ each_database! {
             broker.settle(event).await;
         }
         until(&mut status, |status| status.quarantined == 2).await;
-        let third = repairs::list(&db.conn, "billing", None, 9).await.unwrap();
+        let third = repair::list(&db.conn, Target::Consumer("billing"), None, 9).await.unwrap();
         let of_first = third.iter().find(|event| event.aggregate_id == ids[0].to_string()).unwrap();
         is_mended.store(true, Ordering::SeqCst);
         within(rebuild!(db.conn, refuse).run()).await.unwrap();
@@ -215,9 +215,9 @@ each_database! {
             let expected: Vec<String> = ["replay 1", "replay 2", "live 3", "live 4"].map(String::from).into();
             assert_eq!(booked(&db, *id).await, expected);
         }
-        let by = quarantine::By { who: "ada", why: "twice" };
-        let gone = repairs::skip(&db.conn, "billing", of_first.event_id, by).await.unwrap_err();
-        assert!(matches!(gone, quarantine::RepairError::NotParked { .. }), "{gone:?}");
+        let audit = Audit { actor: "ada", reason: "twice" };
+        let gone = repair::skip(&db.conn, Target::Consumer("billing"), of_first.event_id, audit).await.unwrap_err();
+        assert!(matches!(gone, RepairError::NotParked { .. }), "{gone:?}");
     }
 }
 

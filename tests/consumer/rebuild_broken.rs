@@ -7,7 +7,7 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    admin::{parked as repairs, quarantine},
+    admin::repair::{self, Audit, RepairError, Target},
     replay::{Gaps, Replay, ReplayError, Selection},
 };
 use sea_orm::ConnectionTrait as _;
@@ -63,15 +63,15 @@ each_database! {
         broker.settle(&live[11]).await;
         let last = &live[11].context;
         assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
-        let by = quarantine::By { who: "ada", why: "twice" };
-        let refused = repairs::skip(&db.conn, "billing", last.event_id, by).await.unwrap_err();
-        assert!(matches!(refused, quarantine::RepairError::BeingRebuilt { .. }), "{refused:?}");
+        let audit = Audit { actor: "ada", reason: "twice" };
+        let refused = repair::skip(&db.conn, Target::Consumer("billing"), last.event_id, audit).await.unwrap_err();
+        assert!(matches!(refused, RepairError::BeingRebuilt { .. }), "{refused:?}");
         // Others are told who has the consumer.
         for refused in [
             Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run().await,
             Replay::redeliver(db.conn.clone(), Selection::all(), billing!(db)).run().await,
         ] {
-            assert!(matches!(&refused, Err(ReplayError::BeingRebuilt(other)) if *other == id), "{refused:?}");
+            assert!(matches!(&refused, Err(ReplayError::RebuildInProgress(other)) if *other == id), "{refused:?}");
         }
         let outcome = within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), reset).run()).await.unwrap();
         assert_eq!((outcome.sent, resets.load(Ordering::SeqCst)), (12, 1));
@@ -101,11 +101,11 @@ each_database! {
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(held.clone());
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
-        let (id, stopper) = (replay.id(), replay.stopper());
+        let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
         if db.kind == Kind::MariaDb {
-            stopper.stop();
+            stop_handle.stop();
             gate.open();
             assert!(within(running).await.unwrap().unwrap().was_stopped);
         } else {
@@ -114,7 +114,7 @@ each_database! {
             gate.open();
             if db.kind == Kind::Postgres {
                 let refused = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run().await;
-                assert!(matches!(refused, Err(ReplayError::Running(_))), "{refused:?}");
+                assert!(matches!(refused, Err(ReplayError::AlreadyRunning(_))), "{refused:?}");
             }
             end_leases(&db).await;
         }
@@ -163,7 +163,7 @@ each_database! {
         let former = replay.id();
         within(replay.run()).await.unwrap_err();
         let instead = |selection| {
-            Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).instead_of(former).run()
+            Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).replaces(former).run()
         };
         let narrow = within(instead(Selection::of("order"))).await;
         assert!(matches!(narrow, Err(ReplayError::NotCovered { .. })), "{narrow:?}");
@@ -174,7 +174,7 @@ each_database! {
             assert_eq!(booked(&db, *id).await, all("replay", 1..=4));
         }
         let over = Replay::resume_rebuild(db.conn.clone(), former, billing!(db), unbook).run().await;
-        assert!(matches!(over, Err(ReplayError::Done(_))), "{over:?}");
+        assert!(matches!(over, Err(ReplayError::AlreadyCompleted(_))), "{over:?}");
     }
 }
 
@@ -185,7 +185,7 @@ each_database! {
         let former = replay.id();
         within(replay.run()).await.unwrap_err();
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0])).await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).instead_of(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
         let refused = within(second.run()).await;
         assert!(matches!(refused, Err(ReplayError::HistoryGap { .. })), "{refused:?}");
         let resumed = Replay::resume_rebuild(db.conn.clone(), former, billing!(db), unbook).gaps(Gaps::Accept);
@@ -214,7 +214,7 @@ each_database! {
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
         end_leases(&db).await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).instead_of(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
         let second = tokio::spawn(second.run());
         db.until(&format!("SELECT count(*) FROM outbox_replays WHERE replay_id = '{former}' AND state = 'done'"), 1).await;
         gate.open();
@@ -239,7 +239,7 @@ each_database! {
         ];
         for (selection, name) in partial {
             let refused = Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).run().await;
-            assert!(matches!(&refused, Err(ReplayError::Partial(condition)) if *condition == name), "{refused:?}");
+            assert!(matches!(&refused, Err(ReplayError::PartialRebuild(condition)) if *condition == name), "{refused:?}");
         }
         let consumer = billing!(db);
         let (mut broker, source) = Broker::new();
@@ -276,7 +276,7 @@ each_database! {
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let id = replay.id();
         let gap = within(replay.run()).await;
-        let Err(ReplayError::HistoryGap { aggregate_id, wanted: 3, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
+        let Err(ReplayError::HistoryGap { aggregate_id, expected: 3, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
         assert_eq!(*aggregate_id, hole.to_string());
         let replay = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).gaps(Gaps::Accept);
         within(replay.run()).await.unwrap();
@@ -295,7 +295,7 @@ each_database! {
         raise(&db.conn, ids[0], 3).await;
         raise(&db.conn, ids[0], 4).await;
         let more = publish(&db).await;
-        let consumer = billing!(db).gap_alarm(std::time::Duration::from_millis(50));
+        let consumer = billing!(db).gap_alert_after(std::time::Duration::from_millis(50));
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -329,8 +329,8 @@ each_database! {
         // As before: the log's is applied, and what follows waits until somebody has looked at the other.
         assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=2));
         until(&mut status, |status| status.conflicts == 2).await;
-        let by = quarantine::By { who: "ada", why: "restored" };
-        repairs::skip(&db.conn, "billing", twin.context.event_id, by).await.unwrap();
+        let audit = Audit { actor: "ada", reason: "restored" };
+        repair::skip(&db.conn, Target::Consumer("billing"), twin.context.event_id, audit).await.unwrap();
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
     }

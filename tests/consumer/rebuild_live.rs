@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    admin::{parked as repairs, quarantine},
+    admin::repair::{self, Audit, Target},
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
@@ -122,7 +122,7 @@ each_database! {
         broker.settle(&live[2]).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 behind_parked 0"]);
         // Nor does another in its place forget what the consumer had before the first.
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).instead_of(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
         within(second.run()).await.unwrap();
         assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=4));
     }
@@ -150,7 +150,7 @@ each_database! {
         within(replay.run()).await.unwrap_err();
         let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).instead_of(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
         within(second.run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "replay 3", "live 4"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
@@ -172,12 +172,13 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        let by = quarantine::By { who: "ada", why: "twice" };
+        let audit = Audit { actor: "ada", reason: "twice" };
         until(&mut status, |status| status.quarantined == 1).await;
-        repairs::skip(&db.conn, "billing", live[1].context.event_id, by).await.unwrap();
+        repair::skip(&db.conn, Target::Consumer("billing"), live[1].context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.quarantined == 2).await;
         let mended = serde_json::json!({ "by_cents": 70 });
-        repairs::replace_json(&db.conn, "billing", live[2].context.event_id, mended, by).await.unwrap();
+        let target = Target::Consumer("billing");
+        repair::replace_json(&db.conn, target, live[2].context.event_id, mended, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
 
         within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();

@@ -26,7 +26,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let of_the_replay = consumer.status();
         let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
-        assert_eq!((outcome.sent, outcome.passed.len(), outcome.was_stopped), (20, 0, false));
+        assert_eq!((outcome.sent, outcome.stale_events.len(), outcome.was_stopped), (20, 0, false));
         // What was parked behind the gap is applied by the run.
         until(&mut status, |status| status.applied == 16).await;
         for id in &ids {
@@ -51,7 +51,7 @@ each_database! {
         db.run("DELETE FROM processed_events").await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
-        let passed: Vec<i64> = outcome.passed.iter().map(|event| event.aggregate_sequence).collect();
+        let passed: Vec<i64> = outcome.stale_events.iter().map(|event| event.aggregate_sequence).collect();
         assert_eq!((outcome.sent, passed), (4, vec![1, 2, 3, 4]));
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [""; 0]);
         assert_eq!(booked(&db, ids[0]).await, all("live", 1..=4));
@@ -85,9 +85,9 @@ each_database! {
             Replay::resume_redelivery(db.conn.clone(), id, consumer)
         };
         let other = resume(2, "shipping").run().await.unwrap_err();
-        assert!(matches!(&other, ReplayError::OtherTarget { .. }), "{other:?}");
+        assert!(matches!(&other, ReplayError::TargetMismatch { .. }), "{other:?}");
         let outcome = within(resume(2, "billing").on_rejected(OnBadEvent::Continue).run()).await.unwrap();
-        assert_eq!((outcome.rejected, outcome.named.len()), (2, 2));
+        assert_eq!((outcome.rejected, outcome.bad_events.len()), (2, 2));
         for id in &ids {
             assert_eq!(booked(&db, *id).await, all("live", 1..=1));
             let waiting = parked(&db.conn, &id.to_string()).await;
@@ -114,7 +114,7 @@ each_database! {
         within(redeliver(end(), "billing").run()).await.unwrap();
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 gap 0", "4 behind_parked 0"]);
         let outcome = within(redeliver(Selection::all(), "billing").run()).await.unwrap();
-        assert!(outcome.passed.is_empty());
+        assert!(outcome.stale_events.is_empty());
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let mut status = consumer.status();
         let (_broker, source) = Broker::new();

@@ -25,7 +25,7 @@ each_database! {
         zero.payload["note\0"] = "\0".into();
         broker.settle(&zero).await;
         let status = until(&mut status, |status| status.applied == 1).await;
-        assert_eq!((status.parked, status.failures, status.refused), (1, 2, 0));
+        assert_eq!((status.parked, status.failures, status.write_errors), (1, 2, 0));
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
@@ -97,7 +97,7 @@ each_database! {
         for sequence in 1..=10 {
             broker.settle(&event("a", sequence)).await;
         }
-        until(&mut status, |status| status.refused >= 40).await;
+        until(&mut status, |status| status.write_errors >= 40).await;
         assert!(broker.heard_all());
         assert_eq!(effects(&db.conn, "a").await, (1..=10).collect::<Vec<_>>());
 
@@ -129,7 +129,7 @@ async fn a_u0000_in_an_aggregates_id_stops_nobody_else() {
         broker.deliver(&event(&format!("{nth}\0"), 1)).await;
     }
     broker.settle(&event("b", 1)).await;
-    until(&mut status, |status| status.refused >= 20).await;
+    until(&mut status, |status| status.write_errors >= 20).await;
     assert!(broker.heard_all());
     assert_eq!(effects(&db.conn, "b").await, [1]);
     // They do not keep the run from its end.
@@ -155,7 +155,7 @@ async fn an_event_that_is_too_large_to_be_parked_stops_nobody_else() {
     let mut large = event("a", 1);
     large.payload["note"] = "x".repeat(usize::try_from(packet).unwrap()).into();
     broker.deliver(&large).await;
-    until(&mut status, |status| status.refused >= 1).await;
+    until(&mut status, |status| status.write_errors >= 1).await;
     broker.settle(&event("b", 1)).await;
     assert_eq!((effects(&db.conn, "b").await, parked(&db.conn, "a").await.len()), (vec![1], 0));
 }
@@ -165,7 +165,7 @@ struct Breaking(tokio::sync::mpsc::Receiver<Incoming>);
 
 impl Source for Breaking {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        self.0.next().await?.map(Some).ok_or_else(|| SourceError::broken("the partition is corrupt"))
+        self.0.next().await?.map(Some).ok_or_else(|| SourceError::fatal("the partition is corrupt"))
     }
 }
 
@@ -181,7 +181,7 @@ async fn a_broken_source_ends_the_run_although_an_event_is_refused() {
         let (broker, source) = Broker::new();
         let run = tokio::spawn(consumer.run(Breaking(source)));
         broker.deliver(&event("\0", 1)).await;
-        until(&mut status, |status| status.refused >= 1).await;
+        until(&mut status, |status| status.write_errors >= 1).await;
         drop(broker);
         let ended = within(run).await.expect("no panic");
         assert!(matches!(ended, Err(ConsumeError::Source(_))), "{ended:?}");

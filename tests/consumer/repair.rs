@@ -7,10 +7,7 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, DomainEvent, EventSet, RetryPolicy, Tx,
-    admin::{
-        parked::{self as repairs, Reason},
-        quarantine::{By, RepairError},
-    },
+    admin::repair::{self, Audit, Reason, RepairError, RepairFilter, Target},
 };
 use schemars::JsonSchema;
 use sea_orm::DatabaseConnection;
@@ -35,7 +32,8 @@ enum LedgerEvent {
     Added(LedgerAdded),
 }
 
-const BY: By<'static> = By { who: "ada", why: "it was entered twice" };
+const BILLING: Target<'static> = Target::Consumer("billing");
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "it was entered twice" };
 
 /// An event that the handler refuses is quarantined, and one waits behind it; then the handler accepts what is positive.
 struct Stage {
@@ -82,22 +80,22 @@ async fn noted(db: &TestDb, kind: &str) -> i64 {
 each_database! {
     async fn a_quarantined_event_is_listed_and_retried(db: TestDb) {
         let Stage { first, second, is_mended, mut status, broker: _broker } = quarantined(&db.conn).await;
-        let listed = repairs::list(&db.conn, "billing", None, 10).await.unwrap();
+        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
         assert_eq!((event.event_id, &event.reason, event.attempts), (first, &Reason::Quarantined, 1));
         assert_eq!((event.event_type.as_str(), &event.payload), ("ledger.added", &json!({ "amount": 1 })));
         assert_eq!(event.error.as_deref(), Some("no good"));
-        assert!(repairs::list(&db.conn, "billing", Some(first), 10).await.unwrap().is_empty());
-        assert!(repairs::list(&db.conn, "shipping", None, 10).await.unwrap().is_empty());
+        assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
+        assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
         // One that waits behind another is not repaired by itself.
-        let refused = repairs::retry(&db.conn, "billing", second).await;
+        let refused = repair::retry(&db.conn, BILLING, second).await;
         assert!(matches!(refused, Err(RepairError::NotParked { .. })), "{refused:?}");
 
         is_mended.store(true, Ordering::SeqCst);
-        repairs::retry(&db.conn, "billing", first).await.unwrap();
+        repair::retry(&db.conn, BILLING, first).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        let refused = repairs::retry(&db.conn, "billing", first).await;
+        let refused = repair::retry(&db.conn, BILLING, first).await;
         assert!(matches!(refused, Err(RepairError::NotParked { .. })), "{refused:?}");
     }
 }
@@ -106,9 +104,14 @@ each_database! {
     async fn all_quarantined_events_are_retried_with_one_call(db: TestDb) {
         let Stage { is_mended, mut status, broker: _broker, .. } = quarantined(&db.conn).await;
         is_mended.store(true, Ordering::SeqCst);
-        assert_eq!(repairs::retry_all(&db.conn, "billing", Some("order")).await.unwrap(), 0);
-        assert_eq!(repairs::retry_all(&db.conn, "shipping", None).await.unwrap(), 0);
-        assert_eq!(repairs::retry_all(&db.conn, "billing", Some("ledger")).await.unwrap(), 1);
+        let by_event_type = RepairFilter { event_type: Some("ledger.added"), ..RepairFilter::default() };
+        let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type).await;
+        assert!(matches!(rejected, Err(RepairError::UnsupportedFilter)), "{rejected:?}");
+        let of_type = |name| RepairFilter { aggregate_type: Some(name), ..RepairFilter::default() };
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order")).await.unwrap(), 0);
+        let all = RepairFilter::default();
+        assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all).await.unwrap(), 0);
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger")).await.unwrap(), 1);
         until(&mut status, |status| status.applied == 2).await;
     }
 }
@@ -116,14 +119,15 @@ each_database! {
 each_database! {
     async fn a_replacement_is_applied_with_the_same_id_and_the_original_is_kept(db: TestDb) {
         let Stage { first, mut status, mut broker, .. } = quarantined(&db.conn).await;
-        let refused = repairs::replace_json(&db.conn, "billing", first, json!({ "amount": "x" }), BY).await;
-        assert!(matches!(refused, Err(RepairError::Unreadable(_))), "{refused:?}");
-        let refused = repairs::replace(&db.conn, "billing", first, &LedgerAdded { amount: 7 }, By { why: " ", ..BY }).await;
-        assert!(matches!(refused, Err(RepairError::NoReason)), "{refused:?}");
+        let refused = repair::replace_json(&db.conn, BILLING, first, json!({ "amount": "x" }), AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::Undecodable(_))), "{refused:?}");
+        let blank = Audit { reason: " ", ..AUDIT };
+        let refused = repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, blank).await;
+        assert!(matches!(refused, Err(RepairError::InvalidAudit)), "{refused:?}");
         assert_eq!(db.rows("consumer_repairs").await, 0);
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
-        repairs::replace(&db.conn, "billing", first, &LedgerAdded { amount: 7 }, BY).await.unwrap();
+        repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 1").await, 7);
         assert_eq!(noted(&db, "replace").await, 1);
@@ -140,7 +144,7 @@ each_database! {
 each_database! {
     async fn a_skipped_event_never_reaches_the_handler_and_its_followers_go_on(db: TestDb) {
         let Stage { first, mut status, broker: _broker, .. } = quarantined(&db.conn).await;
-        repairs::skip(&db.conn, "billing", first, BY).await.unwrap();
+        repair::skip(&db.conn, BILLING, first, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(effects(&db.conn, "a").await, [2]);
         assert_eq!(mark(&db.conn, "a").await, Some(2));
@@ -152,20 +156,20 @@ each_database! {
 each_database! {
     async fn a_gap_that_will_never_be_filled_can_be_accepted(db: TestDb) {
         let Stage { first, is_mended, mut status, mut broker, .. } = quarantined(&db.conn).await;
-        let refused = repairs::accept_gap(&db.conn, "billing", first, BY).await;
+        let refused = repair::accept_gap(&db.conn, "billing", first, AUDIT).await;
         assert!(matches!(refused, Err(RepairError::NoGap(_))), "{refused:?}");
         is_mended.store(true, Ordering::SeqCst);
-        repairs::retry(&db.conn, "billing", first).await.unwrap();
+        repair::retry(&db.conn, BILLING, first).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
 
         let late = event("a", 5);
         broker.settle(&late).await;
         broker.settle(&event("a", 6)).await;
         // A marker would wait for the third as it does.
-        let refused = repairs::skip(&db.conn, "billing", late.context.event_id, BY).await;
-        assert!(matches!(refused, Err(RepairError::BehindGap { missing: 3, .. })), "{refused:?}");
+        let refused = repair::skip(&db.conn, BILLING, late.context.event_id, AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::BlockedByGap { missing: 3, .. })), "{refused:?}");
         assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
-        repairs::accept_gap(&db.conn, "billing", late.context.event_id, BY).await.unwrap();
+        repair::accept_gap(&db.conn, "billing", late.context.event_id, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
         assert_eq!(noted(&db, "accept_gap").await, 1);
@@ -175,11 +179,11 @@ each_database! {
         broker.settle(&missing).await;
         assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
         let id = missing.context.event_id;
-        let refused = repairs::replace(&db.conn, "billing", id, &LedgerAdded { amount: 7 }, BY).await;
-        assert!(matches!(refused, Err(RepairError::Passed(_))), "{refused:?}");
-        let refused = repairs::retry(&db.conn, "billing", id).await;
-        assert!(matches!(refused, Err(RepairError::Passed(_))), "{refused:?}");
-        repairs::skip(&db.conn, "billing", id, BY).await.unwrap();
+        let refused = repair::replace(&db.conn, BILLING, id, &LedgerAdded { amount: 7 }, AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::SequenceConflict(_))), "{refused:?}");
+        let refused = repair::retry(&db.conn, BILLING, id).await;
+        assert!(matches!(refused, Err(RepairError::SequenceConflict(_))), "{refused:?}");
+        repair::skip(&db.conn, BILLING, id, AUDIT).await.unwrap();
         assert!(parked(&db.conn, "a").await.is_empty());
         broker.settle(&missing).await;
         assert!(parked(&db.conn, "a").await.is_empty());
@@ -191,22 +195,22 @@ each_database! {
     async fn a_damaged_row_and_an_unknown_type_can_be_skipped(db: TestDb) {
         let Stage { first, mut status, mut broker, .. } = quarantined(&db.conn).await;
         db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
-        let refused = repairs::replace(&db.conn, "billing", first, &LedgerAdded { amount: 7 }, BY).await;
-        assert!(matches!(refused, Err(RepairError::Damaged(_))), "{refused:?}");
-        let listed = repairs::list(&db.conn, "billing", None, 10).await.unwrap();
+        let refused = repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::Corrupt(_))), "{refused:?}");
+        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         assert_eq!(listed[0].event_type, "");
-        repairs::skip(&db.conn, "billing", first, BY).await.unwrap();
+        repair::skip(&db.conn, BILLING, first, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
 
         broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
         broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 3)).await;
         broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 5)).await;
-        let listed = repairs::list(&db.conn, "billing", None, 10).await.unwrap();
+        let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
-        let refused = repairs::replace_json(&db.conn, "billing", event.event_id, json!({}), BY).await;
-        assert!(matches!(refused, Err(RepairError::Unlinked(_))), "{refused:?}");
-        let refused = repairs::replace(&db.conn, "billing", event.event_id, &LedgerAdded { amount: 7 }, BY).await;
-        assert!(matches!(refused, Err(RepairError::OtherType { .. })), "{refused:?}");
+        let refused = repair::replace_json(&db.conn, BILLING, event.event_id, json!({}), AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::UnknownType(_))), "{refused:?}");
+        let refused = repair::replace(&db.conn, BILLING, event.event_id, &LedgerAdded { amount: 7 }, AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::TypeMismatch { .. })), "{refused:?}");
     }
 }
 
@@ -222,10 +226,10 @@ each_database! {
             broker.settle(delivery).await;
         }
         // The ninth is in hand: it must not be passed over.
-        let refused = repairs::accept_gap(&db.conn, "billing", ten.context.event_id, BY).await;
+        let refused = repair::accept_gap(&db.conn, "billing", ten.context.event_id, AUDIT).await;
         assert!(matches!(refused, Err(RepairError::NotParked { .. })), "{refused:?}");
         assert_eq!((mark(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
-        repairs::accept_gap(&db.conn, "billing", nine.context.event_id, BY).await.unwrap();
+        repair::accept_gap(&db.conn, "billing", nine.context.event_id, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 3).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 9, 10]);
     }
@@ -247,16 +251,16 @@ each_database! {
             }
             assert_eq!(parked(&db.conn, &aggregate).await.len(), 3);
             let [gone, stays] = if skips_first { [&first, &second] } else { [&second, &first] };
-            repairs::skip(&db.conn, "billing", gone.context.event_id, BY).await.unwrap();
+            repair::skip(&db.conn, BILLING, gone.context.event_id, AUDIT).await.unwrap();
             // A copy of it does not bring it back.
             broker.settle(gone).await;
             assert_eq!(parked(&db.conn, &aggregate).await.len(), 2);
             assert_eq!(effects(&db.conn, &aggregate).await, [4]);
             let stays = stays.context.event_id;
             if skips_first {
-                repairs::retry(&db.conn, "billing", stays).await.unwrap();
+                repair::retry(&db.conn, BILLING, stays).await.unwrap();
             } else {
-                repairs::replace(&db.conn, "billing", stays, &LedgerAdded { amount: 5 }, BY).await.unwrap();
+                repair::replace(&db.conn, BILLING, stays, &LedgerAdded { amount: 5 }, AUDIT).await.unwrap();
             }
             until(&mut status, |status| status.applied == 3 * nth).await;
             assert_eq!(effects(&db.conn, &aggregate).await, [4, 5, 6]);
@@ -284,5 +288,5 @@ async fn any_number_is_let_go_at_once() {
         crate::support::mysql_series(MANY.try_into().unwrap())
     ))
     .await;
-    assert_eq!(repairs::retry_all(&narrow, "billing", None).await.unwrap(), MANY);
+    assert_eq!(repair::retry_all(&narrow, BILLING, &RepairFilter::default()).await.unwrap(), MANY);
 }

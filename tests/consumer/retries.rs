@@ -94,7 +94,7 @@ each_database! {
         let at_call = gate.clone();
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(soon())
-            .calls(async move |event: Added, delivery: Delivery, effects: Effects| {
+            .effects(async move |event: Added, delivery: Delivery, effects: Effects| {
                 let amount = event.amount;
                 effects.idempotent(&format!("charge-{amount}"), async |_| Ok(amount)).await?;
                 at_call.pass(&delivery).await;

@@ -206,7 +206,7 @@ struct Broken(u32);
 impl Source for Broken {
     async fn next(&mut self) -> Result<Option<outbox_runtime::Incoming>, SourceError> {
         self.0 += 1;
-        if self.0 < 3 { Err(SourceError::unavailable("for now")) } else { Err(SourceError::broken("for good")) }
+        if self.0 < 3 { Err(SourceError::unavailable("for now")) } else { Err(SourceError::fatal("for good")) }
     }
 }
 
@@ -214,7 +214,7 @@ each_database! {
     async fn a_source_that_is_away_is_asked_again_and_one_that_is_broken_ends_the_run(db: TestDb) {
         let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(Broken(0)));
         let ended = within(run).await.expect("no panic");
-        assert!(matches!(ended, Err(ConsumeError::Source(SourceError::Broken { .. }))));
+        assert!(matches!(ended, Err(ConsumeError::Source(SourceError::Fatal { .. }))));
     }
 }
 

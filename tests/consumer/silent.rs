@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Missing, OrderPolicy, Tx,
+    Consumer, Delivery, GapAction, HandlerError, OrderPolicy, Tx,
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
@@ -56,7 +56,7 @@ async fn so_is_a_look_for_what_is_missing() {
         let watched = Arc::clone(&watched);
         Box::pin(async move {
             until_ended(&watched, tx).await?;
-            Ok(Missing::MadeUpFor)
+            Ok(GapAction::Apply)
         })
     });
     let consumer = Consumer::builder(db.connect().await, "billing").retries(soon()).order(order).on(add::<1>);
@@ -119,6 +119,6 @@ async fn a_transaction_that_was_ended_is_a_failed_attempt() {
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 1)).await;
     let status = until(&mut status, |status| status.applied == 1).await;
-    assert_eq!((status.failures, status.parked, status.refused), (1, 1, 0));
+    assert_eq!((status.failures, status.parked, status.write_errors), (1, 1, 0));
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }

@@ -8,10 +8,10 @@ use super::{case::Case, report, seed, stack::Place, trouble::Trouble, wanted};
 
 /// A mistake, and the case that catches it.
 const MISTAKES: [(&str, Place, Trouble); 6] = [
-    ("MarkBeforePublish", Place::PostgresNats, Trouble::Broker),
+    ("CompleteBeforePublish", Place::PostgresNats, Trouble::Broker),
     ("NoFence", Place::MariaRedis, Trouble::Frozen),
     ("NoPolling", Place::PostgresNats, Trouble::Point(FaultPoint::AfterCommit)),
-    ("InboxApart", Place::PostgresNats, Trouble::Point(FaultPoint::AfterInbox)),
+    ("SeparateInboxCommit", Place::PostgresNats, Trouble::Point(FaultPoint::AfterInbox)),
     ("OrderByTime", Place::PostgresNats, Trouble::Clocks),
     ("CleanupByAge", Place::PostgresRabbit, Trouble::Broker),
 ];

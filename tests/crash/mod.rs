@@ -27,7 +27,7 @@ const FIXED_CASES: [Case; 8] = [
     Case { place: Place::SqliteLocal, trouble: Trouble::Point(FaultPoint::BeforeCommit), batching: false },
     Case { place: Place::PostgresNats, trouble: Trouble::Point(FaultPoint::AfterCommit), batching: false },
     Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::AfterInbox), batching: true },
-    Case { place: Place::PostgresKafka, trouble: Trouble::Point(FaultPoint::AfterEffect), batching: true },
+    Case { place: Place::PostgresKafka, trouble: Trouble::Point(FaultPoint::AfterApply), batching: true },
     Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::DuringMigration), batching: false },
 ];
 

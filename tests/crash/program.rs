@@ -8,7 +8,7 @@ use outbox_runtime::{
     replay::{Replay, Selection},
     testing::{
         conformance::Broker as _,
-        fault::{Armed, Breakage, Fault, arm, break_promise},
+        fault::{Fault, FaultGuard, Mutation, arm, enable_mutation},
     },
     transact,
 };
@@ -44,14 +44,14 @@ fn program() {
     let Some(role) = setting("ROLE") else { return };
     let _faults = setting("FAULTS").map(faults);
     if let Some(broken) = setting("BROKEN") {
-        break_promise(breakage(&broken));
+        enable_mutation(mutation(&broken));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(run(&role));
 }
 
 /// `point@nth`, and kills there.
-fn faults(text: String) -> Vec<Armed> {
+fn faults(text: String) -> Vec<FaultGuard> {
     let one = |text: &str| {
         let (point, nth) = text.split_once('@').unwrap();
         arm(point.parse().unwrap(), Fault::Kill, nth.parse().unwrap())
@@ -59,16 +59,16 @@ fn faults(text: String) -> Vec<Armed> {
     text.split(',').map(one).collect()
 }
 
-pub fn breakage(name: &str) -> Breakage {
+pub fn mutation(name: &str) -> Mutation {
     let all = [
-        Breakage::MarkBeforePublish,
-        Breakage::NoFence,
-        Breakage::NoPolling,
-        Breakage::InboxApart,
-        Breakage::OrderByTime,
-        Breakage::CleanupByAge,
+        Mutation::CompleteBeforePublish,
+        Mutation::NoFence,
+        Mutation::NoPolling,
+        Mutation::SeparateInboxCommit,
+        Mutation::OrderByTime,
+        Mutation::CleanupByAge,
     ];
-    all.into_iter().find(|breakage| format!("{breakage:?}") == name).unwrap()
+    all.into_iter().find(|mutation| format!("{mutation:?}") == name).unwrap()
 }
 
 async fn connect(url: String) -> DatabaseConnection {
@@ -222,7 +222,7 @@ impl Publisher for Moody {
 }
 
 async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
-    let is_well = setting("BROKEN").is_some_and(|broken| breakage(&broken) == Breakage::NoPolling);
+    let is_well = setting("BROKEN").is_some_and(|broken| mutation(&broken) == Mutation::NoPolling);
     let publisher = std::sync::Arc::new(Moody { publisher, is_well, seen: Mutex::default() });
     let held = Duration::from_millis(number("HELD").unwrap_or(50));
     let relay = loop {

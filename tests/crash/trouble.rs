@@ -32,9 +32,9 @@ impl Trouble {
 
     /// Returns whether this fault interrupts consumers or redelivers events to them.
     pub fn affects_consumers(self) -> bool {
-        use FaultPoint::{AfterAcknowledgement, AfterEffect, AfterInbox, DuringReplay};
+        use FaultPoint::{AfterAcknowledgement, AfterApply, AfterInbox, DuringReplay};
         match self {
-            Self::Point(point) => matches!(point, AfterAcknowledgement | DuringReplay | AfterInbox | AfterEffect),
+            Self::Point(point) => matches!(point, AfterAcknowledgement | DuringReplay | AfterInbox | AfterApply),
             Self::Clocks => false,
             Self::Kills | Self::Frozen | Self::Database | Self::Broker | Self::Network => true,
         }
@@ -95,7 +95,7 @@ impl Role {
             FaultPoint::DuringReplay => Self::Replayer,
             _ if place == Place::SqliteLocal => Self::All,
             FaultPoint::BeforeCommit | FaultPoint::AfterCommit => Self::Writer,
-            FaultPoint::AfterInbox | FaultPoint::AfterEffect => Self::Consumer,
+            FaultPoint::AfterInbox | FaultPoint::AfterApply => Self::Consumer,
             _ => Self::Relay,
         }
     }

@@ -43,7 +43,7 @@ each_database! {
         relay.stop().await.unwrap();
         let after = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
-        assert!(hour(after.oldest) && after.oldest_free.is_none(), "{after:?}");
+        assert!(hour(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
         // What is scheduled is not late before its time.
         db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
         assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
@@ -51,7 +51,7 @@ each_database! {
         let past = db.either("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
         db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
         db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
-        assert!(admin::backlog(&db.conn).await.unwrap().oldest_free.is_some());
+        assert!(admin::backlog(&db.conn).await.unwrap().oldest_ready.is_some());
     }
 }
 

@@ -29,7 +29,7 @@ fn billing(
     let (deliveries, source) = mpsc::channel(1);
     deliveries.try_send(Incoming::new(event, async || Ok(()))).unwrap();
     Consumer::builder(db, "billing")
-        .calls(async move |_: Order, _: Delivery, effects: Effects| {
+        .effects(async move |_: Order, _: Delivery, effects: Effects| {
             effects.idempotent("charge", async |key| gateway.charge(key, 7).await).await?;
             Ok(())
         })

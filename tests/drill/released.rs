@@ -8,7 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, admin::quarantine, lane_of};
+use outbox_runtime::{
+    Envelope, PublishError,
+    admin::repair::{self, Target},
+    lane_of,
+};
 
 use super::{Filling, assert_once_and_in_order, fill, scale, tell, until};
 use crate::{
@@ -67,8 +71,8 @@ each_database! {
         });
         is_bad.store(false, Ordering::SeqCst);
         let started = Instant::now();
-        let head = quarantine::list(&db.conn, None, 10).await.unwrap()[0].event_id;
-        quarantine::retry(&db.conn, head).await.unwrap();
+        let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        repair::retry(&db.conn, Target::Outbox, head).await.unwrap();
         publisher.recorder.wait_for(usize::try_from(followers).unwrap()).await;
         let elapsed = started.elapsed();
         goes_on.store(false, Ordering::SeqCst);
@@ -109,8 +113,8 @@ async fn a_read_that_has_seen_a_hold_strands_nothing_when_it_ends_after_the_rele
     tally.save(&db.conn).await.unwrap();
     // It has seen the new event behind the hold, or nothing; the next one sees it.
     tap.wait_for_kept(1).await;
-    let head = quarantine::list(&db.conn, None, 10).await.unwrap()[0].event_id;
-    quarantine::retry(&db.conn, head).await.unwrap();
+    let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+    repair::retry(&db.conn, Target::Outbox, head).await.unwrap();
     until(&db, Duration::from_secs(10), "SELECT count(*) FROM outbox_holds", |holds| holds == 0).await;
     assert_eq!(publisher.recorder.sequences("1"), [1], "only the head is sent without a read");
     tally.raise(1);

@@ -287,7 +287,7 @@ async fn applied(db: &TestDb, running: &mut [Running; 2]) {
     loop {
         for status in [&mut *one, &mut *other] {
             let status = *status.borrow_and_update();
-            assert_eq!((status.quarantined, status.conflicts, status.refused), (0, 0, 0), "{status:?}");
+            assert_eq!((status.quarantined, status.conflicts, status.write_errors), (0, 0, 0), "{status:?}");
         }
         // Of an effect that is not seen here its consumer tells after this look.
         if db.rows("effects").await >= 2 * db.rows("outbox_events").await && db.rows("consumer_parked").await == 0 {

@@ -12,7 +12,10 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, Envelope, LocalBus, PublishError, Publisher, SKIPPED_EVENT, Tx, TxPolicy,
-    admin::{Cleanup, quarantine, quarantine::By},
+    admin::{
+        Cleanup,
+        repair::{self, Audit, Target},
+    },
     replay::{Gaps, Replay, Selection},
     transact,
 };
@@ -35,7 +38,7 @@ use crate::{
 };
 
 const PATIENCE: Duration = Duration::from_secs(30);
-const BY: By<'_> = By { who: "ada", why: "it is known" };
+const AUDIT: Audit<'_> = Audit { actor: "ada", reason: "it is known" };
 
 /// A broker with moods.
 #[derive(Clone)]
@@ -113,15 +116,20 @@ impl Machine {
                 relay.stop().await.unwrap();
                 self.broker.is_down.store(false, Ordering::SeqCst);
             }
-            Step::Retry { order } => quarantine::retry(&self.db.conn, self.held(order).await).await.unwrap(),
+            Step::Retry { order } => {
+                repair::retry(&self.db.conn, Target::Outbox, self.held(order).await).await.unwrap();
+            }
             Step::Replace { order } => {
                 // An order is placed by its first event, and raised by all others.
                 let is_first = reference.orders[order].published == 0;
                 let payload =
                     if is_first { json!({ "total_cents": REPLACED }) } else { json!({ "by_cents": REPLACED }) };
-                quarantine::replace_json(&self.db.conn, self.held(order).await, payload, BY).await.unwrap();
+                let event_id = self.held(order).await;
+                repair::replace_json(&self.db.conn, Target::Outbox, event_id, payload, AUDIT).await.unwrap();
             }
-            Step::Skip { order } => quarantine::skip(&self.db.conn, self.held(order).await, BY).await.unwrap(),
+            Step::Skip { order } => {
+                repair::skip(&self.db.conn, Target::Outbox, self.held(order).await, AUDIT).await.unwrap();
+            }
             Step::Cleanup => drop(Cleanup::older_than(Duration::ZERO).run(&self.db.conn).await.unwrap()),
             Step::Replay => {
                 let replay = Replay::to_publisher(self.db.conn.clone(), Selection::all(), self.broker.bus.clone());
@@ -131,7 +139,7 @@ impl Machine {
     }
 
     async fn held(&self, order: usize) -> Uuid {
-        let held = quarantine::list(&self.db.conn, None, 100).await.unwrap();
+        let held = repair::list(&self.db.conn, Target::Outbox, None, 100).await.unwrap();
         held.into_iter().find(|event| event.aggregate_id == id(order).to_string()).unwrap().event_id
     }
 

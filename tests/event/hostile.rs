@@ -106,6 +106,6 @@ proptest! {
         payload in json(),
     ) {
         let read = (event.check)(&RawEvent::new(event.event_type, version, payload));
-        prop_assert!(version <= event.newest || read.is_err());
+        prop_assert!(version <= event.latest_version || read.is_err());
     }
 }

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
     DecodeError, Envelope, EventDescriptor, RawEvent,
-    admin::{
-        parked,
-        quarantine::{By, RepairError},
-    },
+    admin::repair::{self, Audit, RepairError, Target},
     prelude::*,
     redacted,
 };
@@ -179,18 +176,18 @@ async fn a_handler_sees_it_and_no_log_line_and_no_error_in_a_table_does() {
     event.payload = json!({ "documentNumber": 987_654, "sort": 1, "country": "IN" });
     broker.settle(&event).await;
     until(&mut status, |status| status.quarantined == 1).await;
-    let found = parked::list(&db.conn, "border", None, 9).await.unwrap();
+    let found = repair::list(&db.conn, Target::Consumer("border"), None, 9).await.unwrap();
     let written = fs::read_to_string(lines.path()).unwrap();
     assert!(written.contains("ERROR") && written.contains("documentNumber"), "{written}");
     assert_discreet(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?}"), written]);
 
     // What was copied from a screen is not written back.
-    let by = By { who: "ada", why: "it was no text" };
+    let audit = Audit { actor: "ada", reason: "it was no text" };
     let id = event.context.event_id;
     let mut mended = redacted("passport.shown", 3, &event.payload);
-    let refused = parked::replace_json(&db.conn, "border", id, mended.clone(), by).await;
+    let refused = repair::replace_json(&db.conn, Target::Consumer("border"), id, mended.clone(), audit).await;
     assert!(matches!(&refused, Err(RepairError::Redacted(name)) if name == "documentNumber"), "{refused:?}");
     mended = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
-    parked::replace_json(&db.conn, "border", id, mended, by).await.unwrap();
+    repair::replace_json(&db.conn, Target::Consumer("border"), id, mended, audit).await.unwrap();
     assert_eq!(within(heard.recv()).await.unwrap(), "s3cr3t too");
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use outbox_runtime::{
     Envelope, PublishError,
     admin::{
-        Publication::{NotYet, Published, Unknown},
-        published, quarantine,
+        Publication::{Pending, Published, Unknown},
+        repair::{self, Audit, Target},
+        wait_for_publication,
     },
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
@@ -34,15 +35,15 @@ each_database! {
         let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
         let event_id = placed(&db).await;
         publisher.wait_for_arrivals(1).await;
-        assert_eq!(published(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), NotYet);
+        assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
 
         let waiting = tokio::spawn({
             let db = db.conn.clone();
-            async move { published(&db, event_id, Duration::MAX).await }
+            async move { wait_for_publication(&db, event_id, Duration::MAX).await }
         });
         publisher.let_through(1);
         assert_eq!(waiting.await.unwrap().unwrap(), Published);
-        assert_eq!(published(&db.conn, event_id, Duration::ZERO).await.unwrap(), Published);
+        assert_eq!(wait_for_publication(&db.conn, event_id, Duration::ZERO).await.unwrap(), Published);
         relay.stop().await.unwrap();
     }
 }
@@ -51,12 +52,12 @@ each_database! {
     async fn without_a_relay_it_is_not_yet_and_never_failed(db: TestDb) {
         fixtures::create_tables(&db).await;
         let event_id = placed(&db).await;
-        assert_eq!(published(&db.conn, event_id, Duration::ZERO).await.unwrap(), NotYet);
-        assert_eq!(published(&db.conn, event_id, Duration::from_millis(100)).await.unwrap(), NotYet);
+        assert_eq!(wait_for_publication(&db.conn, event_id, Duration::ZERO).await.unwrap(), Pending);
+        assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(100)).await.unwrap(), Pending);
         // A relay of another program says nothing to this one.
         let waiting = tokio::spawn({
             let db = db.conn.clone();
-            async move { published(&db, event_id, LONG).await }
+            async move { wait_for_publication(&db, event_id, LONG).await }
         });
         db.conn.execute_unprepared("DELETE FROM outbox_pending").await.unwrap();
         assert_eq!(waiting.await.unwrap().unwrap(), Published);
@@ -66,11 +67,11 @@ each_database! {
 each_database! {
     async fn what_was_never_committed_is_unknown(db: TestDb) {
         fixtures::create_tables(&db).await;
-        assert_eq!(published(&db.conn, Uuid::now_v7(), LONG).await.unwrap(), Unknown);
+        assert_eq!(wait_for_publication(&db.conn, Uuid::now_v7(), LONG).await.unwrap(), Unknown);
         let tx = db.conn.begin().await.unwrap();
         let event_id = Order::place(1).save(&tx).await.unwrap().events[0].event_id;
         tx.rollback().await.unwrap();
-        assert_eq!(published(&db.conn, event_id, LONG).await.unwrap(), Unknown);
+        assert_eq!(wait_for_publication(&db.conn, event_id, LONG).await.unwrap(), Unknown);
     }
 }
 
@@ -89,10 +90,10 @@ each_database! {
             .unwrap();
         let event_id = placed(&db).await;
         assert_eq!(seen.recv().await, Some(event_id));
-        assert_eq!(published(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), NotYet);
-        let by = quarantine::By { who: "test", why: "too large" };
-        quarantine::skip(&db.conn, event_id, by).await.unwrap();
-        assert_eq!(published(&db.conn, event_id, LONG).await.unwrap(), Published);
+        assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
+        let audit = Audit { actor: "test", reason: "too large" };
+        repair::skip(&db.conn, Target::Outbox, event_id, audit).await.unwrap();
+        assert_eq!(wait_for_publication(&db.conn, event_id, LONG).await.unwrap(), Published);
         relay.stop().await.unwrap();
     }
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use outbox_runtime::{
     PublishError, RetryPolicy,
-    admin::quarantine::{self, By},
+    admin::repair::{self, Audit, Target},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
 
@@ -156,13 +156,13 @@ async fn a_repair_that_is_frozen_is_ended_by_the_server() {
     let relay = quick(&db.conn, publisher).start().await.unwrap();
     relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
     relay.stop().await.unwrap();
-    let event_id = quarantine::list(&db.conn, None, 1).await.unwrap()[0].event_id;
+    let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
     let (tap, pool) = Wiretap::on(&db).await;
     tap.block(Some("INSERT INTO outbox_repairs"));
-    let by = By { who: "ada", why: "not wanted" };
-    let frozen = tokio::spawn(async move { quarantine::skip(&pool, event_id, by).await });
+    let audit = Audit { actor: "ada", reason: "not wanted" };
+    let frozen = tokio::spawn(async move { repair::skip(&pool, Target::Outbox, event_id, audit).await });
     tap.wait_until(|statements| statements.iter().any(|sql| sql.contains("INSERT INTO outbox_repairs"))).await;
-    let skipped = tokio::time::timeout(PATIENCE, quarantine::skip(&db.conn, event_id, by)).await;
+    let skipped = tokio::time::timeout(PATIENCE, repair::skip(&db.conn, Target::Outbox, event_id, audit)).await;
     skipped.expect("the hold is locked for ever").unwrap();
     frozen.abort();
 }

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT, admin::quarantine};
+use outbox_runtime::{
+    Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT,
+    admin::repair::{self, Target},
+};
 use tokio::sync::{mpsc, watch};
 
 use super::{orders, patient, pending, quick};
@@ -80,7 +83,7 @@ each_database! {
         .unwrap();
         publisher.recorder.wait_for(37).await;
         is_bad.store(false, Ordering::SeqCst);
-        quarantine::retry(&db.conn, alarm.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, alarm.event_id).await.unwrap();
         publisher.recorder.wait_for(42).await;
         assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
         status.wait_for(|status| status.published == 42).await.unwrap();
@@ -188,7 +191,7 @@ each_database! {
         let publisher = refusing(&id.to_string(), &is_bad, true);
         let relay = patient(&db.conn, publisher.clone()).batch(200).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let head = quarantine::list(&db.conn, None, 10).await.unwrap().remove(0);
+        let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap().remove(0);
         let (conn, stop) = (db.conn.clone(), watch::Sender::new(false));
         let stopped = stop.subscribe();
         let emitting = tokio::spawn(async move {
@@ -207,7 +210,7 @@ each_database! {
             emitted
         });
         is_bad.store(false, Ordering::SeqCst);
-        quarantine::retry(&db.conn, head.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, head.event_id).await.unwrap();
         publisher.recorder.wait_for(1_500).await;
         stop.send_replace(true);
         let total = 1_500 + emitting.await.unwrap();

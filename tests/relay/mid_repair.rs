@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy,
-    admin::quarantine::{self, By, RepairError},
+    admin::repair::{self, Audit, RepairError, Target},
     testing::fault::{Fault, FaultPoint, arm},
 };
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::{
     support::{TestDb, each_database, publisher::Recorder},
 };
 
-const BY: By<'static> = By { who: "ada", why: "the amount was wrong" };
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
 
 type Answer = Result<(), PublishError>;
 
@@ -81,9 +81,9 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         answer.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         publisher.is_asked(2).await;
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         answer.send(Ok(())).unwrap();
         publisher.recorder.wait_for(4).await;
         let raised = |by: i64| json!({ "by_cents": by });
@@ -100,9 +100,9 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         answer.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         publisher.is_asked(2).await;
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         answer.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
@@ -120,7 +120,7 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).retries(retries).start().await.unwrap();
         answer.send(Err(PublishError::rejected_retryable("later"))).unwrap();
         publisher.is_asked(2).await;
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         answer.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
@@ -136,11 +136,11 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         answer.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         publisher.is_asked(2).await;
         answer.send(Err(PublishError::unavailable("down"))).unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         // It may be on its way again, more than once.
         drop(answer);
         publisher.recorder.wait_for(3).await;
@@ -183,13 +183,13 @@ each_database! {
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         relay.stop().await.unwrap();
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
-        let replaced = quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await;
+        let replaced = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await;
         assert!(matches!(replaced, Err(RepairError::NotHeld(_))), "{replaced:?}");
-        let skipped = quarantine::skip(&db.conn, event_id, BY).await;
+        let skipped = repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await;
         assert!(matches!(skipped, Err(RepairError::NotHeld(_))), "{skipped:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
         // What waits behind it can be let go all the same.
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         publisher.recorder.wait_for(2).await;
         relay.stop().await.unwrap();
@@ -208,7 +208,7 @@ each_database! {
         let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
         answers.send(Err(PublishError::rejected("no"))).unwrap();
         lost.reached().await;
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         tokio::time::timeout(Duration::from_secs(30), publisher.is_asked(2)).await.expect("it is tried again");
         answers.send(Ok(())).unwrap();
         publisher.recorder.wait_for(3).await;

@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{CleanupConfig, Envelope, PublishError, Retention, RetryPolicy, admin::quarantine};
+use outbox_runtime::{
+    CleanupConfig, Envelope, PublishError, Retention, RetryPolicy,
+    admin::repair::{self, Audit, Target},
+};
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -81,12 +84,12 @@ each_database! {
         }
         let second = left_open(&db, ids[2]).await;
         is_bad.store(false, Ordering::SeqCst);
-        let by = quarantine::By { who: "ada", why: "not wanted" };
+        let audit = Audit { actor: "ada", reason: "not wanted" };
         for (aggregate, event) in events {
             if aggregate == ids[3].to_string() {
-                soon("skip", quarantine::skip(&db.conn, event, by)).await.unwrap();
+                soon("skip", repair::skip(&db.conn, Target::Outbox, event, audit)).await.unwrap();
             } else {
-                soon("retry", quarantine::retry(&db.conn, event)).await.unwrap();
+                soon("retry", repair::retry(&db.conn, Target::Outbox, event)).await.unwrap();
             }
         }
         soon("release", recorder.wait_for(24)).await;

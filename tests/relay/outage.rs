@@ -9,7 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, Publisher, Router, admin::quarantine::Which, save_all};
+use outbox_runtime::{
+    Envelope, PublishError, Publisher, Router,
+    admin::repair::{self, RepairFilter, Target},
+    save_all,
+};
 
 use tokio::sync::Barrier;
 use uuid::Uuid;
@@ -163,7 +167,7 @@ each_database! {
         assert_eq!(db.rows("outbox_holds").await, 4);
         is_down.store(false, Ordering::SeqCst);
         publisher.recorder.wait_for(56 * 2).await;
-        outbox_runtime::admin::quarantine::retry_all(&db.conn, &Which::default()).await.unwrap();
+        repair::retry_all(&db.conn, Target::Outbox, &RepairFilter::default()).await.unwrap();
         publisher.recorder.wait_for(120).await;
         for id in ids {
             assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2]);

@@ -240,7 +240,7 @@ each_database! {
         let bad = orders(&db, 1, 2).await[0].to_string();
         let judge = move |event: &Envelope| {
             let is_bad = event.context.aggregate_id == bad;
-            if is_bad { Err(PublishError::rejected_retryable("quota").after(Duration::MAX)) } else { Ok(()) }
+            if is_bad { Err(PublishError::rejected_retryable("quota").retry_after(Duration::MAX)) } else { Ok(()) }
         };
         let publisher = Failing { recorder: Recorder::new(), judge };
         let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();

@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Envelope, PublishError, Retention,
-    admin::quarantine::{self, By, RepairError, Which},
+    admin::repair::{self, Audit, RepairError, RepairFilter, Target},
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-const BY: By<'static> = By { who: "ada", why: "the amount was wrong" };
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
 
 /// Refuses raises by 13 cents.
 fn superstitious() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {
@@ -39,26 +39,27 @@ each_database! {
         let publisher = superstitious();
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let held = quarantine::list(&db.conn, None, 10).await.unwrap();
+        let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         let [event] = &*held else { panic!("{held:?}") };
         assert_eq!((event.event_type.as_str(), event.aggregate_sequence, event.attempts), ("order.raised", 14, 1));
         assert_eq!(event.payload, json!({ "by_cents": 13 }));
         assert!(event.error.as_deref().unwrap().contains("unlucky"));
 
         let event_id = event.event_id;
-        let other = quarantine::replace(&db.conn, event_id, &OrderPlaced { total_cents: 1 }, BY).await;
-        assert!(matches!(other, Err(RepairError::OtherType { .. })), "{other:?}");
-        let unreadable = quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": "x" }), BY).await;
-        assert!(matches!(unreadable, Err(RepairError::Unreadable(_))), "{unreadable:?}");
-        let nobody = quarantine::skip(&db.conn, event_id, By { who: "", why: "x" }).await;
-        assert!(matches!(nobody, Err(RepairError::NoReason)), "{nobody:?}");
-        let unknown = quarantine::retry(&db.conn, Uuid::now_v7()).await;
+        let other = repair::replace(&db.conn, Target::Outbox, event_id, &OrderPlaced { total_cents: 1 }, AUDIT).await;
+        assert!(matches!(other, Err(RepairError::TypeMismatch { .. })), "{other:?}");
+        let invalid = json!({ "by_cents": "x" });
+        let unreadable = repair::replace_json(&db.conn, Target::Outbox, event_id, invalid, AUDIT).await;
+        assert!(matches!(unreadable, Err(RepairError::Undecodable(_))), "{unreadable:?}");
+        let nobody = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
+        assert!(matches!(nobody, Err(RepairError::InvalidAudit)), "{nobody:?}");
+        let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7()).await;
         assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
-        let still = quarantine::list(&db.conn, None, 10).await.unwrap();
+        let still = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         assert_eq!(still, held, "a refused repair changes nothing");
         assert_eq!(db.rows("outbox_repairs").await, 0);
 
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         publisher.recorder.wait_for(20).await;
         let log = publisher.recorder.log();
         assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
@@ -78,15 +79,16 @@ each_database! {
         let publisher = superstitious();
         let relay = quick(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let event_id = quarantine::list(&db.conn, None, 10).await.unwrap()[0].event_id;
-        quarantine::replace(&db.conn, event_id, &OrderRaised { by_cents: 13 }, BY).await.unwrap();
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 13 }, AUDIT).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
-        quarantine::skip(&db.conn, event_id, By { who: "bob", why: "twice unlucky" }).await.unwrap();
+        let second_audit = Audit { actor: "bob", reason: "twice unlucky" };
+        repair::skip(&db.conn, Target::Outbox, event_id, second_audit).await.unwrap();
         publisher.recorder.wait_for(16).await;
         db.until("SELECT count(*) FROM outbox_events", 0).await;
         relay.stop().await.unwrap();
         assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
-        for (who, kind, why) in [("ada", "replace", BY.why), ("bob", "skip", "twice unlucky")] {
+        for (who, kind, why) in [("ada", "replace", AUDIT.why), ("bob", "skip", "twice unlucky")] {
             let noted = format!(
                 "SELECT count(*) FROM outbox_audit WHERE actor = '{who}' AND kind = '{kind}' AND reason = '{why}' \
                    AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
@@ -105,12 +107,12 @@ each_database! {
         let publisher = superstitious();
         let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let event_id = quarantine::list(&db.conn, None, 10).await.unwrap()[0].event_id;
-        let unlinked = quarantine::replace_json(&db.conn, event_id, json!({}), BY).await;
-        assert!(matches!(unlinked, Err(RepairError::Unlinked(_))), "{unlinked:?}");
-        let typed = quarantine::replace(&db.conn, event_id, &OrderRaised { by_cents: 1 }, BY).await;
-        assert!(matches!(typed, Err(RepairError::OtherType { .. })), "{typed:?}");
-        quarantine::skip(&db.conn, event_id, BY).await.unwrap();
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let unlinked = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({}), AUDIT).await;
+        assert!(matches!(unlinked, Err(RepairError::UnknownType(_))), "{unlinked:?}");
+        let typed = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        assert!(matches!(typed, Err(RepairError::TypeMismatch { .. })), "{typed:?}");
+        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
         assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
@@ -127,10 +129,10 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
-        let event_id = quarantine::list(&db.conn, None, 10).await.unwrap()[0].event_id;
-        let replaced = quarantine::replace(&db.conn, event_id, &OrderRaised { by_cents: 1 }, BY).await;
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let replaced = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
         assert!(matches!(replaced, Err(RepairError::NotInLog(_))), "{replaced:?}");
-        quarantine::skip(&db.conn, event_id, BY).await.unwrap();
+        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
         let marker = publisher.recorder.log().remove(13);
@@ -149,14 +151,14 @@ each_database! {
         let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 40).await.unwrap();
         relay.stop().await.unwrap();
-        assert_eq!(quarantine::list(&db.conn, None, 100).await.unwrap().len(), 40);
-        let page = quarantine::list(&db.conn, None, 15).await.unwrap();
-        let next = quarantine::list(&db.conn, page.last().map(|event| event.event_id), 100).await.unwrap();
+        assert_eq!(repair::list(&db.conn, Target::Outbox, None, 100).await.unwrap().len(), 40);
+        let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
+        let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
         assert_eq!((page.len(), next.len()), (15, 25));
-        let none = Which { event_type: Some("order.placed"), ..Which::default() };
-        assert_eq!(quarantine::retry_all(&db.conn, &none).await.unwrap(), 0);
-        let all = Which { event_type: Some("order.raised"), aggregate_type: Some("order") };
-        assert_eq!(quarantine::retry_all(&db.conn, &all).await.unwrap(), 40);
+        let none = RepairFilter { event_type: Some("order.placed"), ..RepairFilter::default() };
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none).await.unwrap(), 0);
+        let all = RepairFilter { event_type: Some("order.raised"), aggregate_type: Some("order") };
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all).await.unwrap(), 40);
         // The broker takes everything now.
         let healed = publisher.recorder.clone();
         let relay = patient(&db.conn, healed.clone()).start().await.unwrap();
@@ -181,14 +183,14 @@ each_database! {
             relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
             relays.push(relay);
         }
-        let before = quarantine::list(&there.conn, None, 10).await.unwrap();
-        let event_id = quarantine::list(&here.conn, None, 10).await.unwrap()[0].event_id;
-        let refused = quarantine::replace(&there.conn, event_id, &OrderRaised { by_cents: 1 }, BY).await;
+        let before = repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap();
+        let event_id = repair::list(&here.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let refused = repair::replace(&there.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
         assert!(matches!(refused, Err(RepairError::NotHeld(_))), "{refused:?}");
-        quarantine::replace(&here.conn, event_id, &OrderRaised { by_cents: 1 }, BY).await.unwrap();
+        repair::replace(&here.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
-        assert_eq!(quarantine::list(&there.conn, None, 10).await.unwrap(), before);
+        assert_eq!(repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap(), before);
         assert_eq!((there.rows("outbox_repairs").await, elsewhere.recorder.ids().len()), (0, 13));
         for relay in relays {
             relay.stop().await.unwrap();

@@ -10,7 +10,10 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
-    admin::{Cleanup, quarantine},
+    admin::{
+        Cleanup,
+        repair::{self, Audit, Target},
+    },
     replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
     transact,
 };
@@ -77,7 +80,7 @@ each_database! {
             assert_eq!(first, event);
         }
         let done = Replay::resume(db.conn.clone(), replay_id, again).run().await;
-        assert!(matches!(done, Err(ReplayError::Done(_))), "{done:?}");
+        assert!(matches!(done, Err(ReplayError::AlreadyCompleted(_))), "{done:?}");
     }
 }
 
@@ -110,15 +113,15 @@ each_database! {
         publish_all(&db).await;
         let gated = Gated::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone()).lease(LONG);
-        let (id, stopper) = (replay.id(), replay.stopper());
+        let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         // In the second page.
         gated.let_through(255);
         tokio::time::timeout(LONG, gated.wait_for_arrivals(256)).await.unwrap();
         let taken = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
-        assert!(matches!(taken, Err(ReplayError::Running(_))), "{taken:?}");
+        assert!(matches!(taken, Err(ReplayError::AlreadyRunning(_))), "{taken:?}");
         if db.kind == crate::support::Kind::MariaDb {
-            stopper.stop();
+            stop_handle.stop();
             gated.let_through(1);
             assert!(running.await.unwrap().unwrap().was_stopped);
         } else {
@@ -221,8 +224,8 @@ each_database! {
         assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
         assert_eq!(outcome.sent, 3);
         // Once it is replaced, the replacement is what a replay sends.
-        let by = quarantine::By { who: "ada", why: "unlucky" };
-        quarantine::replace(&db.conn, held, &OrderRaised { by_cents: 12 }, by).await.unwrap();
+        let audit = Audit { actor: "ada", reason: "unlucky" };
+        repair::replace(&db.conn, Target::Outbox, held, &OrderRaised { by_cents: 12 }, audit).await.unwrap();
         let whole = Recorder::new();
         let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), whole.clone()).run().await.unwrap();
         relay.stop().await.unwrap();
@@ -257,7 +260,7 @@ each_database! {
         let outcome = tokio::time::timeout(LONG, running).await.unwrap().unwrap().unwrap();
         assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
         // After a repair it is about to be published, however old the hold is.
-        quarantine::retry(&db.conn, Uuid::parse_str(&db.log().await[0].event_id).unwrap()).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap()).await.unwrap();
         let (said, mut passes) = tokio::sync::watch::channel(0);
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new())
             .on_progress(move |at| { said.send_replace(at.pass); });
@@ -296,7 +299,7 @@ each_database! {
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1])).await;
         let again = Recorder::new();
         let gap = Replay::to_publisher(db.conn.clone(), Selection::of("order"), again.clone()).run().await;
-        let Err(ReplayError::HistoryGap { aggregate_id, wanted: 1, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
+        let Err(ReplayError::HistoryGap { aggregate_id, expected: 1, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
         assert_eq!(*aggregate_id, ids[1].to_string());
         assert!(gap.unwrap_err().to_string().contains("history gap"));
         assert_eq!(again.log().len(), 0);
@@ -328,8 +331,8 @@ each_database! {
         assert!([&*named, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)), "{text}");
         let replay = Replay::resume(db.conn.clone(), id, again.clone()).on_undecodable(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.undecodable, outcome.named.len()), (10_000, 1, 1));
-        assert_eq!(outcome.named[0].event_id, event.event_id);
+        assert_eq!((outcome.sent, outcome.undecodable, outcome.bad_events.len()), (10_000, 1, 1));
+        assert_eq!(outcome.bad_events[0].event_id, event.event_id);
         assert_in_order(&again, &ids, 100);
     }
 }
@@ -354,7 +357,7 @@ each_database! {
         assert_eq!(publisher.recorder.log().len(), 2);
         let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
-        assert_eq!((outcome.sent, outcome.rejected, outcome.named.len()), (4, 2, 2));
+        assert_eq!((outcome.sent, outcome.rejected, outcome.bad_events.len()), (4, 2, 2));
     }
 }
 

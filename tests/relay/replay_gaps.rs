@@ -45,7 +45,7 @@ async fn stopped_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, Recor
 async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, wanted: i64, found: Option<i64>) -> Recorder {
     let rest = Recorder::new();
     let gap = Replay::resume(db.conn.clone(), replay, rest.clone()).run().await;
-    let Err(ReplayError::HistoryGap { aggregate_id, wanted: missing, found: next, .. }) = &gap else {
+    let Err(ReplayError::HistoryGap { aggregate_id, expected: missing, found: next, .. }) = &gap else {
         panic!("{gap:?}")
     };
     assert_eq!((aggregate_id.as_str(), *missing, *next), (&*aggregate.to_string(), wanted, found));
@@ -143,10 +143,10 @@ each_database! {
         let recorder = Recorder::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone())
             .on_progress(move |at| { said.send_replace(at.pass); });
-        let (id, stopper) = (replay.id(), replay.stopper());
+        let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
-        stopper.stop();
+        stop_handle.stop();
         assert!(running.await.unwrap().unwrap().was_stopped);
         db.run("DELETE FROM outbox_pending").await;
         delete(&db, ids[2], "= 5").await;

@@ -50,9 +50,9 @@ each_database! {
         assert_eq!(replay().run().await.unwrap().sent, 6);
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0])).await;
         let gap = replay().run().await;
-        assert!(matches!(&gap, Err(ReplayError::HistoryGap { wanted: 1, found: Some(2), .. })), "{gap:?}");
+        assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
         // So is one that is looked for from the former name.
         let gap = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
-        assert!(matches!(&gap, Err(ReplayError::HistoryGap { wanted: 1, found: Some(2), .. })), "{gap:?}");
+        assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
     }
 }

@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, admin::quarantine, save_all, testing::advance_clock};
+use outbox_runtime::{
+    Envelope, PublishError,
+    admin::repair::{self, Target},
+    save_all,
+    testing::advance_clock,
+};
 
 use super::{orders, patient, pending};
 use crate::{
@@ -86,7 +91,7 @@ each_database! {
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
         advance_clock(&db.conn, hour).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let held = quarantine::list(&db.conn, None, 1).await.unwrap();
+        let held = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap();
         assert_eq!(held[0].since.timestamp_millis(), (at - hour).timestamp_millis());
         relay.stop().await.unwrap();
     }

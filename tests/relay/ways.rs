@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PublishError, Router, SKIPPED_EVENT,
-    admin::quarantine::{self, By},
+    admin::repair::{self, Audit, Target},
     save_all,
 };
 use serde_json::json;
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-const BY: By<'static> = By { who: "ada", why: "not wanted" };
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "not wanted" };
 
 async fn soon<F: Future>(what: &str, future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(25), future).await.unwrap_or_else(|_| panic!("{what}: not within 25 s"))
@@ -42,8 +42,8 @@ each_database! {
         let router = Router::new(others.clone()).when(|event| event.event_type == "order.raised", raises.clone());
         let relay = patient(&db.conn, router).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        let event_id = quarantine::list(&db.conn, None, 1).await.unwrap()[0].event_id;
-        quarantine::skip(&db.conn, event_id, BY).await.unwrap();
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
+        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
         soon("the marker", raises.recorder.wait_for(2)).await;
         assert_eq!((others.sequences(&id), raises.recorder.sequences(&id)), (vec![1], vec![2, 3]));
         assert_eq!(raises.recorder.log()[0].event_type, SKIPPED_EVENT);
@@ -69,11 +69,11 @@ each_database! {
         let relay = patient(&db.conn, router).backoff(never, never).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.quarantined == 1 && status.published == 1).await.unwrap();
-        let event_id = quarantine::list(&db.conn, None, 1).await.unwrap()[0].event_id;
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
         is_away.store(true, Ordering::SeqCst);
-        quarantine::retry(&db.conn, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
         status.wait_for(|status| status.paused_routes == 1 && status.in_memory == 1).await.unwrap();
-        quarantine::replace_json(&db.conn, event_id, json!({ "by_cents": 2 }), BY).await.unwrap();
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 2 }), AUDIT).await.unwrap();
         soon("the replacement", up.wait_for(2)).await;
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));

@@ -67,7 +67,7 @@ fn a_revision_that_cannot_be_read_is_a_problem() {
     let locks = Locks::new();
     locks.add("second");
     let (problem, text) = super::only(locks.lock().against("main").check_events(super::of("second")));
-    assert!(matches!(problem, LockProblem::Revision { .. }) && text.contains("`main` cannot be read"), "{text}");
+    assert!(matches!(problem, LockProblem::Git { .. }) && text.contains("`main` cannot be read"), "{text}");
 }
 
 #[test]

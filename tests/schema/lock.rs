@@ -36,8 +36,8 @@ fn a_change_without_a_new_version_is_found_with_the_line_to_paste() {
     for adds in [false, true] {
         let error = locks.lock().add_missing(adds).check_events(super::of("not_raised")).unwrap_err();
         let [packed, paid] = &error.problems[..] else { panic!("{error}") };
-        let LockProblem::Changed { version: 1, line, compatibility, .. } = packed else { panic!("{packed:?}") };
-        assert_eq!(line, "#[changed(in = 2, added(city = String::new()))]");
+        let LockProblem::Changed { version: 1, suggestion, compatibility, .. } = packed else { panic!("{packed:?}") };
+        assert_eq!(suggestion, "#[changed(in = 2, added(city = String::new()))]");
         assert!(compatibility.breaks_producers && !compatibility.breaks_consumers);
         let text = packed.to_string();
         assert!(text.contains("+ city: string") && text.contains("Set `version = 2`"), "{text}");
@@ -82,7 +82,9 @@ fn a_changelog_that_lies_or_says_nothing_is_found() {
         locks.add("first");
         let kept = || super::of(module).chain(super::of("first").filter(|event| event.event_type != "locked.packed"));
         let error = locks.lock().add_missing(true).check_events(kept()).unwrap_err();
-        let [LockProblem::History { version: 1, place: found, .. }] = &error.problems[..] else { panic!("{error}") };
+        let [LockProblem::ChangelogMismatch { version: 1, field_path: found, .. }] = &error.problems[..] else {
+            panic!("{error}")
+        };
         assert_eq!(found, place, "{module}");
         assert!(error.to_string().contains("does not lead back to version 1"), "{error}");
         assert!(!locks.read("locked.packed.json").contains("\"2\""), "nothing is added to a type with a problem");
@@ -94,7 +96,10 @@ fn a_changelog_that_forgets_all_fields_of_a_struct_or_those_of_a_flattened_enum_
     let locks = Locks::new();
     locks.add("moved");
     let error = locks.lock().add_missing(true).check_events(super::of("forgotten")).unwrap_err();
-    let [LockProblem::History { place: moved, .. }, LockProblem::History { place: settled, .. }] = &error.problems[..]
+    let [
+        LockProblem::ChangelogMismatch { field_path: moved, .. },
+        LockProblem::ChangelogMismatch { field_path: settled, .. },
+    ] = &error.problems[..]
     else {
         panic!("{error}")
     };
@@ -112,8 +117,8 @@ fn the_line_to_paste_reads_what_was_written_only_sometimes() {
         let locks = Locks::new();
         locks.add(first);
         let (problem, _) = locks.problem(changed);
-        let LockProblem::Changed { line, .. } = &problem else { panic!("{problem:?}") };
-        assert_eq!(*line, format!("#[changed(in = 2, {change})]"));
+        let LockProblem::Changed { suggestion, .. } = &problem else { panic!("{problem:?}") };
+        assert_eq!(*suggestion, format!("#[changed(in = 2, {change})]"));
         assert_eq!(locks.add(raised).added.len(), 1);
     }
 }
@@ -124,7 +129,7 @@ fn code_that_knows_fewer_versions_than_were_locked_is_found() {
     locks.add("second");
     let packed = super::of("first").filter(|event| event.event_type == "locked.packed");
     let (problem, text) = super::only(locks.lock().check_events(packed));
-    assert!(matches!(problem, LockProblem::Lowered { locked: 2, known: 1, .. }), "{problem:?}");
+    assert!(matches!(problem, LockProblem::VersionDecreased { locked: 2, declared: 1, .. }), "{problem:?}");
     assert!(text.contains("by a new version 3"), "{text}");
 }
 
@@ -145,7 +150,7 @@ fn a_struct_that_is_gone_is_found_and_one_that_was_renamed_is_not() {
     locks.replace("locked.packed.json", "\"uint32\"", "\"uint64\"");
     let (problem, _) = super::only(locks.lock().check_events(renamed()));
     assert!(
-        matches!(&problem, LockProblem::History { event_type, .. } if event_type == "locked.packed"),
+        matches!(&problem, LockProblem::ChangelogMismatch { event_type, .. } if event_type == "locked.packed"),
         "{problem:?}"
     );
 }
@@ -159,10 +164,10 @@ fn a_test_without_events_fails() {
 #[test]
 fn two_structs_of_one_type_are_named() {
     let (problem, text) = Locks::new().problem("twice");
-    assert!(matches!(problem, LockProblem::DeclaredTwice { version: 1, .. }), "{problem:?}");
+    assert!(matches!(problem, LockProblem::DuplicateVersion { version: 1, .. }), "{problem:?}");
     assert!(text.contains("::twice::Packed`") && text.contains("::twice::PackedToo`"), "{text}");
     let error = Locks::new().lock().add_missing(true).check_events(super::of("one_file")).unwrap_err();
-    assert!(matches!(error.problems[..], [LockProblem::SameFile { .. }]), "{error}");
+    assert!(matches!(error.problems[..], [LockProblem::CaseCollision { .. }]), "{error}");
 }
 
 #[test]
@@ -171,5 +176,5 @@ fn a_file_that_cannot_be_read_is_named() {
     locks.add("second");
     locks.replace("locked.packed.json", "{", "[");
     let (problem, text) = locks.problem("second");
-    assert!(matches!(problem, LockProblem::File { .. }) && text.contains("locked.packed.json: "), "{text}");
+    assert!(matches!(problem, LockProblem::Io { .. }) && text.contains("locked.packed.json: "), "{text}");
 }

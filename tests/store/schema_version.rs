@@ -89,15 +89,15 @@ each_database! {
     async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
         let db = TestDb::empty(kind).await;
         done(&db, &["migrate"]).await;
-        let shared = ["status", "top --times 1", "migrate", "migrate --dry-run"];
+        let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
         let outbox_only = vec![
             "events list",
             "quarantine list",
-            "release",
+            "quarantine retry --all",
             "replay --to bus --dry-run",
             "cleanup --older-than 1d --yes",
         ];
-        let inbox_only = vec!["quarantine list --consumer billing", "release --consumer billing"];
+        let inbox_only = vec!["quarantine list --consumer billing", "quarantine retry --all --consumer billing"];
         let cases = [("outbox", &outbox_only, &inbox_only), ("inbox", &inbox_only, &outbox_only)];
         for (schema, affected, unaffected) in cases {
             for version in OTHER_VERSIONS {

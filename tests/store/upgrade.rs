@@ -4,7 +4,11 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, LocalBus, RetryPolicy, Tx, admin::quarantine, lane_of, migrations};
+use outbox_runtime::{
+    Consumer, Delivery, LocalBus, RetryPolicy, Tx,
+    admin::repair::{self, Target},
+    lane_of, migrations,
+};
 use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 use crate::{
@@ -122,9 +126,9 @@ async fn drain_outbox(db: &TestDb) {
     recorder.wait_for(10).await;
     until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 2).await;
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
-    let quarantined = quarantine::list(&db.conn, None, 10).await.unwrap();
+    let quarantined = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
-    quarantine::retry(&db.conn, quarantined[0].event_id).await.unwrap();
+    repair::retry(&db.conn, Target::Outbox, quarantined[0].event_id).await.unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
         ("plain", vec![2, 3]),

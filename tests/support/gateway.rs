@@ -181,7 +181,7 @@ impl Client {
     async fn send(&self, order: reqwest::RequestBuilder) -> Result<Receipt, CallError> {
         let response = order.send().await?;
         if response.status() == reqwest::StatusCode::PAYMENT_REQUIRED {
-            return Err(CallError::refused("declined"));
+            return Err(CallError::rejected("declined"));
         }
         Ok(serde_json::from_str(&response.error_for_status()?.text().await?)?)
     }

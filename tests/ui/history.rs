@@ -56,7 +56,7 @@ fn payloads_whose_struct_is_gone_are_converted_as_json() -> Result<(), DecodeErr
         assert_eq!((parcel.weight.grams, parcel.fragile), (2_000, false), "version {version}");
     }
     let lost = load::<CrateSent>(1, json!({ "pounds": 4 }));
-    let Err(DecodeError::Upcast { ty: "crate.sent", from: 1, source }) = lost else { panic!("{lost:?}") };
+    let Err(DecodeError::Upcast { event_type: "crate.sent", from: 1, source }) = lost else { panic!("{lost:?}") };
     assert_eq!(source.to_string(), "no weight");
     // What a function has made and the next version cannot read names the place.
     let wrong = load::<CrateSent>(2, json!({ "grams": "two" }));
@@ -76,7 +76,9 @@ fn a_type_that_was_renamed_is_read_under_all_its_names() -> Result<(), DecodeErr
         assert!(EventDescriptor::find(name).is_some_and(|known| known.event_type == "crate.sent"));
     }
     let other = RawEvent::new("bag.sent", 1, json!({}));
-    assert!(matches!(History::decode(&other), Err(DecodeError::UnknownType { ty }) if ty == "bag.sent"));
+    assert!(
+        matches!(History::decode(&other), Err(DecodeError::UnknownType { event_type }) if event_type == "bag.sent")
+    );
     Ok(())
 }
 
@@ -90,7 +92,7 @@ fn what_cannot_be_read_says_which_version_and_where() {
         load::<PurchasePlaced>(2, json!({ "order_id": 7, "amount": "much", "coupon": null, "currency": "Inr" }));
     assert!(matches!(&wrong, Err(DecodeError::Payload { version: 2, path, .. }) if path == "amount"), "{wrong:?}");
     let failed = load::<GuestRegistered>(1, json!({ "name": "Ada", "age": "36", "visits": 1 }));
-    assert!(matches!(failed, Err(DecodeError::Upcast { ty: "guest.registered", from: 1, .. })), "{failed:?}");
+    assert!(matches!(failed, Err(DecodeError::Upcast { event_type: "guest.registered", from: 1, .. })), "{failed:?}");
     let failed = load::<GuestRegistered>(2, json!({ "first": "A", "last": "L", "age": "old", "visits": 1 }));
     assert!(matches!(failed, Err(DecodeError::Upcast { from: 2, .. })), "{failed:?}");
     let newer = load::<CrateSent>(5, json!({}));
@@ -130,14 +132,14 @@ fn tools_know_the_versions_that_have_a_struct() {
     let versions = |ty| {
         let of_it = EventDescriptor::all().filter(|known| known.event_type == ty);
         let mut all: Vec<(u16, u16, usize)> =
-            of_it.map(|known| (known.oldest, known.newest, known.schemas().count())).collect();
+            of_it.map(|known| (known.oldest_version, known.latest_version, known.schemas().count())).collect();
         all.sort_unstable();
         all
     };
     assert_eq!(versions("purchase.placed"), [(1, 5, 5)]);
     assert_eq!(versions("invoice.sent"), [(1, 2, 2), (3, 4, 2)]);
     assert_eq!(versions("crate.sent"), [(3, 4, 2)]);
-    assert!(EventDescriptor::find("invoice.sent").is_some_and(|known| known.newest == 4 && !known.retired));
+    assert!(EventDescriptor::find("invoice.sent").is_some_and(|known| known.latest_version == 4 && !known.retired));
 }
 
 /// All events of the files in `pass/`, as one program has them.

@@ -48,7 +48,7 @@ fn sets_decode_what_they_hold() -> Result<(), DecodeError> {
 #[test]
 fn sets_refuse_what_they_do_not_hold() {
     let unknown = CustomerEvent::decode(&raw("bill.sent", json!({})));
-    assert!(matches!(unknown, Err(DecodeError::UnknownType { ty }) if ty == "bill.sent"));
+    assert!(matches!(unknown, Err(DecodeError::UnknownType { event_type }) if event_type == "bill.sent"));
     let broken = CustomerEvent::decode(&raw("customer.moved", json!({"address": 5})));
     assert!(matches!(broken, Err(DecodeError::Payload { path, .. }) if path == "address"));
 }
@@ -59,7 +59,7 @@ fn splits_give_several_events_or_say_why_not() -> Result<(), DecodeError> {
     let both = CustomerEvent::decode(&details("Ada"))?;
     assert!(matches!(&both[..], [CustomerEvent::Renamed(_), CustomerEvent::Moved(_)]));
     let failed = CustomerEvent::decode(&details(""));
-    assert!(matches!(failed, Err(DecodeError::Upcast { ty: "customer.details_changed", from: 1, .. })));
+    assert!(matches!(failed, Err(DecodeError::Upcast { event_type: "customer.details_changed", from: 1, .. })));
     let closed = BillEvent::decode(&raw("bill.closed", json!({"was_sent": true})))?;
     assert!(matches!(&closed[..], [BillEvent::BillSettled(_)]));
     Ok(())
@@ -77,7 +77,7 @@ fn events_are_listed() {
     let find = |ty| EventDescriptor::all().find(|event| event.event_type == ty);
     let weighed = find("parcel.weighed-v1.kg_2");
     assert!(weighed.is_some_and(|event| event.retired
-        && (event.oldest, event.newest) == (1, 1)
+        && (event.oldest_version, event.latest_version) == (1, 1)
         && event.rust_path == "outbox_ui_tests::events::ParcelWeighed"
         && event.schemas().count() == 1));
     assert!(find("parcel.sent").is_some_and(|event| !event.retired));
@@ -85,14 +85,14 @@ fn events_are_listed() {
 
 #[test]
 fn types_of_events_are_compared() {
-    use outbox_runtime::__private::{same_name, share_a_name};
+    use outbox_runtime::__private::{names_overlap, same_name};
     assert!(same_name("a.b", "a.b"));
     for (a, b) in [("a", "b"), ("a.b", "a.c"), ("a", "ab"), ("ab", "a"), ("", "a"), ("a", ""), ("", "")] {
         assert!(!same_name(a, b), "{a} {b}");
     }
-    assert!(share_a_name("a", &["x"], "a", &[]));
-    assert!(share_a_name("a", &["x", "b"], "b", &[]));
-    assert!(share_a_name("a", &[], "b", &["a"]));
-    assert!(share_a_name("a", &["x", "y"], "b", &["z", "y"]));
-    assert!(!share_a_name("a", &["x", "y"], "b", &["z"]));
+    assert!(names_overlap("a", &["x"], "a", &[]));
+    assert!(names_overlap("a", &["x", "b"], "b", &[]));
+    assert!(names_overlap("a", &[], "b", &["a"]));
+    assert!(names_overlap("a", &["x", "y"], "b", &["z", "y"]));
+    assert!(!names_overlap("a", &["x", "y"], "b", &["z"]));
 }

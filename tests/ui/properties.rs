@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 
 use outbox_runtime::{
     DomainEvent, EventDescriptor, Payload, RawEvent,
-    schema::{SchemaLock, any_payload},
+    schema::{SchemaLock, random_payload},
 };
 use outbox_ui_tests::{
     changelog::{CrateSent, CrateWeight, Currency, FlatBase, FlatLaid, Money, PurchasePlaced, Shape, Tree, WireFormed},
@@ -26,7 +26,7 @@ const REFUSE: [&str; 3] = ["guest.registered", "chair.taken", "customer.details_
 fn any_payload_of_any_locked_version_is_read_today() {
     let directory = tempfile(&schemas(), |event_type| !REFUSE.contains(&event_type));
     let events = EventDescriptor::all().filter(|event| !REFUSE.contains(&event.event_type));
-    SchemaLock::new(&directory).try_payloads(200).check_events(events).unwrap_or_else(|error| panic!("{error}"));
+    SchemaLock::new(&directory).random_payloads(200).check_events(events).unwrap_or_else(|error| panic!("{error}"));
     fs::remove_dir_all(directory).unwrap();
 }
 
@@ -55,7 +55,7 @@ fn payloads_that_are_tried_are_allowed_by_their_schemas() {
         for (version, schema) in file.as_object().unwrap() {
             let validator = jsonschema::validator_for(schema).unwrap();
             for seed in 0..200 {
-                let payload = any_payload(schema, seed).unwrap();
+                let payload = random_payload(schema, seed).unwrap();
                 if let Err(error) = validator.validate(&payload) {
                     panic!("{} version {version}, seed {seed}: {error}\n{payload}", path.display());
                 }
@@ -77,7 +77,7 @@ fn every_version_of_a_long_chain_is_read() {
     assert_eq!(told, SagaTold { first: 1, second: 2, newest: true, text: "told".into() });
     let file: Value = serde_json::from_str(&fs::read_to_string(schemas().join("saga.told.json")).unwrap()).unwrap();
     for version in 1..=20_u16 {
-        let payload = any_payload(&file[version.to_string()], version.into()).unwrap();
+        let payload = random_payload(&file[version.to_string()], version.into()).unwrap();
         SagaTold::load(&RawEvent::new("saga.told", version, payload)).unwrap();
     }
 }

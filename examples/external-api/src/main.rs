@@ -52,7 +52,7 @@ impl Order {
 }
 
 /// The number of the receipt. An error that comes by `?` means that nobody knows whether the money was taken;
-/// `CallError::refused` would say that it was not.
+/// `CallError::rejected` would say that it was not.
 async fn charge(client: &Client, url: &str, key: Uuid, cents: i64) -> Result<i64, CallError> {
     let request = client.post(url).header("Idempotency-Key", key.to_string()).body(cents.to_string());
     Ok(request.send().await?.error_for_status()?.text().await?.parse()?)
@@ -87,7 +87,7 @@ async fn main() -> Result<(), BoxError> {
     let url = gateway.clone().serve().await?;
     let billing = Consumer::builder(db.clone(), "billing")
         .retries(RetryPolicy::default().delays(Duration::from_millis(100), Duration::from_secs(1)))
-        .calls(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+        .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
             let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
             let effects = effects.timeout(Duration::from_secs(1)); // an answer that is not there by then is lost
             effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?;

@@ -10,7 +10,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 /// Takes all metrics of this program from now on.
 pub fn record() -> Result<PrometheusHandle, BuildError> {
-    let recorded = PrometheusBuilder::new().set_buckets(&metrics::SECONDS)?.install_recorder()?;
+    let recorded = PrometheusBuilder::new().set_buckets(&metrics::LATENCY_BUCKETS)?.install_recorder()?;
     metrics::describe();
     Ok(recorded)
 }

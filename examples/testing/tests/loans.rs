@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, LocalBus, PublishError, assert_emitted,
-    testing::{RecordingPublisher, advance_clock, fault::FaultPoint, survives},
+    testing::{RecordingPublisher, advance_clock, crash_test, fault::FaultPoint},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
@@ -59,7 +59,7 @@ async fn the_reminder_comes_when_it_is_time() {
 async fn what_the_broker_refuses_is_sent_again() {
     let (_dir, url) = file();
     let (db, publisher) = (open(&url).await, RecordingPublisher::new());
-    publisher.refuse_next(PublishError::rejected_retryable("not now"));
+    publisher.fail_next(PublishError::rejected_retryable("not now"));
     let relay = relay(&db, publisher.clone()).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     relay.status().wait_for(|status| status.rejected == 1 && status.in_memory == 0).await.unwrap();
@@ -76,7 +76,7 @@ async fn each_loan_counts_once_wherever_the_program_dies() {
         FaultPoint::AfterCommit,
         FaultPoint::AfterAcknowledgement,
         FaultPoint::AfterInbox,
-        FaultPoint::AfterEffect,
+        FaultPoint::AfterApply,
     ];
     let dir = tempfile::tempdir().unwrap();
     let nth = std::cell::Cell::new(0);
@@ -99,5 +99,5 @@ async fn each_loan_counts_once_wherever_the_program_dies() {
         relay.stop().await.unwrap();
     };
     let check = async |url: String| assert_eq!(books(&open(&url).await, "Ada").await.unwrap(), 1);
-    survives("each_loan_counts_once_wherever_the_program_dies", &points, place, program, check).await.unwrap();
+    crash_test("each_loan_counts_once_wherever_the_program_dies", &points, place, program, check).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! The rules for an aggregate.
+//! Validation of `#[aggregate]` arguments.
 
 use heck::ToUpperCamelCase as _;
 use proc_macro2::{Ident, Span, TokenStream};
@@ -6,20 +6,21 @@ use quote::{ToTokens as _, format_ident, quote};
 use syn::{Generics, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _};
 
 use super::{
-    item::Entity,
-    parse::{Args, Read},
+    entity::Entity,
+    parse::{Args, ReadEntry},
 };
 use crate::{
-    collector::Collector,
-    event_set::{Entry, EventSet, Split, text},
+    diagnostics::Diagnostics,
+    event_set::{EventSet, EventVariant, Split},
     names,
+    syntax::source_text,
 };
 
-/// Names that SeaORM generates beside `Model`.
-const TAKEN: [&str; 8] =
+/// Type names that SeaORM uses in an entity module.
+const SEA_ORM_NAMES: [&str; 8] =
     ["Model", "ModelEx", "ActiveModel", "ActiveModelEx", "Entity", "Column", "PrimaryKey", "Relation"];
 
-/// An aggregate, as far as it is right.
+/// A validated aggregate. Invalid parts are omitted or replaced by defaults.
 #[derive(Debug)]
 pub(super) struct Aggregate {
     pub(super) vis: Visibility,
@@ -27,13 +28,13 @@ pub(super) struct Aggregate {
     pub(super) name: String,
     pub(super) sequence_name: String,
     pub(super) events: Vec<Path>,
-    /// The enum of all events, unless there are none.
+    /// The event enum. `None` if there are no events or an event has the enum's name.
     pub(super) set: Option<EventSet>,
     pub(super) row: RowKind,
     pub(super) krate: TokenStream,
 }
 
-/// What the root derefs to, and how it is written.
+/// Determines the root's row type and how the row is saved.
 #[derive(Debug)]
 pub(super) enum RowKind {
     Plain,
@@ -41,25 +42,25 @@ pub(super) enum RowKind {
     Nested,
 }
 
-/// `None` if there is no name for the root.
-pub(super) fn check(entity: Entity, args: Args, errors: &Collector) -> Option<Aggregate> {
-    presence(&args, errors);
+/// Validates the arguments. Returns `None` if `root` is missing or invalid.
+pub(super) fn check(entity: Entity, args: Args, errors: &Diagnostics) -> Option<Aggregate> {
+    check_required_keys(&args, errors);
     check_names(&args, errors);
-    let root_is_free = check_root(args.root.as_ref(), errors);
+    let is_root_valid = check_root(args.root.as_ref(), errors);
     let row = row_kind(&args, errors);
     let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
-    let root = args.root.filter(|_| root_is_free)?;
-    let mut seen = Seen::new(&root);
+    let root = args.root.filter(|_| is_root_valid)?;
+    let mut builder = EventSetBuilder::new(&root);
     let mut events = Vec::new();
     for path in args.events {
-        if seen.add(&path, "events", errors) {
+        if builder.add(&path, "events", errors) {
             events.push(path);
         }
     }
     for read in args.reads {
         match read {
-            Read::AsItIs(path) => drop(seen.add(&path, "reads", errors)),
-            Read::Split(split) => seen.add_split(split, errors),
+            ReadEntry::Event(path) => drop(builder.add(&path, "reads", errors)),
+            ReadEntry::Split(split) => builder.add_split(split, errors),
         }
     }
     let name = args.name.map(|name| name.value()).unwrap_or_default();
@@ -69,117 +70,123 @@ pub(super) fn check(entity: Entity, args: Args, errors: &Collector) -> Option<Ag
         sequence_name: args.formerly.map_or_else(|| name.clone(), |formerly| formerly.value()),
         name,
         events,
-        set: seen.into_set(&krate),
+        set: builder.build(&krate),
         row,
         krate,
     })
 }
 
-fn presence(args: &Args, errors: &Collector) {
-    if !args.met.contains(&"root") {
-        errors.at(Span::call_site(), "`root` is missing, the name of the type to generate: `root = Order`");
+fn check_required_keys(args: &Args, errors: &Diagnostics) {
+    if !args.seen_keys.contains(&"root") {
+        errors.push_at(Span::call_site(), "`root` is missing, the name of the type to generate: `root = Order`");
     }
-    if !args.met.contains(&"name") {
+    if !args.seen_keys.contains(&"name") {
         let message =
             "`name` is missing, the name under which the aggregate is stored in every event: `name = \"order\"`";
-        errors.at(Span::call_site(), message);
+        errors.push_at(Span::call_site(), message);
     }
 }
 
-/// `false` if SeaORM has the name already.
-fn check_root(root: Option<&Ident>, errors: &Collector) -> bool {
-    let Some(root) = root.filter(|root| TAKEN.iter().any(|taken| *root == taken)) else { return true };
-    errors.over(root, format!("`root` is the name of a new type, and SeaORM calls another one `{root}` already"));
+/// Reports an error and returns `false` if `root` collides with a SeaORM type.
+fn check_root(root: Option<&Ident>, errors: &Diagnostics) -> bool {
+    let Some(root) = root.filter(|root| SEA_ORM_NAMES.iter().any(|reserved| *root == reserved)) else { return true };
+    errors
+        .push_spanned(root, format!("`root` is the name of a new type, and SeaORM calls another one `{root}` already"));
     false
 }
 
-fn check_names(args: &Args, errors: &Collector) {
+fn check_names(args: &Args, errors: &Diagnostics) {
     for name in args.name.iter().chain(&args.formerly) {
         names::check_aggregate_name(name, errors);
     }
     if let (Some(name), Some(formerly)) = (&args.name, &args.formerly)
         && name.value() == formerly.value()
     {
-        errors.over(
+        errors.push_spanned(
             formerly,
             "`formerly` is the name before a renaming, so it differs from `name`: change it or leave it out",
         );
     }
 }
 
-fn row_kind(args: &Args, errors: &Collector) -> RowKind {
+fn row_kind(args: &Args, errors: &Diagnostics) -> RowKind {
     let kind = if args.nested { RowKind::Nested } else { RowKind::Plain };
     let Some(field) = &args.version else { return kind };
     if args.nested {
-        errors.over(
+        errors.push_spanned(
             field,
-            "`version` cannot be checked where `nested` saves children: leave it out and load with a lock, which `nested` roots do",
+            "`version` cannot be checked where `nested` saves children: leave it out and load with a lock, which \
+             `nested` roots do",
         );
         return kind;
     }
-    // SeaORM's own rule for the name of a column's variant.
+    // Derive the `Column` variant name the same way as SeaORM.
     let column = syn::parse_str::<Ident>(&field.unraw().to_string().to_upper_camel_case());
     if let Ok(mut column) = column {
         column.set_span(field.span());
         return RowKind::Versioned { field: field.clone(), column };
     }
-    errors.over(field, format!("`{field}` cannot be a column of an entity"));
+    errors.push_spanned(field, format!("`{field}` cannot be a column of an entity"));
     kind
 }
 
-/// The events met so far.
-struct Seen {
+/// Builds the event enum from `events(…)` and `reads(…)`, rejecting duplicates.
+struct EventSetBuilder {
     root: Ident,
     enum_name: Ident,
-    /// The user has something of that name, so the enum is left out.
-    is_enum_taken: bool,
-    entries: Vec<(Entry, String, &'static str)>,
+    /// Whether an event has the enum's name, in which case the enum is not generated.
+    has_name_conflict: bool,
+    entries: Vec<(EventVariant, String, &'static str)>,
     splits: Vec<(Split, String)>,
 }
 
-impl Seen {
+impl EventSetBuilder {
     fn new(root: &Ident) -> Self {
         Self {
             root: root.clone(),
             enum_name: format_ident!("{root}Event"),
-            is_enum_taken: false,
+            has_name_conflict: false,
             entries: Vec::new(),
             splits: Vec::new(),
         }
     }
 
-    /// `true` if the path is the name of a type that is generated here, which is no event.
-    fn is_generated(&mut self, path: &Path, errors: &Collector) -> bool {
+    /// Reports an error and returns `true` if `path` names the generated root or event enum.
+    fn reject_generated_name(&mut self, path: &Path, errors: &Diagnostics) -> bool {
         let Self { root, enum_name: set, .. } = self;
         if path.is_ident(root) {
-            errors.over(path, format!("`{root}` is the root that is generated here: list the events that it has"));
+            errors.push_spanned(
+                path,
+                format!("`{root}` is the root that is generated here: list the events that it has"),
+            );
         } else if path.is_ident(set) {
-            errors.over(
+            errors.push_spanned(
                 path,
                 format!(
-                    "`{set}` is the enum that is generated here of all events of `{root}`: list the events themselves, and rename one that is called so"
+                    "`{set}` is the enum that is generated here of all events of `{root}`: list the events \
+                     themselves, and rename one that is called so"
                 ),
             );
-            self.is_enum_taken = true;
+            self.has_name_conflict = true;
         } else {
             return false;
         }
         true
     }
 
-    /// `true` if the event may stand here.
-    fn add(&mut self, path: &Path, list: &'static str, errors: &Collector) -> bool {
-        if self.is_generated(path, errors) {
+    /// Adds a variant for the event, or reports an error and returns `false`.
+    fn add(&mut self, path: &Path, list: &'static str, errors: &Diagnostics) -> bool {
+        if self.reject_generated_name(path, errors) {
             return false;
         }
         let Some(segment) = path.segments.last().filter(|segment| matches!(segment.arguments, PathArguments::None))
         else {
-            errors.over(path, "an event has no type parameters: its schema must be one fixed schema");
+            errors.push_spanned(path, "an event has no type parameters: its schema must be one fixed schema");
             return false;
         };
-        let (text, variant) = (text(path), segment.ident.clone());
+        let (text, variant) = (source_text(path), segment.ident.clone());
         if let Some((.., first)) = self.entries.iter().find(|(_, other, _)| *other == text) {
-            errors.over(
+            errors.push_spanned(
                 path,
                 match *first {
                     "events" if list == "reads" => {
@@ -192,7 +199,7 @@ impl Seen {
         }
         if let Some((_, other, _)) = self.entries.iter().find(|(entry, ..)| entry.variant == variant) {
             let set = &self.enum_name;
-            errors.over(
+            errors.push_spanned(
                 path,
                 format!(
                     "`{other}` and `{text}` would both be the variant `{variant}` of `{set}`: \
@@ -202,27 +209,27 @@ impl Seen {
             return false;
         }
         let ty = Type::Path(TypePath { attrs: Vec::new(), qself: None, path: path.clone() });
-        self.entries.push((Entry { variant, ty }, text, list));
+        self.entries.push((EventVariant { variant, ty }, text, list));
         true
     }
 
-    fn add_split(&mut self, split: Split, errors: &Collector) {
-        if self.is_generated(&split.old, errors) {
+    fn add_split(&mut self, split: Split, errors: &Diagnostics) {
+        if self.reject_generated_name(&split.old, errors) {
             return;
         }
-        let text = text(&split.old);
+        let text = source_text(&split.old);
         if let Some((.., list)) = self.entries.iter().find(|(_, other, _)| *other == text) {
-            errors.over(&split.old, format!("`{text}` is in `{list}` as it is, so it cannot be split too"));
+            errors.push_spanned(&split.old, format!("`{text}` is in `{list}` as it is, so it cannot be split too"));
         } else if self.splits.iter().any(|(_, other)| *other == text) {
-            errors.over(&split.old, format!("`{text}` is split twice"));
+            errors.push_spanned(&split.old, format!("`{text}` is split twice"));
         } else {
             self.splits.push((split, text));
         }
     }
 
-    fn into_set(self, krate: &TokenStream) -> Option<EventSet> {
+    fn build(self, krate: &TokenStream) -> Option<EventSet> {
         let has_events = !self.entries.is_empty() || !self.splits.is_empty();
-        (has_events && !self.is_enum_taken).then(|| EventSet {
+        (has_events && !self.has_name_conflict).then(|| EventSet {
             ident: self.enum_name,
             generics: Generics::default(),
             entries: self.entries.into_iter().map(|(entry, ..)| entry).collect(),

@@ -1,27 +1,27 @@
-//! `#[aggregate(…)]`.
+//! The `#[aggregate]` attribute.
 
 mod check;
+mod entity;
 mod expand;
-mod item;
 mod parse;
 
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use crate::collector::Collector;
+use crate::diagnostics::Diagnostics;
 
 pub(crate) fn attribute(args: TokenStream, item: &TokenStream) -> TokenStream {
-    let errors = Collector::new();
-    let generated = match item::read(item.clone()) {
-        // Below `#[sea_orm::model]` the attribute is copied to this twin of `Model`.
-        Ok(entity) if entity.ident == item::TWIN => None,
+    let errors = Diagnostics::new();
+    let generated = match entity::parse(item.clone()) {
+        // An enclosing `#[sea_orm::model]` copies this attribute to `ModelEx`. Expand it only once.
+        Ok(entity) if entity.ident == entity::MODEL_EX => None,
         Ok(entity) => {
             let args = parse::args(args, &errors);
-            // A root that is wrong keeps what is right: uses elsewhere give no errors of their own.
+            // Expand the valid parts even after an error, to avoid follow-up errors where the root is used.
             check::check(entity, args, &errors).map(|aggregate| expand::aggregate(&aggregate))
         }
         Err(error) => {
-            errors.add(error);
+            errors.push(error);
             None
         }
     };

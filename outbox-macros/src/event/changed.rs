@@ -1,35 +1,34 @@
-//! `#[changed(in = N, …)]`: one line of the changelog, tokens to typed changes.
+//! Parsing of `#[changed]` attributes, which together form an event's changelog.
 
 use proc_macro2::Span;
 use syn::{Attribute, DeriveInput, Expr, Ident, LitInt, Path, Token, Type, parse::ParseStream, spanned::Spanned as _};
 
-use super::parse::number;
 use crate::{
-    collector::Collector,
-    keys::{self, Key, Once},
+    diagnostics::Diagnostics,
+    keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
 const KEYS: [&str; 8] = ["in", "added", "renamed", "removed", "retyped", "with", "from", "json"];
 
-/// One line, as written.
+/// A parsed `#[changed]` attribute, before validation.
 #[derive(Debug)]
 pub(super) struct Change {
     pub(super) span: Span,
-    /// It names a change, right or wrong.
-    pub(super) says_something: bool,
-    /// It has a `from`, which may not be readable.
-    pub(super) says_from: bool,
-    /// The version that the change led to.
-    pub(super) to: Option<LitInt>,
+    /// Whether any key other than `in` is present, even with an invalid value.
+    pub(super) has_changes: bool,
+    /// Whether `from` is present, even with an invalid value.
+    pub(super) has_from: bool,
+    /// The version that introduced the change.
+    pub(super) version: Option<LitInt>,
     pub(super) added: Vec<Added>,
     pub(super) renamed: Vec<Renamed>,
     pub(super) removed: Vec<Removed>,
     pub(super) retyped: Vec<Retyped>,
-    /// Converts the whole payload.
+    /// A function that upcasts the whole payload.
     pub(super) with: Option<Path>,
-    /// A struct that knows the versions before.
+    /// A handwritten struct for the previous version.
     pub(super) from: Option<Path>,
-    /// Converts the JSON of a payload whose struct is gone.
+    /// A function that upcasts the JSON of a previous version that has no struct.
     pub(super) json: Option<Path>,
 }
 
@@ -53,7 +52,7 @@ pub(super) struct Removed {
     pub(super) attributes: Vec<Attribute>,
     pub(super) field: Ident,
     pub(super) ty: Type,
-    /// Set by `redact`.
+    /// Set after parsing if the field is listed in `redact(…)`.
     pub(super) is_redacted: bool,
 }
 
@@ -66,37 +65,44 @@ pub(super) struct Retyped {
     pub(super) conversion: Conversion,
 }
 
-/// From the old type of a field to the new one.
+/// The conversion from a field's old type to its new type.
 #[derive(Clone, Debug)]
 pub(super) enum Conversion {
-    /// The types are the same.
+    /// The field was not retyped.
     None,
-    /// By `From`; the old type.
+    /// A `From` conversion from the given type.
     From(Type),
     With(Path),
     TryWith(Path),
 }
 
-pub(super) fn changes(input: &DeriveInput, errors: &Collector) -> Vec<Change> {
-    let lines = input.attrs.iter().filter(|attribute| attribute.path().is_ident("changed"));
-    lines.filter_map(|line| read(line, errors)).collect()
+pub(super) fn parse(input: &DeriveInput, errors: &Diagnostics) -> Vec<Change> {
+    let attributes = input.attrs.iter().filter(|attribute| attribute.path().is_ident("changed"));
+    attributes.filter_map(|attribute| parse_attribute(attribute, errors)).collect()
 }
 
-fn read(attribute: &Attribute, errors: &Collector) -> Option<Change> {
-    let (mut to, mut with, mut from, mut json) = (Once::default(), Once::default(), Once::default(), Once::default());
+fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Option<Change> {
+    let (mut version, mut with, mut from, mut json) =
+        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut added, mut renamed, mut removed, mut retyped) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let met = errors.keep(attribute.parse_args_with(|input: ParseStream<'_>| {
+    let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
-                "in" => to.set(key, number(key, input, "in = 2")?, errors),
-                "added" => key.list(input, "added(field = default)", |input| each(input, errors, add, &mut added))?,
+                "in" => version.set(key, key.integer(input, "in = 2")?, errors),
+                "added" => key.list(input, "added(field = default)", |input| {
+                    collect_items(input, errors, parse_added, &mut added)
+                })?,
                 "renamed" => {
-                    key.list(input, "renamed(old => new)", |input| each(input, errors, rename, &mut renamed))?;
+                    key.list(input, "renamed(old => new)", |input| {
+                        collect_items(input, errors, parse_renamed, &mut renamed)
+                    })?;
                 }
                 "removed" => {
-                    key.list(input, "removed(field: Type)", |input| each(input, errors, remove, &mut removed))?;
+                    key.list(input, "removed(field: Type)", |input| {
+                        collect_items(input, errors, parse_removed, &mut removed)
+                    })?;
                 }
-                "retyped" => retyped.push(key.list(input, "retyped(field: OldType)", retype)?),
+                "retyped" => retyped.push(key.list(input, "retyped(field: OldType)", parse_retyped)?),
                 "with" => with.set(key, key.path(input, "with = path")?, errors),
                 "from" => from.set(key, key.path(input, "from = OldStruct")?, errors),
                 _ => json.set(key, key.path(input, "json = path")?, errors),
@@ -104,14 +110,14 @@ fn read(attribute: &Attribute, errors: &Collector) -> Option<Change> {
             Ok(())
         })
     }))?;
-    if !met.contains(&"in") {
-        errors.at(attribute.path().span(), "`in` is missing, the version that this change led to: `in = 2`");
+    if !seen_keys.contains(&"in") {
+        errors.push_at(attribute.path().span(), "`in` is missing, the version that this change led to: `in = 2`");
     }
     Some(Change {
         span: attribute.path().span(),
-        says_something: met.iter().any(|key| *key != "in"),
-        says_from: met.contains(&"from"),
-        to: to.into_inner(),
+        has_changes: seen_keys.iter().any(|key| *key != "in"),
+        has_from: seen_keys.contains(&"from"),
+        version: version.into_inner(),
         added,
         renamed,
         removed,
@@ -122,24 +128,8 @@ fn read(attribute: &Attribute, errors: &Collector) -> Option<Change> {
     })
 }
 
-pub(super) fn each<T>(
-    input: ParseStream<'_>,
-    errors: &Collector,
-    item: fn(ParseStream<'_>) -> syn::Result<T>,
-    items: &mut Vec<T>,
-) -> syn::Result<()> {
-    keys::each_item(input, errors, |input| {
-        items.push(item(input)?);
-        Ok(())
-    })
-}
-
-pub(super) fn name(input: ParseStream<'_>, example: &str) -> syn::Result<Ident> {
-    input.parse().map_err(|error| syn::Error::new(error.span(), format!("expected the name of a field: `{example}`")))
-}
-
-fn add(input: ParseStream<'_>) -> syn::Result<Added> {
-    let field = name(input, "added(field = default)")?;
+fn parse_added(input: ParseStream<'_>) -> syn::Result<Added> {
+    let field = field_name(input, "added(field = default)")?;
     let default = if input.peek(Token![=]) {
         input.parse::<Token![=]>()?;
         Some(input.parse()?)
@@ -149,19 +139,19 @@ fn add(input: ParseStream<'_>) -> syn::Result<Added> {
     Ok(Added { field, default })
 }
 
-fn rename(input: ParseStream<'_>) -> syn::Result<Renamed> {
-    const FORM: &str = "renamed(old => new)";
-    let old = name(input, FORM)?;
+fn parse_renamed(input: ParseStream<'_>) -> syn::Result<Renamed> {
+    const EXAMPLE: &str = "renamed(old => new)";
+    let old = field_name(input, EXAMPLE)?;
     if !input.peek(Token![=>]) {
-        return Err(input.error(format!("expected `=>` and the new name: `{FORM}`")));
+        return Err(input.error(format!("expected `=>` and the new name: `{EXAMPLE}`")));
     }
     input.parse::<Token![=>]>()?;
-    Ok(Renamed { old, new: name(input, FORM)? })
+    Ok(Renamed { old, new: field_name(input, EXAMPLE)? })
 }
 
-fn typed(input: ParseStream<'_>, example: &str) -> syn::Result<(Vec<Attribute>, Ident, Type)> {
+fn parse_typed_field(input: ParseStream<'_>, example: &str) -> syn::Result<(Vec<Attribute>, Ident, Type)> {
     let attributes = input.call(Attribute::parse_outer)?;
-    let field = name(input, example)?;
+    let field = field_name(input, example)?;
     if !input.peek(Token![:]) {
         return Err(input.error(format!("expected `:` and the type that it had: `{example}`")));
     }
@@ -169,22 +159,22 @@ fn typed(input: ParseStream<'_>, example: &str) -> syn::Result<(Vec<Attribute>, 
     Ok((attributes, field, input.parse()?))
 }
 
-fn remove(input: ParseStream<'_>) -> syn::Result<Removed> {
-    let (attributes, field, ty) = typed(input, "removed(field: Type)")?;
+fn parse_removed(input: ParseStream<'_>) -> syn::Result<Removed> {
+    let (attributes, field, ty) = parse_typed_field(input, "removed(field: Type)")?;
     Ok(Removed { attributes, field, ty, is_redacted: false })
 }
 
-/// One field, since what converts it stands behind a comma too.
-fn retype(input: ParseStream<'_>) -> syn::Result<Retyped> {
-    const FORM: &str = "retyped(field: OldType, with = path)";
-    let (attributes, field, old) = typed(input, FORM)?;
+/// Parses the contents of `retyped(…)`. It takes a single field, because a comma introduces the conversion.
+fn parse_retyped(input: ParseStream<'_>) -> syn::Result<Retyped> {
+    const EXAMPLE: &str = "retyped(field: OldType, with = path)";
+    let (attributes, field, old) = parse_typed_field(input, EXAMPLE)?;
     let mut conversion = Conversion::From(old.clone());
     if input.peek(Token![,]) {
         input.parse::<Token![,]>()?;
         if !input.is_empty() {
-            let key: Ident = input
-                .parse()
-                .map_err(|error| syn::Error::new(error.span(), format!("expected `with` or `try_with`: `{FORM}`")))?;
+            let key: Ident = input.parse().map_err(|error| {
+                syn::Error::new(error.span(), format!("expected `with` or `try_with`: `{EXAMPLE}`"))
+            })?;
             conversion = if key == "with" {
                 let key = Key { name: "with", span: key.span() };
                 Conversion::With(key.path(input, "with = path")?)
@@ -193,7 +183,8 @@ fn retype(input: ParseStream<'_>) -> syn::Result<Retyped> {
                 Conversion::TryWith(key.path(input, "try_with = path")?)
             } else {
                 let message = format!(
-                    "unknown key `{key}`: expected `with` or `try_with`; `retyped` takes one field, so another one has a `retyped` of its own"
+                    "unknown key `{key}`: expected `with` or `try_with`; `retyped` takes one field, so another one \
+                     has a `retyped` of its own"
                 );
                 return Err(syn::Error::new(key.span(), message));
             };
@@ -203,7 +194,7 @@ fn retype(input: ParseStream<'_>) -> syn::Result<Retyped> {
         }
     }
     if !input.is_empty() {
-        return Err(input.error(format!("`retyped` takes one field: `{FORM}`")));
+        return Err(input.error(format!("`retyped` takes one field: `{EXAMPLE}`")));
     }
     Ok(Retyped { attributes, field, old, conversion })
 }

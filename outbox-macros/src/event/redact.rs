@@ -1,4 +1,4 @@
-//! `redact(field, …)`: what people may not see of a payload, by the names that serde gives the fields of each version.
+//! Resolves `redact(…)` to the JSON field names of each version.
 
 use std::collections::BTreeSet;
 
@@ -6,37 +6,39 @@ use syn::{Attribute, Ident};
 
 use super::{
     changed::Change,
-    json::{Json, NEWEST, may_be_transparent},
-    versions::{Shape, Slot, Version},
+    layout::{JsonLayout, LATEST_CONTAINER_KEYS, may_be_transparent},
+    model::{PayloadField, Shape, Version},
 };
-use crate::{collector::Collector, keys};
+use crate::{diagnostics::Diagnostics, keys};
 
-/// What is hidden in the JSON of one version.
+/// The redaction rule of one version. Mirrors `outbox_runtime::Redaction`.
 #[derive(Debug)]
-pub(super) enum Hidden {
+pub(super) enum Redaction {
     Fields(BTreeSet<String>),
-    /// Which names belong to a flattened field only its type knows.
-    AllBut(BTreeSet<String>),
+    /// Used when the names to redact are unknown, as with a flattened field.
+    AllExcept(BTreeSet<String>),
 }
 
-/// Marks the fields that are named, also those that were removed. From there the marks go to older versions with their fields.
-pub(super) fn mark(
+/// Marks the named fields, including removed ones, as redacted. Must run before older versions are reconstructed, so
+/// that they inherit the marks.
+pub(super) fn mark_fields(
     ident: &Ident,
     names: &[Ident],
     attributes: &[Attribute],
-    shape: &mut [Slot],
+    fields: &mut [PayloadField],
     changes: &mut [Change],
-    errors: &Collector,
+    errors: &Diagnostics,
 ) {
     let skipped: Vec<bool> = if names.is_empty() {
         Vec::new()
     } else {
-        Json::of(attributes, &NEWEST, shape)
-            .map_or_else(Vec::new, |json| json.fields.iter().map(|f| !f.is_written && !f.is_read).collect())
+        JsonLayout::new(attributes, &LATEST_CONTAINER_KEYS, fields).map_or_else(Vec::new, |layout| {
+            layout.fields.iter().map(|f| !f.is_serialized && !f.is_deserialized).collect()
+        })
     };
-    for (nth, name) in names.iter().enumerate() {
-        if names.iter().take(nth).any(|other| other == name) {
-            errors.over(name, format!("`{name}` is redacted already"));
+    for (position, name) in names.iter().enumerate() {
+        if names.iter().take(position).any(|other| other == name) {
+            errors.push_spanned(name, format!("`{name}` is redacted already"));
             continue;
         }
         let mut is_known = false;
@@ -46,65 +48,80 @@ pub(super) fn mark(
             removed.is_redacted = true;
             is_known = true;
         }
-        if let Some((at, slot)) = shape.iter_mut().enumerate().find(|(_, slot)| slot.name == *name) {
-            slot.is_redacted = true;
-            if !is_known && skipped.get(at).is_some_and(|is_skipped| *is_skipped) {
-                errors
-                    .over(name, format!("`{name}` is never written (`#[serde(skip)]`), so there is nothing to redact"));
+        if let Some((index, definition)) =
+            fields.iter_mut().enumerate().find(|(_, definition)| definition.name == *name)
+        {
+            definition.is_redacted = true;
+            if !is_known && skipped.get(index).is_some_and(|is_skipped| *is_skipped) {
+                errors.push_spanned(
+                    name,
+                    format!("`{name}` is never written (`#[serde(skip)]`), so there is nothing to redact"),
+                );
             }
             is_known = true;
         }
         if !is_known {
-            errors.over(name, unknown(ident, name, shape, &skipped, changes));
+            errors.push_spanned(name, unknown_field_message(ident, name, fields, &skipped, changes));
         }
     }
 }
 
-fn unknown(ident: &Ident, name: &Ident, shape: &[Slot], skipped: &[bool], changes: &[Change]) -> String {
+fn unknown_field_message(
+    ident: &Ident,
+    name: &Ident,
+    fields: &[PayloadField],
+    skipped: &[bool],
+    changes: &[Change],
+) -> String {
     let removed = changes.iter().flat_map(|change| &change.removed).map(|removed| &removed.field);
-    let written =
-        shape.iter().enumerate().filter(|(at, _)| skipped.get(*at) != Some(&true)).map(|(_, slot)| &slot.name);
+    let written = fields
+        .iter()
+        .enumerate()
+        .filter(|(index, _)| skipped.get(*index) != Some(&true))
+        .map(|(_, definition)| &definition.name);
     let valid: Vec<String> = written.chain(removed).map(Ident::to_string).collect();
     let valid: Vec<&str> = valid.iter().map(String::as_str).collect();
     if valid.is_empty() {
         return format!("`{ident}` has no field `{name}`; it has none at all");
     }
-    format!("`{ident}` has no field `{name}`: {}", keys::choice(&name.to_string(), &valid))
+    format!("`{ident}` has no field `{name}`: {}", keys::suggest(&name.to_string(), &valid))
 }
 
-/// What is hidden in each version that has a struct, the oldest first; nothing if that is so in all.
-pub(super) fn hidden(versions: &[Version], newest: &[Slot], attributes: &[Attribute]) -> Vec<Hidden> {
-    let all: Vec<Hidden> = versions
+/// Returns the rule of each version that has a struct, oldest first, or an empty list if no field is redacted.
+pub(super) fn redactions(versions: &[Version], latest: &[PayloadField], attributes: &[Attribute]) -> Vec<Redaction> {
+    let all: Vec<Redaction> = versions
         .iter()
         .filter_map(|version| match &version.shape {
-            Shape::Newest => Some(of_version(attributes, &NEWEST, newest)),
-            Shape::Fields(slots) if may_be_transparent(slots) => {
-                Some(of_version(attributes, &["rename_all", "transparent"], slots))
+            Shape::Latest => Some(version_redaction(attributes, &LATEST_CONTAINER_KEYS, latest)),
+            Shape::Fields(definitions) if may_be_transparent(definitions) => {
+                Some(version_redaction(attributes, &["rename_all", "transparent"], definitions))
             }
-            Shape::Fields(slots) => Some(of_version(attributes, &["rename_all"], slots)),
+            Shape::Fields(definitions) => Some(version_redaction(attributes, &["rename_all"], definitions)),
             Shape::Json => None,
         })
         .collect();
-    let is_nothing = |hidden: &Hidden| matches!(hidden, Hidden::Fields(names) if names.is_empty());
-    if all.iter().all(is_nothing) { Vec::new() } else { all }
+    let is_empty = |redaction: &Redaction| matches!(redaction, Redaction::Fields(names) if names.is_empty());
+    if all.iter().all(is_empty) { Vec::new() } else { all }
 }
 
-fn of_version(attributes: &[Attribute], which: &[&str], slots: &[Slot]) -> Hidden {
-    if !slots.iter().any(|slot| slot.is_redacted) {
-        return Hidden::Fields(BTreeSet::new());
+fn version_redaction(attributes: &[Attribute], container_keys: &[&str], definitions: &[PayloadField]) -> Redaction {
+    if !definitions.iter().any(|definition| definition.is_redacted) {
+        return Redaction::Fields(BTreeSet::new());
     }
-    // Serde reports what it cannot read.
-    let Some(json) = Json::of(attributes, which, slots).filter(|json| !json.is_of_another) else {
-        return Hidden::AllBut(BTreeSet::new());
+    // Redact everything if the JSON names cannot be determined.
+    let Some(layout) = JsonLayout::new(attributes, container_keys, definitions).filter(|layout| !layout.is_delegated)
+    else {
+        return Redaction::AllExcept(BTreeSet::new());
     };
-    let fields = || slots.iter().zip(&json.fields);
+    let fields = || definitions.iter().zip(&layout.fields);
     let names = |is_redacted: bool| {
-        let wanted = fields().filter(|(slot, field)| slot.is_redacted == is_redacted && !field.is_flat);
-        wanted.flat_map(|(_, field)| field.names().cloned()).collect()
+        let selected =
+            fields().filter(|(definition, field)| definition.is_redacted == is_redacted && !field.is_flattened);
+        selected.flat_map(|(_, field)| field.names().cloned()).collect()
     };
-    if fields().any(|(slot, field)| slot.is_redacted && field.is_flat) {
-        Hidden::AllBut(names(false))
+    if fields().any(|(definition, field)| definition.is_redacted && field.is_flattened) {
+        Redaction::AllExcept(names(false))
     } else {
-        Hidden::Fields(names(true))
+        Redaction::Fields(names(true))
     }
 }

@@ -1,43 +1,47 @@
-//! The rules for a set of events.
+//! Validation of `#[derive(EventSet)]` input.
 
 use quote::{ToTokens, quote};
 use syn::{Data, DeriveInput, Fields, Ident, Type, Variant};
 
-use super::{Entry, EventSet, parse::Args, text};
-use crate::collector::Collector;
+use super::{
+    model::{EventSet, EventVariant, Split},
+    parse::Args,
+};
+use crate::{diagnostics::Diagnostics, syntax::source_text};
 
-pub(super) fn check(input: DeriveInput, args: Args, errors: &Collector) -> EventSet {
-    let mut entries: Vec<Entry> = Vec::new();
+pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> EventSet {
+    let mut entries: Vec<EventVariant> = Vec::new();
     match &input.data {
         Data::Enum(data) => {
             for variant in &data.variants {
-                if let Some(entry) = entry(variant, errors)
-                    && is_new(&entry.ty, &entries, errors)
+                if let Some(entry) = check_variant(variant, errors)
+                    && check_unique(&entry.ty, &entries, errors)
                 {
                     entries.push(entry);
                 }
             }
         }
-        Data::Struct(data) => errors.over(
+        Data::Struct(data) => errors.push_spanned(
             data.struct_token,
             "a set of events is an enum with one event per variant; a single event derives `DomainEvent` instead",
         ),
-        Data::Union(data) => errors.over(data.union_token, "a set of events is an enum, not a union"),
+        Data::Union(data) => errors.push_spanned(data.union_token, "a set of events is an enum, not a union"),
     }
     if !input.generics.params.is_empty() {
-        errors.over(&input.generics, "a set of events cannot be generic: each event it holds is one fixed type");
-        // What the parameters stand for is not known, so the variants are left alone.
+        errors
+            .push_spanned(&input.generics, "a set of events cannot be generic: each event it holds is one fixed type");
+        // The variants may use the type parameters, so expanding them would cause follow-up errors.
         entries.clear();
     }
     let mut splits = Vec::new();
     for split in args.splits {
-        if entries.iter().any(|entry| same(&entry.ty, &split.old)) {
-            errors.over(
+        if entries.iter().any(|entry| is_same_type(&entry.ty, &split.old)) {
+            errors.push_spanned(
                 &split.old,
-                format!("`{}` has a variant of its own, so it cannot be split too", text(&split.old)),
+                format!("`{}` has a variant of its own, so it cannot be split too", source_text(&split.old)),
             );
-        } else if splits.iter().any(|other: &super::Split| same(&other.old, &split.old)) {
-            errors.over(&split.old, format!("`{}` is split twice", text(&split.old)));
+        } else if splits.iter().any(|other: &Split| is_same_type(&other.old, &split.old)) {
+            errors.push_spanned(&split.old, format!("`{}` is split twice", source_text(&split.old)));
         } else {
             splits.push(split);
         }
@@ -51,31 +55,31 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Collector) -> Event
     }
 }
 
-fn entry(variant: &Variant, errors: &Collector) -> Option<Entry> {
+fn check_variant(variant: &Variant, errors: &Diagnostics) -> Option<EventVariant> {
     for attribute in variant.attrs.iter().filter(|attribute| attribute.path().is_ident("event")) {
-        errors.over(attribute, "`#[event(…)]` goes on the enum, not on a variant");
+        errors.push_spanned(attribute, "`#[event(…)]` goes on the enum, not on a variant");
     }
     let ident = &variant.ident;
     let Fields::Unnamed(fields) = &variant.fields else {
-        errors.over(variant, one_struct(ident));
+        errors.push_spanned(variant, invalid_variant_message(ident));
         return None;
     };
     if let (Some(field), 1) = (fields.unnamed.first(), fields.unnamed.len()) {
-        return Some(Entry { variant: ident.clone(), ty: field.ty.clone() });
+        return Some(EventVariant { variant: ident.clone(), ty: field.ty.clone() });
     }
-    errors.over(variant, one_struct(ident));
+    errors.push_spanned(variant, invalid_variant_message(ident));
     None
 }
 
-fn one_struct(variant: &Ident) -> String {
+fn invalid_variant_message(variant: &Ident) -> String {
     format!("a variant holds exactly one event struct, as in `{variant}({variant})`")
 }
 
-fn is_new(ty: &Type, entries: &[Entry], errors: &Collector) -> bool {
-    match entries.iter().find(|entry| same(&entry.ty, ty)) {
+fn check_unique(ty: &Type, entries: &[EventVariant], errors: &Diagnostics) -> bool {
+    match entries.iter().find(|entry| is_same_type(&entry.ty, ty)) {
         Some(first) => {
-            let (ty_text, first) = (text(ty), &first.variant);
-            errors.over(
+            let (ty_text, first) = (source_text(ty), &first.variant);
+            errors.push_spanned(
                 ty,
                 format!("`{ty_text}` is the variant `{first}` already: a stored event is read as one of them"),
             );
@@ -85,6 +89,6 @@ fn is_new(ty: &Type, entries: &[Entry], errors: &Collector) -> bool {
     }
 }
 
-fn same(a: &impl ToTokens, b: &impl ToTokens) -> bool {
-    text(a) == text(b)
+fn is_same_type(a: &impl ToTokens, b: &impl ToTokens) -> bool {
+    source_text(a) == source_text(b)
 }

@@ -1,25 +1,26 @@
-//! The impls of a set of events.
+//! Code generation for event sets.
 
 use proc_macro2::{Delimiter, Group, Span, TokenStream};
 use quote::{ToTokens as _, quote, quote_spanned};
 use syn::spanned::Spanned as _;
 
-use super::{Entry, EventSet, Split, text};
+use super::model::{EventSet, EventVariant, Split};
+use crate::syntax::source_text;
 
 pub(crate) fn impls(set: &EventSet) -> TokenStream {
     let EventSet { ident, generics, entries, splits, krate } = set;
     let (impl_generics, ty_generics, where_clause) = generics.split_for_impl();
-    let loads = entries.iter().map(|Entry { variant, ty }| {
+    let decode_arms = entries.iter().map(|EventVariant { variant, ty }| {
         quote! {
-            if #krate::__private::is_named(raw, <#ty as #krate::Payload>::TYPE, <#ty as #krate::Payload>::FORMERLY) {
+            if #krate::__private::has_type(raw, <#ty as #krate::Payload>::TYPE, <#ty as #krate::Payload>::FORMERLY) {
                 return <#ty as #krate::Payload>::load(raw)
                     .map(|event| ::std::vec::Vec::from([Self::#variant(event)]));
             }
         }
     });
     let splits = splits.iter().map(|split| split_arm(split, krate));
-    let distinct = distinct(set);
-    let described = generics.params.is_empty().then(|| {
+    let assertions = assert_distinct_types(set);
+    let registration = generics.params.is_empty().then(|| {
         quote! {
             #krate::__private::inventory::submit! {
                 #krate::__private::EventSetDescriptor {
@@ -28,7 +29,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             }
         }
     });
-    let froms = entries.iter().map(|Entry { variant, ty }| {
+    let from_impls = entries.iter().map(|EventVariant { variant, ty }| {
         quote! {
             #[automatically_derived]
             impl #impl_generics ::core::convert::From<#ty> for #ident #ty_generics #where_clause {
@@ -45,47 +46,47 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             fn decode(
                 raw: &#krate::RawEvent,
             ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::DecodeError> {
-                #(#loads)*
+                #(#decode_arms)*
                 #(#splits)*
                 ::core::result::Result::Err(#krate::DecodeError::UnknownType {
-                    ty: ::core::clone::Clone::clone(&raw.ty),
+                    event_type: ::core::clone::Clone::clone(&raw.event_type),
                 })
             }
         }
-        #(#froms)*
-        #distinct
-        #described
+        #(#from_impls)*
+        #assertions
+        #registration
     }
 }
 
-/// The names of events are known to the compiler only, so it is the compiler that finds two of the same name.
-fn distinct(set: &EventSet) -> TokenStream {
+/// Asserts that no two events share a type name. The macro cannot see the names, so it uses const assertions.
+fn assert_distinct_types(set: &EventSet) -> TokenStream {
     let EventSet { generics, entries, splits, krate, .. } = set;
     if !generics.params.is_empty() {
         return TokenStream::new();
     }
     let entries = entries.iter().map(|entry| entry.ty.to_token_stream());
     let paths: Vec<_> = entries.chain(splits.iter().map(|split| split.old.to_token_stream())).collect();
-    let mut all = TokenStream::new();
+    let mut assertions = TokenStream::new();
     for (index, second) in paths.iter().enumerate().skip(1) {
-        let asserts = paths.iter().take(index).map(|first| differ(first, second, krate));
-        // One constant for each event: it is refused once, however many others have its name.
-        all.extend(quote!(const _: () = { #(#asserts)* };));
+        let asserts = paths.iter().take(index).map(|first| assert_distinct_pair(first, second, krate));
+        // One constant per event gives at most one error per event.
+        assertions.extend(quote!(const _: () = { #(#asserts)* };));
     }
-    all
+    assertions
 }
 
-fn differ(first: &TokenStream, second: &TokenStream, krate: &TokenStream) -> TokenStream {
+fn assert_distinct_pair(first: &TokenStream, second: &TokenStream, krate: &TokenStream) -> TokenStream {
     let message = format!(
-        "`{}` and `{}` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: \
-         keep one of them in this set, or leave the name to the event that was stored under it",
-        text(first),
-        text(second),
+        "`{}` and `{}` have a name in common (`type` or `formerly`), and what is stored under it is read as one of \
+         them: keep one of them in this set, or leave the name to the event that was stored under it",
+        source_text(first),
+        source_text(second),
     );
     let mut condition = Group::new(
         Delimiter::Parenthesis,
         quote! {
-            !#krate::__private::share_a_name(
+            !#krate::__private::names_overlap(
                 <#first as #krate::Payload>::TYPE,
                 <#first as #krate::Payload>::FORMERLY,
                 <#second as #krate::Payload>::TYPE,
@@ -94,7 +95,7 @@ fn differ(first: &TokenStream, second: &TokenStream, krate: &TokenStream) -> Tok
             #message
         },
     );
-    // From the first token of the path to its last one: that is where the compiler reports it.
+    // Make the assertion span the whole path, so that the compiler reports it there.
     let spans = || second.clone().into_iter().map(|token| Span::call_site().located_at(token.span()));
     let start = spans().next().unwrap_or_else(Span::call_site);
     condition.set_span(spans().last().unwrap_or_else(Span::call_site));
@@ -102,20 +103,20 @@ fn differ(first: &TokenStream, second: &TokenStream, krate: &TokenStream) -> Tok
 }
 
 fn split_arm(Split { old, with }: &Split, krate: &TokenStream) -> TokenStream {
-    // Bound to a typed pointer and not called at once: a wrong signature is one error, and it is at the path.
-    let at = proc_macro2::Span::call_site().located_at(with.span());
-    let bound = quote_spanned! {at=>
+    // Bind to a typed function pointer, so that a wrong signature produces a single error at the path.
+    let span = proc_macro2::Span::call_site().located_at(with.span());
+    let binding = quote_spanned! {span=>
         let split: fn(
             #old,
             &#krate::EventContext,
         ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::BoxError> = #with;
     };
     quote! {
-        if #krate::__private::is_named(raw, <#old as #krate::Payload>::TYPE, <#old as #krate::Payload>::FORMERLY) {
-            #bound
+        if #krate::__private::has_type(raw, <#old as #krate::Payload>::TYPE, <#old as #krate::Payload>::FORMERLY) {
+            #binding
             return split(<#old as #krate::Payload>::load(raw)?, &raw.context).map_err(|source| {
                 #krate::DecodeError::Upcast {
-                    ty: <#old as #krate::Payload>::TYPE,
+                    event_type: <#old as #krate::Payload>::TYPE,
                     from: raw.version,
                     source,
                 }

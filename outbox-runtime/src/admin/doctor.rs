@@ -9,14 +9,17 @@ use chrono::TimeDelta;
 use sea_orm::{DatabaseConnection, DbBackend};
 
 use super::{
-    parked::Reason,
-    status::{ParkedCount, RebuildInfo, Status, status},
+    repair::Reason,
+    status::{ParkedCount, Status, status},
 };
 use crate::{
     db::{StoreError, is_behind_pooler},
     store::{
         migrations::Schema,
-        stats::{doctor, overview},
+        stats::{
+            doctor,
+            overview::{self, RebuildInfo},
+        },
     },
     telemetry,
 };
@@ -276,7 +279,7 @@ fn check_relays(status: &Status) -> Vec<Finding> {
     } else {
         passed("relays", format!("{live} run and hold all {} lanes", status.lanes.len()))
     });
-    if let Some(oldest) = status.backlog.oldest_free.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
+    if let Some(oldest) = status.backlog.oldest_ready.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
         let age = oldest.as_secs();
         let severity = if oldest > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
         let found = format!("relays run, and the oldest event waits for {age} s");
@@ -312,7 +315,7 @@ fn check_rebuild(rebuild: &RebuildInfo) -> Finding {
     let RebuildInfo { consumer, replay_id, age, is_running } = rebuild;
     let found =
         format!("`{consumer}` has applied nothing for {} s: replay {replay_id} builds its state anew", age.as_secs());
-    let resume = "resume it with `Replay::resume_rebuild`, or begin another with `Replay::instead_of`";
+    let resume = "resume it with `Replay::resume_rebuild`, or begin another with `Replay::replaces`";
     match is_running {
         Some(false) => finding("consumers", Severity::Problem, format!("{found}, and nobody runs it"), resume),
         // The replay's heartbeat is unavailable, so judge by age.

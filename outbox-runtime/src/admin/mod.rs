@@ -1,25 +1,32 @@
-//! What an operator does with a running outbox.
+//! Monitoring, repair and maintenance of the outbox and inbox tables.
+//!
+//! These operations need only a database connection, so they can run in a different process than relays and consumers.
 
-mod backlog;
 mod cleanup;
-mod confirm;
 mod doctor;
 pub mod events;
-pub mod parked;
-pub mod quarantine;
-
-mod requests;
+mod idempotency;
+mod migrations;
+mod publication;
+pub mod repair;
 #[cfg(feature = "metrics")]
 mod sampler;
 mod status;
 
-pub use backlog::{Backlog, backlog};
 pub use cleanup::Cleanup;
-pub use confirm::{Publication, published};
 pub use doctor::{Finding, Severity, examine};
-pub use requests::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
+pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
+pub use migrations::{MigrateError, check_schema, installed_schemas, migrate, pending_migrations};
+pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
-pub use status::{LaneOwner, ParkedCount, RebuildInfo, RelayInfo, Status, status};
+pub use status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status};
 
-pub use crate::retention::{CleanupError, CleanupReport};
+pub use crate::{
+    retention::{CleanupError, CleanupReport},
+    store::{
+        migrations::Schema,
+        outbox::log::Publication,
+        stats::{backlog::Backlog, overview::RebuildInfo},
+    },
+};

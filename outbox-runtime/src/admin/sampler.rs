@@ -1,4 +1,4 @@
-//! Sets the gauges.
+//! Gauges that are computed from the tables.
 
 use std::{
     collections::BTreeSet,
@@ -8,22 +8,21 @@ use std::{
 use metrics::{Label, gauge};
 use sea_orm::DatabaseConnection;
 
-use super::backlog;
+use super::status::backlog;
 use crate::{db::StoreError, store::stats::overview, telemetry::metrics as names};
 
-/// Looks at the tables and sets the gauges of [`metrics`](crate::metrics): what is pending, held, parked, and how large it is.
+/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events and table sizes.
 ///
-/// It does nothing by itself. Ask it before each scrape, or on a timer of yours; one program for each database is enough. It
-/// works on a database with the tables of producers, of consumers, or both, and leaves out those on which its login has no right.
+/// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
+/// database is enough. Tables that are missing or that the role cannot read are omitted.
 ///
-/// One sample costs about ten statements that read at most some 20,000 rows each, however much there is: see
-/// [`backlog`](super::backlog()). It takes no lock.
+/// A sample runs about ten queries that are bounded like those of [`backlog()`], and takes no locks.
 ///
 /// ```
 /// use outbox_runtime::admin::Sampler;
 ///
-/// /// What `GET /metrics` answers; `render` is that of your recorder.
-/// async fn scraped(sampler: &Sampler, render: impl Fn() -> String) -> Result<String, outbox_runtime::StoreError> {
+/// /// Handles `GET /metrics`, using the `render` function of your recorder.
+/// async fn scrape(sampler: &Sampler, render: impl Fn() -> String) -> Result<String, outbox_runtime::StoreError> {
 ///     sampler.sample().await?;
 ///     Ok(render())
 /// }
@@ -31,43 +30,44 @@ use crate::{db::StoreError, store::stats::overview, telemetry::metrics as names}
 #[derive(Clone, Debug)]
 pub struct Sampler {
     db: DatabaseConnection,
-    /// What was set by the last sample: a gauge of which there is nothing any more goes to zero.
-    set: Arc<Mutex<BTreeSet<Gauge>>>,
+    /// The gauges set by the previous sample, which must be reset if the next sample omits them.
+    previous: Arc<Mutex<BTreeSet<GaugeKey>>>,
 }
 
-type Gauge = (&'static str, Vec<(&'static str, String)>);
+/// A metric name and its labels.
+type GaugeKey = (&'static str, Vec<(&'static str, String)>);
 
 impl Sampler {
-    /// For the tables of this database.
+    /// Creates a sampler for the tables in `db`.
     pub fn new(db: DatabaseConnection) -> Self {
-        Self { db, set: Arc::default() }
+        Self { db, previous: Arc::default() }
     }
 
-    /// Looks once. Gauges are set when all of it is known: a sample that fails changes none.
+    /// Queries the tables and updates the gauges. A failed sample changes no gauge.
     ///
     /// # Errors
-    /// [`StoreError`] if there are no tables of this library, or the database cannot be asked.
+    /// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
     pub async fn sample(&self) -> Result<(), StoreError> {
         let tables = overview::tables(&self.db).await?;
-        let has = |name: &str| tables.iter().any(|table| table.name == name);
+        let has_table = |name: &str| tables.iter().any(|table| table.name == name);
         if tables.is_empty() {
             return Err(StoreError::NotMigrated);
         }
-        let (mut seen, mut pending) = (Vec::new(), 0);
-        // A writer may write the queue and read little of it.
-        if has("outbox_pending")
-            && let Some((gauges, waiting)) = StoreError::unless_denied(self.outbox().await)?
+        let (mut values, mut pending) = (Vec::new(), 0);
+        // A producer's role can insert into this table, but may not be allowed to read it.
+        if has_table("outbox_pending")
+            && let Some((gauges, count)) = StoreError::unless_denied(self.sample_outbox().await)?
         {
-            seen.extend(gauges);
-            pending = waiting;
+            values.extend(gauges);
+            pending = count;
         }
-        if has("consumer_parked")
-            && let Some(parked) = StoreError::unless_denied(overview::parked_groups(&self.db).await)?
+        if has_table("consumer_parked")
+            && let Some(groups) = StoreError::unless_denied(overview::parked_groups(&self.db).await)?
         {
-            for parked in parked {
-                let labels = vec![("consumer", parked.consumer), ("reason", parked.reason)];
-                seen.push(((names::PARKED, labels.clone()), float(parked.events)));
-                seen.push(((names::OLDEST_PARKED_SECONDS, labels), parked.oldest.as_secs_f64()));
+            for group in groups {
+                let labels = vec![("consumer", group.consumer), ("reason", group.reason)];
+                values.push(((names::PARKED, labels.clone()), to_f64(group.events)));
+                values.push(((names::OLDEST_PARKED_SECONDS, labels), group.oldest.as_secs_f64()));
             }
         }
         for table in tables {
@@ -78,67 +78,63 @@ impl Sampler {
             ];
             for (name, size) in sizes {
                 let Some(size) = size else { continue };
-                seen.push(((name, vec![("table", table.name.clone())]), float(unsigned(size))));
+                values.push(((name, vec![("table", table.name.clone())]), to_f64(u64::try_from(size).unwrap_or(0))));
             }
         }
-        self.set(seen, pending);
+        self.update(values, pending);
         Ok(())
     }
 
-    /// With the number of pending events.
-    async fn outbox(&self) -> Result<(Vec<(Gauge, f64)>, u64), StoreError> {
+    /// Returns the outbox gauges and the number of pending events.
+    async fn sample_outbox(&self) -> Result<(Vec<(GaugeKey, f64)>, u64), StoreError> {
         let backlog = backlog(&self.db).await?;
         let (live, free) = overview::live_relays_and_free_lanes(&self.db).await?;
-        let mut seen = vec![
-            ((names::PENDING, Vec::new()), float(backlog.pending)),
+        let mut values = vec![
+            ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
             ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
-            ((names::LIVE_RELAYS, Vec::new()), float(live)),
-            ((names::FREE_LANES, Vec::new()), float(free)),
+            ((names::LIVE_RELAYS, Vec::new()), to_f64(live)),
+            ((names::UNCLAIMED_LANES, Vec::new()), to_f64(free)),
         ];
-        for (aggregate_type, age) in backlog.oldest_by_type {
-            let labels = vec![("aggregate_type", aggregate_type)];
-            seen.push(((names::OLDEST_PENDING_SECONDS, labels), age.as_secs_f64()));
+        for (aggregate_type, age) in &backlog.oldest_by_type {
+            let labels = vec![("aggregate_type", aggregate_type.clone())];
+            values.push(((names::OLDEST_PENDING_SECONDS, labels), age.as_secs_f64()));
         }
-        if let Some(age) = backlog.oldest_free {
-            seen.push(((names::OLDEST_FREE_SECONDS, Vec::new()), age.as_secs_f64()));
+        if let Some(age) = backlog.oldest_ready {
+            values.push(((names::OLDEST_READY_AGE_SECONDS, Vec::new()), age.as_secs_f64()));
         }
-        let retrying = backlog.held.saturating_sub(backlog.scheduled + backlog.quarantined);
+        let retrying = backlog.retrying();
         let states = [("retrying", retrying), ("scheduled", backlog.scheduled), ("quarantined", backlog.quarantined)];
         for (state, held) in states {
-            seen.push(((names::HELD, vec![("state", state.to_owned())]), float(held)));
+            values.push(((names::HELD, vec![("state", state.to_owned())]), to_f64(held)));
         }
         if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
-            seen.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
+            values.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
         }
-        Ok((seen, backlog.pending))
+        Ok((values, backlog.pending))
     }
 
-    fn set(&self, seen: Vec<(Gauge, f64)>, pending: u64) {
-        let mut set = self.set.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::take(&mut *set);
-        for (gauge, value) in seen {
-            write(&gauge, value);
-            set.insert(gauge);
+    fn update(&self, values: Vec<(GaugeKey, f64)>, pending: u64) {
+        let mut current = self.previous.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = std::mem::take(&mut *current);
+        for (gauge, value) in values {
+            set_gauge(&gauge, value);
+            current.insert(gauge);
         }
-        for gone in before.difference(&set) {
-            // Others may only stand before them.
-            let is_oldest = [names::OLDEST_PENDING_SECONDS, names::OLDEST_FREE_SECONDS].contains(&gone.0);
-            let is_known = !is_oldest || pending == 0;
-            write(gone, if is_known { 0.0 } else { f64::NAN });
+        for stale in previous.difference(&current) {
+            // Ages are sampled at the front of each lane, so a missing age only means zero if the backlog is empty.
+            let is_age = [names::OLDEST_PENDING_SECONDS, names::OLDEST_READY_AGE_SECONDS].contains(&stale.0);
+            let is_known = !is_age || pending == 0;
+            set_gauge(stale, if is_known { 0.0 } else { f64::NAN });
         }
     }
 }
 
-fn write((name, labels): &Gauge, value: f64) {
+fn set_gauge((name, labels): &GaugeKey, value: f64) {
     let labels: Vec<Label> = labels.iter().map(|(key, value)| Label::new(*key, value.clone())).collect();
     gauge!(*name, labels).set(value);
 }
 
-fn unsigned(number: i64) -> u64 {
-    u64::try_from(number).unwrap_or(0)
-}
-
-#[allow(clippy::cast_precision_loss, reason = "a gauge is a float")]
-fn float(number: u64) -> f64 {
+#[allow(clippy::cast_precision_loss, reason = "gauges are floating-point values")]
+fn to_f64(number: u64) -> f64 {
     number as f64
 }

@@ -1,185 +1,149 @@
-//! One look at everything: who publishes what, what waits, and what consumers have parked.
+//! Reports on the backlog, relays and consumers.
 
 use std::time::Duration;
 
 use sea_orm::DatabaseConnection;
-use uuid::Uuid;
 
-use super::{Backlog, backlog, parked::Reason};
+use super::repair::Reason;
 use crate::{
     db::StoreError,
-    store::{outbox::log, stats::overview},
+    store::{
+        inbox::ParkReason,
+        outbox::log,
+        stats::{
+            backlog::{Backlog, measure},
+            overview::{self, LaneLease, ParkedGroup, RebuildInfo},
+        },
+    },
 };
 
-/// How an outbox does at this moment.
-///
-/// ```
-/// use outbox_runtime::admin::Status;
-///
-/// fn headline(status: &Status) -> String {
-///     let free = status.lanes.iter().filter(|lane| lane.relay.is_none()).count();
-///     format!("{} wait, {} relays, {free} lanes without one", status.backlog.pending, status.relays.len())
-/// }
-/// # assert!(headline(&Status::default()).starts_with("0 wait"));
-/// ```
+/// The state of the outbox and consumers of one database, as returned by [`status()`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// What has not been published.
+    /// The size and age of the backlog.
     pub backlog: Backlog,
-    /// Events stored in the last minute by the database's clock, at most 20,000. Where the log keeps nothing
-    /// ([`Retention::None`](crate::Retention::None)), those still there.
-    pub recorded: u64,
-    /// Of these, how many wait.
-    pub waiting: u64,
-    /// Those that run, and those that ended without saying so. A relay that starts forgets who has been silent for an hour.
+    /// The number of events recorded in the last minute by the database clock, up to [`Self::RECENT_LIMIT`]. Excludes
+    /// events that were already deleted, as with [`Retention::None`](crate::Retention::None).
+    pub recorded_last_minute: u64,
+    /// The number of events in `recorded_last_minute` that are still unpublished.
+    pub pending_last_minute: u64,
+    /// Running and crashed relays. A starting relay removes those whose heartbeat expired over an hour ago.
     pub relays: Vec<RelayInfo>,
-    /// All lanes, by number. Empty where a database has a consumer's tables only.
+    /// All lanes in ascending order. Empty if the database has only the inbox tables.
     pub lanes: Vec<LaneOwner>,
-    /// What consumers have parked, by consumer and reason. It ends at 20,000 events for all together, and at as many for those that
-    /// only wait behind one of them.
+    /// Parked events by consumer and reason. Covers up to 20,000 events with a reason and 20,000 blocked events.
     pub parked: Vec<ParkedCount>,
-    /// Consumers whose state is being built anew, the oldest first.
+    /// Unfinished consumer rebuilds, oldest first.
     pub rebuilds: Vec<RebuildInfo>,
 }
 
-/// A relay, as the database knows it.
-///
-/// ```
-/// fn is_dead(relay: &outbox_runtime::admin::RelayInfo) -> bool {
-///     !relay.is_live
-/// }
-/// ```
+impl Status {
+    /// The maximum value of [`recorded_last_minute`](Self::recorded_last_minute).
+    pub const RECENT_LIMIT: u64 = 20_000;
+}
+
+/// A relay that is registered in the database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RelayInfo {
-    /// Unique for each start of a relay.
+    /// The relay's ID, which changes on every start.
     pub relay: String,
-    /// Its last heartbeat is still fresh.
+    /// Whether the relay's heartbeat is current.
     pub is_live: bool,
-    /// How long it has been expected to say that it lives, and has not; `None`: it lives.
-    pub silent_for: Option<Duration>,
-    /// Since when it runs, or ran.
+    /// The time since the heartbeat expired, or `None` if the relay is live.
+    pub heartbeat_overdue: Option<Duration>,
+    /// The time since the relay started.
     pub age: Duration,
-    /// How many lanes it holds, with leases that are good.
+    /// The number of lanes on which the relay has a current lease.
     pub lanes: usize,
 }
 
-/// Who publishes the events of a lane.
-///
-/// ```
-/// fn line(lane: &outbox_runtime::admin::LaneOwner) -> String {
-///     format!("{:4} {}", lane.lane, lane.relay.as_deref().unwrap_or("nobody"))
-/// }
-/// ```
+/// A lane and the relay that publishes its events.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LaneOwner {
-    /// From 0.
+    /// The lane number, starting at 0.
     pub lane: u16,
-    /// The relay whose lease is good; `None`: nothing of it is published until one claims it.
+    /// The relay with a current lease. If `None`, the lane's events wait until a relay claims it.
     pub relay: Option<String>,
 }
 
-/// What one consumer has parked for one reason.
-///
-/// ```
-/// fn line(parked: &outbox_runtime::admin::ParkedCount) -> String {
-///     format!("{}: {} {:?}", parked.consumer, parked.events, parked.reason)
-/// }
-/// ```
+/// The events that one consumer has parked for one reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ParkedCount {
-    /// The consumer's name.
+    /// The name of the consumer.
     pub consumer: String,
-    /// Why; `None`: these only wait behind another event of their aggregate, or for the end of a rebuild.
+    /// Why the events are parked, or `None` if they are only blocked by an earlier event or a rebuild.
     pub reason: Option<Reason>,
-    /// How many.
+    /// The number of events.
     pub events: u64,
-    /// How long the oldest of them is parked.
+    /// The time since the oldest event was parked.
     pub oldest: Duration,
 }
 
-/// A consumer whose state is being built anew: see [`Replay::rebuild`](crate::replay::Replay::rebuild). All its events wait for the
-/// end of that.
+/// Measures the size and age of the backlog of unpublished events.
 ///
-/// ```
-/// fn is_dead(rebuild: &outbox_runtime::admin::RebuildInfo) -> bool {
-///     rebuild.is_running == Some(false)
-/// }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RebuildInfo {
-    /// The consumer's name.
-    pub consumer: String,
-    /// The replay that does it, or did.
-    pub replay_id: Uuid,
-    /// How long the consumer's events have been waiting.
-    pub age: Duration,
-    /// Whether somebody runs it. `None`: the log is in another database, or this login may not look.
-    pub is_running: Option<bool>,
-}
-
-/// Looks once. It costs about a dozen statements of the kind that [`backlog`] describes, and takes no lock.
+/// This takes no locks and is cheap enough to call every few seconds. It runs at most six queries, which read every
+/// hold but only about 20,000 pending rows; SQLite counts all of them. With a million pending events it took 8 to 15 ms
+/// on PostgreSQL, 11 to 31 ms on MariaDB and 30 to 49 ms on SQLite. The queries do not share a snapshot.
 ///
 /// # Errors
-/// [`StoreError`] if there are no tables of this library, or the database cannot be asked.
+/// Returns [`StoreError`] if the outbox tables are missing or a query fails.
 ///
 /// ```
 /// use outbox_runtime::{StoreError, admin};
 ///
-/// async fn relays(db: &sea_orm::DatabaseConnection) -> Result<usize, StoreError> {
-///     Ok(admin::status(db).await?.relays.iter().filter(|relay| relay.is_live).count())
+/// async fn should_alert(db: &sea_orm::DatabaseConnection) -> Result<bool, StoreError> {
+///     let backlog = admin::backlog(db).await?;
+///     Ok(backlog.quarantined > 0 || backlog.oldest_ready.is_some_and(|age| age.as_secs() > 60))
 /// }
 /// ```
+pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
+    measure(db).await
+}
+
+/// Reports the backlog, relays, lanes, parked events and rebuilds.
+///
+/// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.
+///
+/// # Errors
+/// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
 pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let tables = overview::tables(db).await?;
-    let has = |name: &str| tables.iter().any(|table| table.name == name);
     if tables.is_empty() {
         return Err(StoreError::NotMigrated);
     }
-    let mut status = Status::default();
-    if has("outbox_pending") {
-        status = of_outbox(db).await?;
-    }
-    if has("consumer_parked") {
-        let parked = |found: overview::ParkedGroup| ParkedCount {
-            consumer: found.consumer,
-            reason: (found.reason != "behind_parked").then(|| Reason::of(&found.reason)),
-            events: found.events,
-            oldest: found.oldest,
+    let has_table = |name: &str| tables.iter().any(|table| table.name == name);
+    let mut status = if has_table("outbox_pending") { outbox_status(db).await? } else { Status::default() };
+    if has_table("consumer_parked") {
+        let to_count = |group: ParkedGroup| ParkedCount {
+            consumer: group.consumer,
+            reason: (group.reason != ParkReason::BehindParked.as_str()).then(|| Reason::from_stored(&group.reason)),
+            events: group.events,
+            oldest: group.oldest,
         };
-        status.parked = overview::parked_groups(db).await?.into_iter().map(parked).collect();
-        status.parked.sort_by(|a, b| (&a.consumer, b.oldest).cmp(&(&b.consumer, a.oldest)));
-        let rebuild = |found: overview::RebuildRow| RebuildInfo {
-            consumer: found.consumer,
-            replay_id: found.replay_id,
-            age: found.age,
-            is_running: found.is_running,
-        };
-        status.rebuilds = overview::rebuilds(db).await?.into_iter().map(rebuild).collect();
+        status.parked = overview::parked_groups(db).await?.into_iter().map(to_count).collect();
+        status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
+        status.rebuilds = overview::rebuilds(db).await?;
     }
     Ok(status)
 }
 
-async fn of_outbox(db: &DatabaseConnection) -> Result<Status, StoreError> {
+async fn outbox_status(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let mut status = Status { backlog: backlog(db).await?, ..Status::default() };
-    (status.recorded, status.waiting) = log::count_recent(db, RECENT).await?;
-    let lane = |lease: overview::LaneLease| LaneOwner {
+    (status.recorded_last_minute, status.pending_last_minute) = log::count_recent(db, Status::RECENT_LIMIT).await?;
+    let to_owner = |lease: LaneLease| LaneOwner {
         lane: u16::try_from(lease.lane).unwrap_or(0),
         relay: lease.claimed_by.filter(|_| lease.expires_in_ms.is_some_and(|millis| millis > 0)),
     };
-    status.lanes = overview::lane_leases(db).await?.into_iter().map(lane).collect();
-    for found in overview::heartbeats(db).await? {
-        let lanes = status.lanes.iter().filter(|lane| lane.relay.as_ref() == Some(&found.relay)).count();
-        let silent_for = u64::try_from(found.expires_in_ms.saturating_neg()).ok().map(Duration::from_millis);
-        let is_live = silent_for.is_none();
-        status.relays.push(RelayInfo { relay: found.relay, is_live, silent_for, age: found.age, lanes });
+    status.lanes = overview::lane_leases(db).await?.into_iter().map(to_owner).collect();
+    for heartbeat in overview::heartbeats(db).await? {
+        let lanes = status.lanes.iter().filter(|lane| lane.relay.as_ref() == Some(&heartbeat.relay)).count();
+        let heartbeat_overdue = u64::try_from(heartbeat.expires_in_ms.saturating_neg()).ok().map(Duration::from_millis);
+        let is_live = heartbeat_overdue.is_none();
+        status.relays.push(RelayInfo { relay: heartbeat.relay, is_live, heartbeat_overdue, age: heartbeat.age, lanes });
     }
     Ok(status)
 }
-
-/// Events of the last minute that are looked at.
-const RECENT: u64 = 20_000;

@@ -1,5 +1,4 @@
-//! The command line for any database that has the tables. In a program of your own it knows your events too: see
-//! [`outbox_runtime::cli`].
+//! The standalone `outbox` binary. To embed its commands in an application, see [`outbox_runtime::cli`].
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! What a broker has delivered, as an event.
+//! Decoding of received messages into envelopes.
 
 use std::collections::BTreeMap;
 
@@ -9,35 +9,45 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 use crate::{
     event::{
         CloudEvents, Envelope, EventContext, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, RawEvent,
-        UNREADABLE_EVENT, to_checked_value,
+        UNREADABLE_EVENT, to_validated_json,
     },
     telemetry::chain,
 };
 
-/// Reads a message, its attributes without their prefix.
+/// Decodes a CloudEvents message. The names in `attributes` must not include the protocol's prefix.
 ///
-/// One that no outbox has published becomes an event of its own, of an aggregate of its own, which the consumer quarantines: its
-/// body and attributes are kept, and nobody waits behind it. `place` tells it from all others, and is the same when it is delivered again.
-pub(super) fn event(attributes: BTreeMap<String, String>, content_type: &str, body: &[u8], place: &str) -> Envelope {
+/// An invalid message becomes an [`UNREADABLE_EVENT`] that preserves the body and attributes. It gets its own
+/// aggregate, so the consumer quarantines it without blocking other events. Its ID is derived from `location`, which
+/// must identify the message and stay the same on redelivery.
+pub(super) fn envelope(
+    attributes: BTreeMap<String, String>,
+    content_type: &str,
+    body: &[u8],
+    location: &str,
+) -> Envelope {
     let problem = match CloudEvents::decode(&attributes, content_type, body) {
-        Ok(envelope) => match unfit(&envelope) {
+        Ok(envelope) => match validation_error(&envelope) {
             None => return envelope,
             Some(problem) => problem,
         },
         Err(error) => chain(&error),
     };
-    // PostgreSQL stores no U+0000 in texts.
+    // PostgreSQL cannot store U+0000 in text.
     let text = std::str::from_utf8(body).ok().filter(|text| !text.contains('\0'));
-    let kept = text.map_or_else(|| json!({ "bytes": body }), |text| json!(text));
+    let stored_body = text.map_or_else(|| json!({ "bytes": body }), |text| json!(text));
     let attributes: BTreeMap<String, String> = attributes
         .into_iter()
         .map(|(name, value)| (name.replace('\0', "\u{fffd}"), value.replace('\0', "\u{fffd}")))
         .collect();
     let payload = json!({
-        "problem": problem, "place": place, "content_type": content_type.replace('\0', "\u{fffd}"), "attributes": attributes, "body": kept,
+        "problem": problem,
+        "place": location,
+        "content_type": content_type.replace('\0', "\u{fffd}"),
+        "attributes": attributes,
+        "body": stored_body,
     });
-    // With the body: places begin anew when a topic or a stream does.
-    let event_id = Uuid::from_u128(xxh3_128_with_seed(body, xxh3_64(place.as_bytes())));
+    // Hash the body too, because locations are reused when a topic or stream is recreated.
+    let event_id = Uuid::from_u128(xxh3_128_with_seed(body, xxh3_64(location.as_bytes())));
     let context = EventContext {
         event_id,
         aggregate_type: UNREADABLE_EVENT.into(),
@@ -45,11 +55,14 @@ pub(super) fn event(attributes: BTreeMap<String, String>, content_type: &str, bo
         aggregate_sequence: 1,
         ..EventContext::default()
     };
-    RawEvent { ty: UNREADABLE_EVENT.into(), version: 1, payload, context }.into()
+    RawEvent { event_type: UNREADABLE_EVENT.into(), version: 1, payload, context }.into()
 }
 
-/// What no database of a consumer would take, and no outbox publishes: it would be refused for ever, and stop its partition.
-fn unfit(envelope: &Envelope) -> Option<String> {
+/// Returns the reason why the consumer's database could not store the envelope, if any.
+///
+/// An outbox never publishes such an event, but another producer might. The consumer would retry the write indefinitely
+/// and block the partition.
+fn validation_error(envelope: &Envelope) -> Option<String> {
     let context = &envelope.context;
     if context.aggregate_sequence < 1 {
         return Some("`sequence` is below 1, with which an aggregate begins".into());
@@ -59,20 +72,20 @@ fn unfit(envelope: &Envelope) -> Option<String> {
         ("aggregatetype", &context.aggregate_type, MAX_AGGREGATE_TYPE),
         ("subject", &context.aggregate_id, MAX_AGGREGATE_ID),
     ];
-    for (name, value, most) in names {
-        if value.contains('\0') || value.chars().count() > most {
-            return Some(format!("`{name}` is longer than {most} characters, or contains U+0000"));
+    for (name, value, max_chars) in names {
+        if value.contains('\0') || value.chars().count() > max_chars {
+            return Some(format!("`{name}` is longer than {max_chars} characters, or contains U+0000"));
         }
     }
     if context.headers.iter().any(|(name, value)| name.contains('\0') || value.contains('\0')) {
         return Some("a header contains U+0000".into());
     }
-    let refused = to_checked_value(&envelope.payload).err()?;
-    Some(chain(&refused.redacted(&envelope.event_type, envelope.schema_version)))
+    let error = to_validated_json(&envelope.payload).err()?;
+    Some(chain(&error.redacted(&envelope.event_type, envelope.schema_version)))
 }
 
-/// The name without this prefix, in small letters; `None` if it has none.
-pub(super) fn without(prefix: &str, name: &str) -> Option<String> {
+/// Strips `prefix` from a header name, ignoring case, and lowercases the rest. Returns `None` if the prefix is absent.
+pub(super) fn attribute_name(prefix: &str, name: &str) -> Option<String> {
     let start = name.get(..prefix.len())?;
     start.eq_ignore_ascii_case(prefix).then(|| name.get(prefix.len()..).unwrap_or_default().to_ascii_lowercase())
 }
@@ -81,18 +94,18 @@ pub(super) fn without(prefix: &str, name: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// `MariaDB` would refuse its position, again and again.
+    /// MariaDB would reject the consumer position on every attempt.
     #[test]
-    fn an_aggregate_begins_with_1() {
-        let read = |sequence: i64| {
+    fn sequence_below_one_is_unreadable() {
+        let decoded_type = |sequence: i64| {
             let mut sent: Envelope = RawEvent::new("order.paid", 1, json!({})).into();
             sent.context.aggregate_sequence = sequence;
             let message = CloudEvents::default().encode(&sent);
             let attributes = message.attributes.into_iter().map(|(name, value)| (name.into_owned(), value)).collect();
-            event(attributes, &message.content_type, &message.body, "here").event_type
+            envelope(attributes, &message.content_type, &message.body, "here").event_type
         };
         assert_eq!(
-            [i64::MIN, 0, 1, i64::MAX].map(read),
+            [i64::MIN, 0, 1, i64::MAX].map(decoded_type),
             [UNREADABLE_EVENT, UNREADABLE_EVENT, "order.paid", "order.paid"]
         );
     }

@@ -1,32 +1,34 @@
-//! Where an event goes inside a broker.
+//! Selection of the topic, subject, exchange, stream or URL for an event.
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use super::OUTBOX;
-use crate::{event::Envelope, transport::as_emitted};
+use crate::{event::Envelope, transport::with_original_type};
 
-/// A name per event.
+/// The default name of the topic, subject, exchange or stream.
+pub(super) const DEFAULT_DESTINATION: &str = "outbox";
+
+/// A destination name that is either fixed or computed from the event.
 #[derive(Clone)]
 pub(super) enum Destination {
-    One(Cow<'static, str>),
-    Each(Arc<dyn Fn(&Envelope) -> String + Send + Sync>),
+    Fixed(Cow<'static, str>),
+    PerEvent(Arc<dyn Fn(&Envelope) -> String + Send + Sync>),
 }
 
 impl Default for Destination {
     fn default() -> Self {
-        Self::One(OUTBOX.into())
+        Self::Fixed(DEFAULT_DESTINATION.into())
     }
 }
 
 impl Destination {
-    pub(super) fn each(name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        Self::Each(Arc::new(name))
+    pub(super) fn per_event(name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
+        Self::PerEvent(Arc::new(name))
     }
 
-    pub(super) fn of(&self, event: &Envelope) -> Cow<'_, str> {
+    pub(super) fn resolve(&self, event: &Envelope) -> Cow<'_, str> {
         match self {
-            Self::One(name) => Cow::Borrowed(name),
-            Self::Each(name) => name(&as_emitted(event)).into(),
+            Self::Fixed(name) => Cow::Borrowed(name),
+            Self::PerEvent(name) => name(&with_original_type(event)).into(),
         }
     }
 }
@@ -34,8 +36,8 @@ impl Destination {
 impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::One(name) => name.fmt(f),
-            Self::Each(_) => f.write_str("by event"),
+            Self::Fixed(name) => name.fmt(f),
+            Self::PerEvent(_) => f.write_str("by event"),
         }
     }
 }

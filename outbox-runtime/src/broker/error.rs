@@ -1,32 +1,25 @@
-//! Why there is no way to a broker.
+//! Configuration errors of broker adapters.
 
 use crate::event::BoxError;
 
-/// Why a publisher or a source for a broker could not be made.
-///
-/// ```
-/// use outbox_runtime::BrokerError;
-///
-/// let error = BrokerError::Setting { name: "acks", value: "0".into(), reason: "events would be lost" };
-/// assert_eq!(error.to_string(), "`acks` may not be `0`: events would be lost");
-/// ```
+/// An error while creating a publisher or source.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BrokerError {
-    /// A setting breaks a promise.
+    /// A client setting would break the delivery or ordering guarantees.
     #[error("`{name}` may not be `{value}`: {reason}")]
-    Setting {
-        /// Its name in the client.
+    InvalidSetting {
+        /// The name of the setting.
         name: &'static str,
-        /// What was given.
+        /// The rejected value.
         value: String,
-        /// What would happen.
+        /// The reason why the value is not allowed.
         reason: &'static str,
     },
-    /// The client refuses its settings.
+    /// The client library rejected the configuration.
     #[error("the broker's client refuses its settings")]
     Client {
-        /// What it said.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },

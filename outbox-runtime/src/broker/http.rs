@@ -1,4 +1,4 @@
-//! Webhooks.
+//! The HTTP webhook adapter.
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
@@ -10,26 +10,27 @@ use reqwest::{
 };
 use standardwebhooks::{HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook};
 
-use super::{BrokerError, destination::Destination, percent};
+use super::{destination::Destination, error::BrokerError, percent};
 use crate::{
     event::{BoxError, CloudEventMessage, CloudEvents, Envelope},
     transport::{PublishError, Publisher},
 };
 
-/// Below the relay's publish time-out of 10 s.
+/// Request timeout. Must be shorter than the relay's default publish timeout of 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Publishes by HTTP: one POST per event, acknowledged by any 2xx.
+/// Publishes each event as an HTTP POST request. Any 2xx response acknowledges the event.
 ///
-/// The request bears the event's id as `Idempotency-Key` and, when [signed](Self::signed), as `webhook-id`. A request without an answer
-/// is repeated with the same key: the receiver may have seen it.
+/// A request that gets no response is retried, so the receiver may see duplicates. It can detect them by the
+/// `Idempotency-Key` header, which contains [`Envelope::deduplication_id`]. [Signed](Self::signed) requests carry the
+/// same value in `webhook-id`.
 ///
-/// | the answer | the relay |
+/// | Response | [`PublishError`] |
 /// | --- | --- |
-/// | 400, 413, 414, 422, 431 | quarantines the event |
-/// | 409 (often: the first request with this key is still in work), 500 | tries the event again by its retry policy; its aggregate waits |
-/// | 429, 503 | waits for the receiver, as long as `Retry-After` says, an hour at most |
-/// | anything else, redirects too, and no answer in 8 s | waits for the receiver |
+/// | 400, 413, 414, 422, 431 | `Rejected`, permanent |
+/// | 409 (often a request with the same key is still in progress), 500 | `Rejected`, retryable |
+/// | Any other status, including 429, 503 and redirects | `Unavailable`; honours `Retry-After` up to one hour |
+/// | No response within 8 seconds | `Unavailable` |
 ///
 /// ```
 /// use outbox_runtime::{BrokerError, HttpPublisher};
@@ -44,40 +45,44 @@ pub struct HttpPublisher {
     client: Client,
     url: Destination,
     signer: Option<Arc<Webhook>>,
-    form: CloudEvents,
+    format: CloudEvents,
 }
 
 impl HttpPublisher {
-    /// Posts to this address.
+    /// Creates a publisher that posts to `url`.
     ///
     /// # Errors
-    /// [`BrokerError::Client`] if the address is none, or TLS cannot be used.
+    /// Returns [`BrokerError::Client`] if the URL is invalid or TLS cannot be initialized.
     pub fn new(url: impl Into<String>) -> Result<Self, BrokerError> {
         let url = url.into();
-        let _ = reqwest::Url::parse(&url).map_err(client)?;
-        let client = Client::builder().timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client)?;
-        Ok(Self { client, url: Destination::One(url.into()), signer: None, form: CloudEvents::default() })
+        let _ = reqwest::Url::parse(&url).map_err(client_error)?;
+        let client = Client::builder().timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
+        Ok(Self { client, url: Destination::Fixed(url.into()), signer: None, format: CloudEvents::default() })
     }
 
-    /// Posts each event to the address that this says. It should depend on the event's aggregate only.
+    /// Sets a function that selects the URL for each event, replacing the URL passed to [`new`](Self::new).
+    ///
+    /// The result should depend only on the aggregate, so that one receiver gets all of its events.
     pub fn url(mut self, url: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.url = Destination::each(url);
+        self.url = Destination::per_event(url);
         self
     }
 
-    /// Signs each request as [Standard Webhooks](https://www.standardwebhooks.com) asks for: HMAC-SHA256 over id, time and body, in the
-    /// headers `webhook-id`, `webhook-timestamp` and `webhook-signature`. The secret is base64, with or without `whsec_`.
+    /// Signs requests according to [Standard Webhooks](https://www.standardwebhooks.com).
+    ///
+    /// Adds the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`, an HMAC-SHA256 of the ID, timestamp
+    /// and body. `secret` is base64 with an optional `whsec_` prefix.
     ///
     /// # Errors
-    /// [`BrokerError::Client`] if the secret is no base64.
+    /// Returns [`BrokerError::Client`] if the secret is not valid base64.
     pub fn signed(mut self, secret: &str) -> Result<Self, BrokerError> {
-        self.signer = Some(Arc::new(Webhook::new(secret).map_err(client)?));
+        self.signer = Some(Arc::new(Webhook::new(secret).map_err(client_error)?));
         Ok(self)
     }
 
-    /// The form of messages.
-    pub fn form(mut self, form: CloudEvents) -> Self {
-        self.form = form;
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
         self
     }
 
@@ -103,12 +108,12 @@ impl HttpPublisher {
 
 impl Publisher for HttpPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let message = self.form.encode(event);
+        let message = self.format.encode(event);
         let headers = self.headers(event, &message).map_err(PublishError::rejected)?;
-        let request = self.client.post(&*self.url.of(event)).headers(headers).body(message.body);
-        // Without the address: it may hold a password or a token.
-        let answer = request.send().await.map_err(|error| PublishError::unavailable(error.without_url()))?;
-        judge(&answer)
+        let request = self.client.post(&*self.url.resolve(event)).headers(headers).body(message.body);
+        // The URL may contain credentials.
+        let response = request.send().await.map_err(|error| PublishError::unavailable(error.without_url()))?;
+        check_status(&response)
     }
 
     fn client_timeout(&self) -> Option<Duration> {
@@ -116,28 +121,28 @@ impl Publisher for HttpPublisher {
     }
 }
 
-fn judge(answer: &Response) -> Result<(), PublishError> {
-    let status = answer.status();
+fn check_status(response: &Response) -> Result<(), PublishError> {
+    let status = response.status();
     if status.is_success() {
         return Ok(());
     }
-    let text = format!("the receiver answered {status}");
+    let reason = format!("the receiver answered {status}");
     Err(match status {
         StatusCode::BAD_REQUEST
         | StatusCode::PAYLOAD_TOO_LARGE
         | StatusCode::URI_TOO_LONG
         | StatusCode::UNPROCESSABLE_ENTITY
-        | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => PublishError::rejected(text),
-        StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_retryable(text),
-        _ => match asked(answer.headers()) {
-            Some(wait) => PublishError::unavailable(text).after(wait),
-            None => PublishError::unavailable(text),
+        | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => PublishError::rejected(reason),
+        StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_retryable(reason),
+        _ => match parse_retry_after(response.headers()) {
+            Some(delay) => PublishError::unavailable(reason).retry_after(delay),
+            None => PublishError::unavailable(reason),
         },
     })
 }
 
-/// What `Retry-After` says: seconds, or a date.
-fn asked(headers: &HeaderMap) -> Option<Duration> {
+/// Parses the `Retry-After` header, which contains either seconds or a date.
+fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
     let value: Cow<'_, str> = String::from_utf8_lossy(headers.get(RETRY_AFTER)?.as_bytes());
     if let Ok(seconds) = value.trim().parse() {
         return Some(Duration::from_secs(seconds));
@@ -146,12 +151,12 @@ fn asked(headers: &HeaderMap) -> Option<Duration> {
     (date.with_timezone(&Utc) - Utc::now()).to_std().ok()
 }
 
-fn client(error: impl Into<BoxError>) -> BrokerError {
+fn client_error(error: impl Into<BoxError>) -> BrokerError {
     BrokerError::Client { source: error.into() }
 }
 
 impl fmt::Debug for HttpPublisher {
-    /// Without the address, which may hold a password or a token.
+    /// Omits the URL, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("HttpPublisher").field("is_signed", &self.signer.is_some()).finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! The in-process broker: a relay on one side, consumers of the same program on the other.
+//! An in-process broker that connects a relay to consumers in the same program.
 
 use std::{
     fmt,
@@ -13,46 +13,40 @@ use crate::{
     transport::{Incoming, PublishError, Publisher, Source, SourceError},
 };
 
-/// Copies that may wait for one consumer before `publish` waits for it.
-const CAPACITY: usize = 64;
+/// Number of messages buffered per consumer.
+const CHANNEL_CAPACITY: usize = 64;
 
-/// Why a [`LocalBus`] could not be built, or a consumer not be attached.
-///
-/// ```
-/// use outbox_runtime::{LocalBus, LocalBusError};
-///
-/// assert!(matches!(LocalBus::new(["billing", "billing"]), Err(LocalBusError::DeclaredTwice(_))));
-/// ```
+/// An error while creating a [`LocalBus`] or one of its sources.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalBusError {
-    /// Without consumers every event would be acknowledged and reach nobody.
+    /// No consumer was declared, so every event would be acknowledged and lost.
     #[error("a bus without consumers would lose every event: name them in `LocalBus::new`")]
     NoConsumers,
-    /// Two consumers of one name would share the deliveries of one.
+    /// The same consumer name was declared more than once.
     #[error("the consumer `{0}` is declared twice: give each a name of its own")]
-    DeclaredTwice(String),
-    /// Nothing waits for this consumer's acknowledgement.
+    DuplicateConsumer(String),
+    /// The consumer was not declared in [`LocalBus::new`].
     #[error("the consumer `{0}` was not declared: name it in `LocalBus::new`")]
-    Unknown(String),
-    /// Its source exists already.
+    UnknownConsumer(String),
+    /// A source for this consumer already exists.
     #[error("the consumer `{0}` runs already: drop its source first, or declare another name")]
     AlreadyRunning(String),
 }
 
-/// A broker inside the program: `Ok` from `publish` means that each declared consumer has committed or parked the
-/// event. Clones are the same bus.
+/// An in-process broker with a fixed set of consumers. Clones share the same bus.
 ///
-/// The consumers are declared when it is built, and `publish` is `Unavailable` until each of them runs: so no
-/// event is acknowledged before somebody who should have it is there. One consumer's failure neither rejects an
-/// event for the others nor repeats their effect, since each has its own inbox. When the last clone is dropped,
-/// the sources are closed and their consumers end.
+/// The bus stores nothing. A publish succeeds once every consumer has committed or parked the event, and returns
+/// [`PublishError::Unavailable`] while any consumer has no [`LocalSource`]. Each consumer has its own inbox, so a
+/// failure in one neither rejects the event for the others nor makes them apply it twice.
+///
+/// Dropping the last clone closes the sources, which stops their consumers.
 ///
 /// ```
 /// use outbox_runtime::{LocalBus, LocalBusError};
 ///
 /// let bus = LocalBus::new(["billing", "loyalty"])?;
-/// let billing = bus.source("billing")?; // goes to `Consumer::run`
+/// let billing = bus.source("billing")?; // pass this to `Consumer::run`
 /// assert_eq!(bus.source("billing").err(), Some(LocalBusError::AlreadyRunning("billing".into())));
 /// drop(billing);
 /// assert!(bus.source("billing").is_ok());
@@ -65,48 +59,50 @@ pub struct LocalBus {
 
 struct Shared {
     names: Vec<String>,
-    /// One per name; `None` while that consumer does not run.
-    running: watch::Sender<Vec<Option<mpsc::Sender<Copy>>>>,
+    /// The channel to each consumer, in the order of `names`. `None` while the consumer has no source.
+    senders: watch::Sender<Vec<Option<mpsc::Sender<Message>>>>,
 }
 
-/// One consumer's copy of an event, and where its acknowledgement goes.
-struct Copy {
+/// One consumer's copy of an event.
+struct Message {
     envelope: Envelope,
-    done: oneshot::Sender<()>,
+    ack: oneshot::Sender<()>,
 }
 
 impl LocalBus {
-    /// Declares the consumers.
+    /// Creates a bus that delivers every event to each of the named consumers.
     ///
     /// # Errors
-    /// [`LocalBusError::NoConsumers`], [`LocalBusError::DeclaredTwice`].
+    /// Returns [`LocalBusError::NoConsumers`] if `consumers` is empty, and [`LocalBusError::DuplicateConsumer`] if a
+    /// name is repeated.
     pub fn new(consumers: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, LocalBusError> {
         let mut names: Vec<String> = Vec::new();
         for name in consumers {
             let name = name.into();
             if names.contains(&name) {
-                return Err(LocalBusError::DeclaredTwice(name));
+                return Err(LocalBusError::DuplicateConsumer(name));
             }
             names.push(name);
         }
         if names.is_empty() {
             return Err(LocalBusError::NoConsumers);
         }
-        let running = watch::Sender::new(names.iter().map(|_| None).collect());
-        Ok(Self { shared: Arc::new(Shared { names, running }) })
+        let senders = watch::Sender::new(names.iter().map(|_| None).collect());
+        Ok(Self { shared: Arc::new(Shared { names, senders }) })
     }
 
-    /// The deliveries of one declared consumer. It counts as running until this is dropped.
+    /// Creates the source for a consumer. The consumer counts as running until the source is dropped.
     ///
     /// # Errors
-    /// [`LocalBusError::Unknown`], [`LocalBusError::AlreadyRunning`].
+    /// Returns [`LocalBusError::UnknownConsumer`] if the name was not declared, and [`LocalBusError::AlreadyRunning`]
+    /// if the consumer already has a source.
     pub fn source(&self, consumer: &str) -> Result<LocalSource, LocalBusError> {
-        let unknown = || LocalBusError::Unknown(consumer.to_owned());
+        let unknown = || LocalBusError::UnknownConsumer(consumer.to_owned());
         let index = self.shared.names.iter().position(|name| name == consumer).ok_or_else(unknown)?;
-        let (sender, receiver) = mpsc::channel(CAPACITY);
-        let is_attached = self.shared.running.send_if_modified(|running| match running.get_mut(index) {
-            Some(free @ None) => {
-                *free = Some(sender);
+        let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
+        let is_attached = self.shared.senders.send_if_modified(|senders| match senders.get_mut(index) {
+            Some(slot @ None) => {
+                *slot = Some(sender);
                 true
             }
             _ => false,
@@ -117,49 +113,39 @@ impl LocalBus {
         Ok(LocalSource { name: consumer.to_owned(), index, receiver, bus: Arc::downgrade(&self.shared) })
     }
 
-    /// Waits until every declared consumer runs.
-    ///
-    /// ```
-    /// # tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
-    /// # let bus = outbox_runtime::LocalBus::new(["billing"])?;
-    /// let billing = bus.source("billing")?;
-    /// bus.ready().await;
-    /// # drop(billing);
-    /// # Ok::<(), outbox_runtime::LocalBusError>(())
-    /// # })?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
+    /// Waits until every declared consumer has a source.
     pub async fn ready(&self) {
-        // It fails only when the sender is gone, and this bus holds it.
-        let _ = self.shared.running.subscribe().wait_for(|running| running.iter().all(Option::is_some)).await;
+        // Cannot fail, because `self` keeps the watch sender alive.
+        let _ = self.shared.senders.subscribe().wait_for(|senders| senders.iter().all(Option::is_some)).await;
     }
 
-    fn away(&self, index: usize) -> PublishError {
+    fn not_running_error(&self, index: usize) -> PublishError {
         let name = self.shared.names.get(index).map_or("", String::as_str);
         PublishError::unavailable(format!("the consumer `{name}` is not running"))
     }
 }
 
 impl Publisher for LocalBus {
-    /// Twice what a consumer works on at once by default: it always has something to do, and little waits.
+    /// Returns twice a consumer's default concurrency, which keeps the consumer busy without a long queue.
     fn max_in_flight(&self) -> Option<usize> {
         Some(32)
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let running = self.shared.running.borrow().clone();
-        let ways: Result<Vec<_>, _> = running
+        let senders = self.shared.senders.borrow().clone();
+        let attached: Result<Vec<_>, _> = senders
             .into_iter()
             .enumerate()
-            .map(|(index, way)| way.map(|way| (index, way)).ok_or_else(|| self.away(index)))
+            .map(|(index, sender)| sender.map(|sender| (index, sender)).ok_or_else(|| self.not_running_error(index)))
             .collect();
-        // One that is gone or goes away ends the wait: the relay sends again, and the others find a duplicate.
-        try_join_all(ways?.into_iter().map(async |(index, way)| {
-            let (done, acknowledged) = oneshot::channel();
-            way.send(Copy { envelope: event.clone(), done }).await.map_err(|_| self.away(index))?;
-            // Only the copy waits for a consumer that has gone, not the way to it.
-            drop(way);
-            acknowledged.await.map_err(|_| self.away(index))
+        // Fail as soon as any consumer stops. The relay publishes again, and the others discard the duplicate.
+        try_join_all(attached?.into_iter().map(async |(index, sender)| {
+            let (ack, acknowledged) = oneshot::channel();
+            sender.send(Message { envelope: event.clone(), ack }).await.map_err(|_| self.not_running_error(index))?;
+            // Do not keep the channel alive: if the consumer has stopped, a message left in it must be dropped for the
+            // wait below to end.
+            drop(sender);
+            acknowledged.await.map_err(|_| self.not_running_error(index))
         }))
         .await
         .map(drop)
@@ -172,30 +158,24 @@ impl fmt::Debug for LocalBus {
     }
 }
 
-/// What a [`LocalBus`] delivers to one consumer. Dropping it makes the name free again.
+/// One consumer's subscription to a [`LocalBus`], created by [`LocalBus::source`].
 ///
-/// ```
-/// use outbox_runtime::{ConsumeError, Consumer, Handlers, LocalSource};
-///
-/// async fn serve(consumer: Consumer<impl Handlers>, source: LocalSource) -> Result<(), ConsumeError> {
-///     consumer.run(source).await
-/// }
-/// ```
+/// After it is dropped, a new source can be created for the same consumer.
 pub struct LocalSource {
     name: String,
     index: usize,
-    receiver: mpsc::Receiver<Copy>,
+    receiver: mpsc::Receiver<Message>,
     bus: Weak<Shared>,
 }
 
 impl Source for LocalSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        while let Some(Copy { envelope, done }) = self.receiver.recv().await {
-            // The publisher has given up waiting and will send the event again.
-            if !done.is_closed() {
-                // It may give up later, too; then nobody needs the answer.
+        while let Some(Message { envelope, ack }) = self.receiver.recv().await {
+            // Skip messages whose publish was cancelled. The relay publishes them again.
+            if !ack.is_closed() {
+                // The publish can still be cancelled later, so a closed channel is not an error.
                 let acknowledge = async move || {
-                    let _ = done.send(());
+                    let _ = ack.send(());
                     Ok(())
                 };
                 return Ok(Some(Incoming::new(envelope, acknowledge)));
@@ -208,9 +188,9 @@ impl Source for LocalSource {
 impl Drop for LocalSource {
     fn drop(&mut self) {
         if let Some(bus) = self.bus.upgrade() {
-            bus.running.send_modify(|running| {
-                if let Some(way) = running.get_mut(self.index) {
-                    *way = None;
+            bus.senders.send_modify(|senders| {
+                if let Some(sender) = senders.get_mut(self.index) {
+                    *sender = None;
                 }
             });
         }

@@ -27,7 +27,7 @@ pub use self::kafka::{KafkaPublisher, KafkaSource};
 #[cfg(feature = "nats")]
 pub use self::nats::{NatsPublisher, NatsSource};
 #[cfg(feature = "rabbitmq")]
-pub use self::rabbitmq::{RabbitBroker, RabbitPublisher, RabbitSource};
+pub use self::rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource};
 #[cfg(feature = "redis")]
 pub use self::redis::{RedisPublisher, RedisSource};
 pub use error::BrokerError;
@@ -35,13 +35,3 @@ pub use error::BrokerError;
 pub use http::HttpPublisher;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use partition::{PARTITIONS, partition_of};
-
-/// The topic, subject, exchange or stream of all events, unless told.
-#[cfg(feature = "_broker")]
-pub(crate) const OUTBOX: &str = "outbox";
-
-/// The Redis stream of a partition.
-#[cfg(feature = "redis")]
-pub(crate) fn redis_key(stream: &str, partition: u16) -> String {
-    format!("{{{stream}}}:{partition}")
-}

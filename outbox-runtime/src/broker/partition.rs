@@ -1,16 +1,17 @@
-//! Which part of a broker's traffic an aggregate belongs to.
+//! Assignment of aggregates to partitions.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-/// How many partitions the NATS, `RabbitMQ` and Redis adapters use. It cannot be set, so that a publisher and its consumers
-/// cannot disagree. (Kafka's topics have partitions of their own.)
+/// The number of partitions used by the NATS, RabbitMQ and Redis adapters. Kafka uses the topic's partitions instead.
 ///
-/// So many runs of one consumer can share its events at most.
+/// The number is fixed so that publishers and consumers cannot disagree. It also limits how many instances of a
+/// consumer can receive events concurrently.
 pub const PARTITIONS: u16 = 32;
 
-/// The partition of an aggregate: `xxh3_64` of its id modulo [`PARTITIONS`], the same for ever and on every machine.
+/// Returns an aggregate's partition: the `xxh3_64` hash of its ID modulo [`PARTITIONS`].
 ///
-/// Its type does not count, so an aggregate that is renamed stays where it is.
+/// The result is stable across versions and platforms. The aggregate type is not hashed, so renaming it does not change
+/// the partition.
 ///
 /// ```
 /// assert_eq!(outbox_runtime::partition_of("42"), 17);

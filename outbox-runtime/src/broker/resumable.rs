@@ -1,10 +1,10 @@
-//! Work that goes on where it was when somebody who waits for it is dropped and asks again.
+//! Cancel safety for operations that must not be interrupted.
 
 use std::fmt;
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 
-/// At most one piece of work.
+/// Stores a future so that it survives cancellation of the call that awaits it.
 pub(super) struct ResumableFuture<T>(Option<BoxFuture<'static, T>>);
 
 impl<T> Default for ResumableFuture<T> {
@@ -14,14 +14,14 @@ impl<T> Default for ResumableFuture<T> {
 }
 
 impl<T> ResumableFuture<T> {
-    /// Waits for the work that was begun, or begins it.
-    pub(super) async fn end<W>(&mut self, begin: impl FnOnce() -> W) -> T
+    /// Awaits the future left by a cancelled call, or a new one from `start` if there is none.
+    pub(super) async fn resume_or_start<F>(&mut self, start: impl FnOnce() -> F) -> T
     where
-        W: Future<Output = T> + Send + 'static,
+        F: Future<Output = T> + Send + 'static,
     {
-        let done = self.0.get_or_insert_with(|| begin().boxed()).await;
+        let output = self.0.get_or_insert_with(|| start().boxed()).await;
         self.0 = None;
-        done
+        output
     }
 }
 

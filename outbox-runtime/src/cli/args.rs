@@ -1,4 +1,4 @@
-//! The grammar of the command line.
+//! Command-line arguments. The doc comments on commands and fields are their help text.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
@@ -7,21 +7,21 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use uuid::Uuid;
 
 use crate::{
-    store::DEFAULT_LANES,
-    transport::{BoxPublisher, Publisher},
+    BoxPublisher, DEFAULT_LANES, Publisher,
+    admin::repair::{Audit, Target},
 };
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed: the message says why, and nothing was changed unless it says so
-  2  the command was not understood
+  0  Success
+  1  The command failed; any partial changes are reported
+  2  Invalid arguments
   3  `doctor` or `schema check` found a problem
-  4  not confirmed, so nothing was changed";
+  4  Not confirmed; nothing was changed";
 
-/// Looks after an outbox: what is stuck, since when, why; and frees it.
+/// The parsed arguments of the `outbox` command.
 ///
-/// In a program of your own it is a command like any other, and then knows your event types:
+/// Embed it as a subcommand to give it access to your application's event types:
 ///
 /// ```
 /// use clap::{Parser, Subcommand};
@@ -35,9 +35,9 @@ Exit codes:
 ///
 /// #[derive(Subcommand)]
 /// enum Command {
-///     /// Serves.
+///     /// Start the server
 ///     Serve,
-///     /// Looks after the outbox.
+///     /// Inspect and repair the outbox
 ///     Outbox(cli::Cli),
 /// }
 ///
@@ -54,16 +54,16 @@ Exit codes:
 #[command(
     name = "outbox",
     version,
-    about = "Looks after an outbox: what is stuck, since when, why; and frees it",
+    about = "Inspect, repair and maintain a transactional outbox",
     long_about = None,
     after_help = EXIT_CODES,
     max_term_width = 100
 )]
 pub struct Cli {
-    /// The database: postgres://…, mysql://… or sqlite://…
+    /// Database URL: postgres://…, mysql://… or sqlite://…
     #[arg(long, env = "DATABASE_URL", hide_env_values = true, value_name = "URL", global = true, display_order = 100)]
-    pub(super) database_url: Option<String>,
-    /// Prints JSON instead of tables
+    database_url: Option<String>,
+    /// Print JSON instead of text
     #[arg(long, global = true, display_order = 101)]
     pub(super) json: bool,
     #[command(subcommand)]
@@ -73,7 +73,7 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// A broker that `replay --to NAME` may be told, set up as the program does it.
+    /// Registers a publisher that `replay --to` can select by `name`.
     ///
     /// ```
     /// use outbox_runtime::{LocalBus, clap::Parser as _, cli::Cli};
@@ -87,328 +87,358 @@ impl Cli {
         self.publishers.push((name.into(), publisher.boxed()));
         self
     }
+
+    /// Returns the database URL. An empty value, as from `DATABASE_URL=`, counts as unset.
+    pub(super) fn database_url(&self) -> Option<&str> {
+        self.database_url.as_deref().filter(|url| !url.is_empty())
+    }
 }
 
 impl fmt::Debug for Cli {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The URL may hold a password, and so may the broker's.
+        // Omit the database URL and the publishers, which may contain credentials.
         f.debug_struct("Cli").field("command", &self.command).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Makes the tables, where no migrator of your own does
-    Migrate {
-        /// Which tables
-        #[arg(long, value_enum, default_value_t = Part::Both)]
-        part: Part,
-        /// How many lanes; fixed once the tables are there
-        #[arg(long, default_value_t = DEFAULT_LANES)]
-        lanes: u16,
-        #[command(flatten)]
-        dry: Dry,
-    },
-    /// Shows who publishes what, what waits, and what consumers have parked
-    Status,
-    /// Shows the status again and again, with what changes
-    Top {
-        /// Pause between two looks, such as 5s
-        #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
-        every: Duration,
-        /// Ends after so many looks, instead of at Ctrl-C
-        #[arg(long)]
-        times: Option<u32>,
-    },
-    /// Looks at the log
-    #[command(subcommand)]
-    Events(Events),
-    /// Repairs events that the broker refuses, or with --consumer those that a consumer could not apply
-    #[command(subcommand)]
-    Quarantine(Quarantine),
-    /// Tries everything in quarantine again, in order for each aggregate: after an outage or a fix
-    Release {
-        /// What this consumer has in quarantine
-        #[arg(long, value_name = "NAME")]
-        consumer: Option<String>,
-        /// Only of aggregates with this name
-        #[arg(long, value_name = "NAME")]
-        aggregate_type: Option<String>,
-        /// Only events of this type
-        #[arg(long, value_name = "TYPE", conflicts_with = "consumer")]
-        event_type: Option<String>,
-        #[command(flatten)]
-        dry: Dry,
-    },
-    /// Sends events of the log once more, to all who listen
-    Replay(Replay),
-    /// Deletes published events from the log
-    Cleanup {
-        /// How long ago they were recorded at least, such as 30d. `m` is minutes, `M` months
-        #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
-        older_than: Duration,
-        /// Does not ask
-        #[arg(long, short)]
-        yes: bool,
-        #[command(flatten)]
-        dry: Dry,
-    },
-    /// Compares the events of this program with their locked schemas
+    #[command(flatten)]
+    Database(DatabaseCommand),
+    /// Check and inspect locked event schemas
     #[cfg(feature = "testing")]
     #[command(subcommand)]
-    Schema(Schema),
-    /// Examines the database and says what is wrong, and what to do
-    Doctor,
-    /// Prints a script that completes commands in a shell
+    Schema(SchemaCommand),
+    /// Print a shell completion script
     Completions {
-        /// Which shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Writes manual pages
+    /// Generate man pages
     Man {
-        /// Into this folder
+        /// Output directory
         directory: PathBuf,
     },
 }
 
+#[derive(Debug, Subcommand)]
+pub(super) enum DatabaseCommand {
+    /// Create or upgrade the tables, if your application's migrator does not manage them
+    Migrate {
+        /// Tables to migrate
+        #[arg(long, value_enum, default_value_t = Part::Both)]
+        part: Part,
+        /// Number of lanes; cannot be changed after the tables are created
+        #[arg(long, default_value_t = DEFAULT_LANES)]
+        lanes: u16,
+        #[command(flatten)]
+        mode: ModeArgs,
+    },
+    /// Show the backlog, relays and parked events
+    Status,
+    /// Refresh the status periodically and show how fast the backlog changes
+    Top {
+        /// Refresh interval, such as 5s
+        #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+        interval: Duration,
+        /// Exit after this many refreshes instead of running until Ctrl-C
+        #[arg(long)]
+        count: Option<u32>,
+    },
+    /// Inspect the event log
+    #[command(subcommand)]
+    Events(EventsCommand),
+    /// Inspect and repair events that could not be published or consumed
+    #[command(subcommand)]
+    Quarantine(QuarantineCommand),
+    /// Publish logged events again, to all subscribers
+    Replay(ReplayArgs),
+    /// Delete old published events from the log
+    Cleanup {
+        /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
+        #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
+        older_than: Duration,
+        /// Do not prompt for confirmation
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        mode: ModeArgs,
+    },
+    /// Diagnose problems with the database, relays and consumers
+    Doctor,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Part {
-    /// What a producer and its relay need
+    /// Tables for producers and relays
     Outbox,
-    /// What a consumer needs
+    /// Tables for consumers
     Inbox,
-    /// All
+    /// Outbox and inbox tables
     Both,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Dry {
-    /// Says what would be done, and changes nothing
+pub(super) struct ModeArgs {
+    /// Show the planned changes without making them
     #[arg(long)]
     pub(super) dry_run: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Events {
-    /// Lists events, the newest first, or with --unpublished the oldest first
+pub(super) enum EventsCommand {
+    /// List events, newest first by default
     List {
-        /// Only of aggregates with this name
+        /// Filter by aggregate type
         #[arg(long, value_name = "NAME")]
         aggregate_type: Option<String>,
-        /// Only of the aggregate with this id
+        /// Filter by aggregate ID
         #[arg(long, value_name = "ID")]
         aggregate_id: Option<String>,
-        /// Only of this type
+        /// Filter by event type
         #[arg(long, value_name = "TYPE")]
         event_type: Option<String>,
-        /// Only those not published, the oldest first
+        /// List only unpublished events, oldest first
         #[arg(long)]
         unpublished: bool,
-        /// Only of these, and in this state
+        /// Filter by state; implies --unpublished
         #[arg(long, value_enum)]
-        state: Option<State>,
+        state: Option<UnpublishedState>,
         #[command(flatten)]
-        page: Page,
+        page: PageArgs,
     },
-    /// Shows one event: where it stands, its headers and its payload
+    /// Show an event's state, headers and payload
     Show {
-        /// Its id
+        /// ID of the event
         event_id: Uuid,
         #[command(flatten)]
-        reveal: Reveal,
+        display: DisplayArgs,
     },
 }
 
-/// Of an event that is not published.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum State {
-    /// A relay will take it
+pub(super) enum UnpublishedState {
+    /// Ready for a relay to publish
     Pending,
-    /// Behind an earlier event of its aggregate that is held
+    /// Blocked by an earlier event of its aggregate
     Waiting,
-    /// Rejected, until the next attempt
+    /// Failed and will be retried
     Retrying,
-    /// Until the time it was scheduled for
+    /// Held until its scheduled time
     Scheduled,
-    /// Until somebody repairs it
+    /// Needs a repair
     Quarantined,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Page {
-    /// How many at most
+pub(super) struct PageArgs {
+    /// Maximum number of events to list
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(super) limit: u32,
-    /// Goes on behind this event of the last list
+    /// Start after this event, the last one of the previous page
     #[arg(long, value_name = "EVENT_ID")]
-    pub(super) behind: Option<Uuid>,
+    pub(super) after: Option<Uuid>,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub(super) struct Reveal {
-    /// Shows the payload as it is. Else fields that are marked as private are hidden, and all values of types that this program
-    /// does not know
+pub(super) struct DisplayArgs {
+    /// Show the full payload, including redacted fields and values of unknown event types
     #[arg(long)]
     pub(super) reveal: bool,
 }
 
 #[derive(Clone, Debug, Args)]
-pub(super) struct Which {
-    /// The event
-    pub(super) event_id: Uuid,
-    /// In what this consumer has parked
+pub(super) struct TargetArgs {
+    /// Operate on this consumer's parked events instead of the outbox
     #[arg(long, value_name = "NAME")]
-    pub(super) consumer: Option<String>,
+    consumer: Option<String>,
 }
 
 #[derive(Clone, Debug, Args)]
-pub(super) struct Signed {
-    /// The reason, for those who ask later
+pub(super) struct RepairArgs {
+    /// Reason to record in the audit log
     #[arg(long)]
-    pub(super) why: String,
-    /// Who does it
+    reason: String,
+    /// Name to record in the audit log
     #[arg(long, env = "USER", hide_env_values = true)]
-    pub(super) who: String,
-    /// Does not ask
+    actor: String,
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     pub(super) yes: bool,
     #[command(flatten)]
-    pub(super) dry: Dry,
+    pub(super) mode: ModeArgs,
+}
+
+impl RepairArgs {
+    pub(super) fn audit(&self) -> Audit<'_> {
+        Audit { actor: &self.actor, reason: &self.reason }
+    }
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum Quarantine {
-    /// Lists what waits for a repair
+pub(super) enum QuarantineCommand {
+    /// List quarantined events, or a consumer's parked events
     List {
-        /// What this consumer has parked
-        #[arg(long, value_name = "NAME")]
-        consumer: Option<String>,
         #[command(flatten)]
-        page: Page,
+        target: TargetArgs,
+        #[command(flatten)]
+        page: PageArgs,
     },
-    /// Shows one of them with its error and payload
+    /// Show an event's error and payload
     Show {
+        /// ID of the event
+        event_id: Uuid,
         #[command(flatten)]
-        which: Which,
+        target: TargetArgs,
         #[command(flatten)]
-        reveal: Reveal,
+        display: DisplayArgs,
     },
-    /// Tries it again as it is
+    /// Retry one event, or all quarantined events
     Retry {
+        /// ID of the event
+        #[arg(required_unless_present = "all", conflicts_with_all = ["all", "aggregate_type", "event_type"])]
+        event_id: Option<Uuid>,
+        /// Retry all quarantined events, preserving the order within each aggregate
+        #[arg(long)]
+        all: bool,
+        /// With --all, filter by aggregate type
+        #[arg(long, value_name = "NAME")]
+        aggregate_type: Option<String>,
+        /// With --all, filter by event type (not supported with --consumer)
+        #[arg(long, value_name = "TYPE", conflicts_with = "consumer")]
+        event_type: Option<String>,
         #[command(flatten)]
-        which: Which,
+        target: TargetArgs,
         #[command(flatten)]
-        dry: Dry,
+        mode: ModeArgs,
     },
-    /// Puts another payload in its place. The event's type must be linked into this program, which checks it
+    /// Replace an event's payload; the event type must be linked into this program
     Replace {
+        /// ID of the event
+        event_id: Uuid,
         #[command(flatten)]
-        which: Which,
-        /// A file with the payload as JSON, in the shape of today's version; `-` is standard input
+        target: TargetArgs,
+        /// JSON file with a payload of the current schema version, or `-` for standard input
         #[arg(long, value_name = "FILE")]
         payload: PathBuf,
         #[command(flatten)]
-        signed: Signed,
+        args: RepairArgs,
     },
-    /// Gives it up: consumers get a marker in its place
+    /// Skip an event; consumers get a marker in its place
     Skip {
-        #[command(flatten)]
-        which: Which,
-        #[command(flatten)]
-        signed: Signed,
-    },
-    /// Goes on at this event, though an earlier one has never arrived
-    AcceptGap {
-        /// The event behind the gap
+        /// ID of the event
         event_id: Uuid,
-        /// The consumer
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Let a consumer apply an event although earlier events are missing
+    AcceptGap {
+        /// ID of the first event after the gap
+        event_id: Uuid,
+        /// Consumer that parked the event
         #[arg(long, value_name = "NAME")]
         consumer: String,
         #[command(flatten)]
-        signed: Signed,
+        args: RepairArgs,
     },
 }
 
+impl QuarantineCommand {
+    pub(super) fn target(&self) -> Target<'_> {
+        match self {
+            Self::List { target, .. }
+            | Self::Show { target, .. }
+            | Self::Retry { target, .. }
+            | Self::Replace { target, .. }
+            | Self::Skip { target, .. } => target.consumer.as_deref().map_or(Target::Outbox, Target::Consumer),
+            Self::AcceptGap { consumer, .. } => Target::Consumer(consumer),
+        }
+    }
+}
+
 #[derive(derive_more::Debug, Args)]
-pub(super) struct Replay {
-    /// The broker: its URL, or a name that this program gives it
+pub(super) struct ReplayArgs {
+    /// Broker URL, or the name of a publisher registered by this program
     #[arg(long, value_name = "URL")]
     #[debug(skip)]
     pub(super) to: String,
-    /// Only of aggregates with this name
+    /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,
-    /// Only of the aggregate with this id
+    /// Filter by aggregate ID
     #[arg(long, value_name = "ID", requires = "aggregate_type")]
     pub(super) aggregate_id: Option<String>,
-    /// Only of this type. Consumers that keep order miss the others
+    /// Filter by event type; ordered consumers may see the omitted events as gaps
     #[arg(long, value_name = "TYPE")]
     pub(super) event_type: Option<String>,
-    /// Only what was recorded at this time or later, such as 2026-01-31T12:00:00Z
+    /// Select events recorded at or after this time, such as 2026-01-31T12:00:00Z
     #[arg(long, value_name = "TIME")]
     pub(super) from: Option<DateTime<Utc>>,
-    /// Only what was recorded before this time
+    /// Select events recorded before this time
     #[arg(long, value_name = "TIME")]
     pub(super) until: Option<DateTime<Utc>>,
-    /// At most so many events a second
+    /// Maximum number of events per second
     #[arg(long, value_name = "EVENTS")]
     pub(super) rate: Option<u32>,
-    /// Also where the log has lost the beginning of an aggregate
+    /// Replay aggregates even if some of their events are missing from the log
     #[arg(long)]
     pub(super) accept_gaps: bool,
-    /// Goes on behind events that cannot be read or that the broker rejects. The latter are left out
+    /// Continue on errors: send undecodable payloads unchanged and skip events the broker rejects
     #[arg(long)]
-    pub(super) go_on: bool,
-    /// Goes on with a replay that was stopped
-    #[arg(long, value_name = "REPLAY_ID", conflicts_with_all = ["aggregate_type", "event_type", "from", "until", "dry_run"])]
+    pub(super) continue_on_error: bool,
+    /// Resume an interrupted replay
+    #[arg(long, value_name = "REPLAY_ID")]
+    #[arg(conflicts_with_all = ["aggregate_type", "event_type", "from", "until", "dry_run"])]
     pub(super) resume: Option<Uuid>,
-    /// Does not ask
+    /// Do not prompt for confirmation
     #[arg(long, short)]
     pub(super) yes: bool,
     #[command(flatten)]
-    pub(super) dry: Dry,
+    pub(super) mode: ModeArgs,
 }
 
 #[cfg(feature = "testing")]
 #[derive(Debug, Subcommand)]
-pub(super) enum Schema {
-    /// Compares, and changes nothing
+pub(super) enum SchemaCommand {
+    /// Check this program's event types against the lock files
     Check {
         #[command(flatten)]
-        files: Files,
-        /// Also with the files of this git revision, such as origin/main
+        files: LockFileArgs,
+        /// Also compare with the lock files at this Git revision, such as origin/main
         #[arg(long, value_name = "REVISION")]
         against: Option<String>,
     },
-    /// Adds the versions that are missing. What is locked is never overwritten
+    /// Lock new schema versions without overwriting existing ones
     Add {
         #[command(flatten)]
-        files: Files,
+        files: LockFileArgs,
     },
-    /// Shows the locked schemas of an event type, or which types there are
+    /// Show the locked schemas of an event type, or list all locked types
     Show {
         #[command(flatten)]
-        files: Files,
-        /// The event's type
+        files: LockFileArgs,
+        /// Event type, such as order.placed
         event_type: Option<String>,
     },
-    /// Tells what has changed between two versions
+    /// Show the differences between two versions of an event type
     Diff {
         #[command(flatten)]
-        files: Files,
-        /// The event's type
+        files: LockFileArgs,
+        /// Event type, such as order.placed
         event_type: String,
-        /// The one version
+        /// Version to compare from
         old: u16,
-        /// The other
+        /// Version to compare to
         new: u16,
     },
 }
 
 #[cfg(feature = "testing")]
 #[derive(Clone, Debug, Args)]
-pub(super) struct Files {
-    /// The folder with the files
-    #[arg(long, default_value = "schemas", value_name = "FOLDER")]
+pub(super) struct LockFileArgs {
+    /// Directory that contains the lock files
+    #[arg(long, default_value = "schemas", value_name = "DIR")]
     pub(super) schemas: PathBuf,
 }

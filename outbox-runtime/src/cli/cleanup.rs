@@ -7,40 +7,42 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
-    answer::{Answer, Failure, plural},
-    repair::confirm,
+    error::{CliError, error_chain},
+    output::{Output, plural},
+    prompt::confirm,
 };
-use crate::{admin::Cleanup, telemetry::chain};
+use crate::admin::Cleanup;
 
-pub(super) async fn cleanup(
+pub(super) async fn run(
     db: &DatabaseConnection,
     older_than: Duration,
     yes: bool,
-    is_dry: bool,
-) -> Result<Answer, Failure> {
+    dry_run: bool,
+) -> Result<Output, CliError> {
     let cleanup = Cleanup::older_than(older_than);
-    let most = cleanup.count(db).await?;
-    if is_dry {
-        let text = format!("{} would be deleted.", plural(most, "published event", "published events"));
-        return Ok(Answer::new(text, json!({ "deleted": most, "done": false })));
+    let total = cleanup.count(db).await?;
+    if dry_run {
+        let text = format!("{} would be deleted.", plural(total, "published event", "published events"));
+        return Ok(Output::new(text, json!({ "deleted": total, "dry_run": true })));
     }
-    let events = plural(most, "published event", "published events");
+    let events = plural(total, "published event", "published events");
     let age = humantime::format_duration(older_than);
     confirm(&format!("Delete {events} that were recorded more than {age} ago?"), yes)?;
-    // On standard error, and only at a terminal.
-    let bar = ProgressBar::new(most);
-    let shown = bar.clone();
-    let outcome = cleanup.on_progress(move |done| shown.set_position(done.deleted)).run(db).await;
+    // The bar is only drawn if standard error is a terminal.
+    let bar = ProgressBar::new(total);
+    let progress_bar = bar.clone();
+    let result = cleanup.on_progress(move |report| progress_bar.set_position(report.deleted)).run(db).await;
     let deleted = bar.position();
     bar.finish_and_clear();
-    let cleaned = outcome.map_err(|error| match deleted {
-        0 => Failure::from(error),
-        _ => format!("{}\n{} deleted before that", chain(&error), plural(deleted, "event was", "events were")).into(),
+    let report = result.map_err(|error| match deleted {
+        0 => CliError::from(error),
+        _ => format!("{}\n{} deleted before that", error_chain(&error), plural(deleted, "event was", "events were"))
+            .into(),
     })?;
     let text = format!(
         "{} deleted, {} kept: not published yet, or published late.",
-        plural(cleaned.deleted, "event", "events"),
-        cleaned.kept
+        plural(report.deleted, "event", "events"),
+        report.kept
     );
-    Ok(Answer::new(text, json!({ "deleted": cleaned.deleted, "kept": cleaned.kept, "done": true })))
+    Ok(Output::new(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
 }

@@ -5,12 +5,15 @@ use std::fmt::Write as _;
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
-use super::answer::{Answer, Failure, plural, table};
-use crate::{admin, admin::Severity};
+use super::{
+    error::{CliError, EXIT_PROBLEMS_FOUND},
+    output::{Output, plural, table},
+};
+use crate::admin::{self, Severity};
 
-pub(super) async fn doctor(db: &DatabaseConnection) -> Result<Answer, Failure> {
+pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     let findings = admin::examine(db).await?;
-    let word = |severity| match severity {
+    let label = |severity| match severity {
         Severity::Good => "good",
         Severity::Note => "note",
         Severity::Warning => "WARNING",
@@ -18,19 +21,26 @@ pub(super) async fn doctor(db: &DatabaseConnection) -> Result<Answer, Failure> {
     };
     let mut text = table(
         &["", "SUBJECT", "FOUND"],
-        findings.iter().map(|found| vec![word(found.severity).into(), found.subject.into(), found.found.clone()]),
+        findings
+            .iter()
+            .map(|finding| vec![label(finding.severity).into(), finding.subject.into(), finding.found.clone()]),
     );
-    for found in findings.iter().filter(|found| !found.remedy.is_empty()) {
-        let _ = write!(text, "\n\n{}: {}\n  → {}", found.subject, found.found, found.remedy);
+    for finding in findings.iter().filter(|finding| !finding.remedy.is_empty()) {
+        let _ = write!(text, "\n\n{}: {}\n  → {}", finding.subject, finding.found, finding.remedy);
     }
-    let problems = findings.iter().filter(|found| found.severity == Severity::Problem).count();
+    let problems = findings.iter().filter(|finding| finding.severity == Severity::Problem).count();
     let _ = write!(text, "\n\n{}", plural(problems as u64, "problem", "problems"));
     let json: Value = findings
         .iter()
-        .map(|found| {
-            let severity = word(found.severity).to_lowercase();
-            json!({ "subject": found.subject, "severity": severity, "found": found.found, "remedy": found.remedy })
+        .map(|finding| {
+            let severity = label(finding.severity).to_lowercase();
+            json!({
+                "subject": finding.subject,
+                "severity": severity,
+                "found": finding.found,
+                "remedy": finding.remedy,
+            })
         })
         .collect();
-    Ok(Answer { code: if problems > 0 { 3 } else { 0 }, ..Answer::new(text, json) })
+    Ok(Output { exit_code: if problems > 0 { EXIT_PROBLEMS_FOUND } else { 0 }, ..Output::new(text, json) })
 }

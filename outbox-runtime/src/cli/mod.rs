@@ -1,8 +1,8 @@
-//! The command line `outbox`, as a program and as a part of your own. Feature `cli`.
+//! The `outbox` command line. Requires the `cli` feature.
 //!
-//! The program that is installed with this crate works on any database that has the tables. Mounted in a program of yours
-//! it also knows your event types: it can check a payload that replaces another, shows payloads less what is marked as
-//! private, and replays to brokers that you set up.
+//! The standalone binary works with any database that has the tables. When [embedded](Cli) in your application, the
+//! commands can also validate replacement payloads, show the fields that are not redacted and replay to your own
+//! publishers.
 //!
 //! ```no_run
 //! use outbox_runtime::{clap::Parser as _, cli};
@@ -13,17 +13,17 @@
 //! }
 //! ```
 
-mod answer;
+// These modules use only the crate's public API, so that other front ends can offer the same operations.
 mod args;
 mod broker;
 mod cleanup;
 mod doctor;
+mod error;
 mod events;
 mod migrate;
-mod payload;
+mod output;
+mod prompt;
 mod quarantine;
-mod release;
-mod repair;
 mod replay;
 mod run;
 #[cfg(feature = "testing")]

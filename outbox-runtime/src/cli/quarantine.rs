@@ -1,321 +1,262 @@
-//! `outbox quarantine`: of a relay, or with `--consumer` of a consumer.
+//! `outbox quarantine`.
 
-use std::{fmt::Write as _, io::Read as _, path::Path};
+use std::{fmt::Write as _, io, path::Path};
 
-use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    answer::{Answer, Failure, instant, short, since, table, with},
-    args::{Quarantine, Signed, Which},
-    payload::shown,
-    repair::confirm,
+    args::{PageArgs, QuarantineCommand, RepairArgs},
+    error::CliError,
+    output::{Output, format_elapsed, format_time, plural, table, truncate, visible_payload, with_fields},
+    prompt::confirm,
 };
-use crate::{
-    admin,
-    admin::{
-        parked,
-        parked::{ParkedEvent, Reason, Trial},
-        quarantine,
-        quarantine::{By, QuarantinedEvent, RepairError},
-    },
+use crate::admin::{
+    self,
+    repair::{self, Action, Reason, RepairError, RepairFilter, StuckEvent, Target},
 };
 
-pub(super) async fn quarantine(db: &DatabaseConnection, command: Quarantine) -> Result<Answer, Failure> {
+pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
+    let target = command.target();
     match command {
-        Quarantine::List { consumer, page } => {
-            let stuck = list(db, consumer.as_deref(), page.behind, page.limit).await?;
-            let mut answer = listed(&stuck, page.limit);
-            if stuck.is_empty() {
-                let of = consumer.as_ref().map_or_else(String::new, |consumer| format!(" of consumer `{consumer}`"));
-                answer.text = format!("Nothing{of} waits for a repair.{}", others(db, consumer.as_deref()).await?);
-            }
-            Ok(answer)
+        QuarantineCommand::List { page, .. } => list(db, target, *page).await,
+        QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display.reveal).await,
+        QuarantineCommand::Retry { event_id: Some(id), mode, .. } => retry(db, target, *id, mode.dry_run).await,
+        QuarantineCommand::Retry { all: true, aggregate_type, event_type, mode, .. } => {
+            let filter = RepairFilter { aggregate_type: aggregate_type.as_deref(), event_type: event_type.as_deref() };
+            retry_all(db, target, &filter, mode.dry_run).await
         }
-        Quarantine::Show { which, reveal } => Ok(show(&find(db, &which).await?, reveal.reveal)),
-        Quarantine::Retry { which, dry } => {
-            let stuck = find(db, &which).await?;
-            if stuck.reason == Reason::Gap.to_string() {
-                let why = stuck.error.as_deref().unwrap_or_default();
-                return Err(format!(
-                    "trying again does not help: {why}. `replay` sends it once more, `accept-gap` goes on without it"
-                )
-                .into());
-            }
-            if dry.dry_run {
-                try_out(db, &which, Trial::Retry).await?;
-            } else {
-                match &which.consumer {
-                    None => quarantine::retry(db, which.event_id).await?,
-                    Some(consumer) => parked::retry(db, consumer, which.event_id).await?,
-                }
-            }
-            let mut answer = done(&stuck, "tried again", dry.dry_run);
-            answer.text.push_str(" Look again in some seconds.");
-            Ok(answer)
+        QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
+        QuarantineCommand::Replace { event_id, payload, args, .. } => {
+            replace(db, target, *event_id, payload, args).await
         }
-        Quarantine::Replace { which, payload, signed } => replace(db, &which, &payload, &signed).await,
-        Quarantine::Skip { which, signed } => {
-            by(&signed).check()?;
-            let stuck = find(db, &which).await?;
-            // Before anybody is asked.
-            try_out(db, &which, Trial::Skip).await?;
-            if !signed.dry.dry_run {
-                let question = format!("Skip {}? Its effect will never happen.", stuck.name());
-                confirm(&question, signed.yes)?;
-                match &which.consumer {
-                    None => quarantine::skip(db, which.event_id, by(&signed)).await?,
-                    Some(consumer) => parked::skip(db, consumer, which.event_id, by(&signed)).await?,
-                }
-            }
-            Ok(done(&stuck, "skipped", signed.dry.dry_run))
-        }
-        Quarantine::AcceptGap { event_id, consumer, signed } => {
-            by(&signed).check()?;
-            let which = Which { event_id, consumer: Some(consumer.clone()) };
-            let stuck = find(db, &which).await?;
-            if signed.dry.dry_run {
-                try_out(db, &which, Trial::AcceptGap).await?;
-            } else {
-                let why = stuck.error.as_deref().unwrap_or("nothing is missing");
-                let question = format!("Go on at {}, though {why}?", stuck.name());
-                confirm(&question, signed.yes)?;
-                parked::accept_gap(db, &consumer, event_id, by(&signed)).await?;
-            }
-            Ok(done(&stuck, "handed on, gap accepted", signed.dry.dry_run))
-        }
+        QuarantineCommand::Skip { event_id, args, .. } => skip(db, target, *event_id, args).await,
+        QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
     }
 }
 
-async fn replace(db: &DatabaseConnection, which: &Which, file: &Path, signed: &Signed) -> Result<Answer, Failure> {
-    by(signed).check()?;
-    let stuck = find(db, which).await?;
-    let mut text = String::new();
-    if file == Path::new("-") {
-        std::io::stdin().read_to_string(&mut text)?;
-    } else {
-        text = std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    }
-    let payload: Value =
-        serde_json::from_str(&text).map_err(|error| format!("{} holds no JSON: {error}", file.display()))?;
-    // Before anybody is asked, and in a dry run too.
-    quarantine::current_json(&stuck.event_type, payload.clone()).map_err(|error| match error {
-        RepairError::Unlinked(ty) => format!(
-            "this program does not know the type `{ty}`, so it cannot check the payload: run `replace` with the service's own \
-             program, where this command line is mounted"
-        )
-        .into(),
-        error => Failure::from(error),
-    })?;
-    if signed.dry.dry_run {
-        try_out(db, which, Trial::Replace).await?;
-    } else {
-        let question = format!("Replace the payload of {}?", stuck.name());
-        confirm(&question, signed.yes)?;
-        match &which.consumer {
-            None => quarantine::replace_json(db, which.event_id, payload, by(signed)).await?,
-            Some(consumer) => parked::replace_json(db, consumer, which.event_id, payload, by(signed)).await?,
-        }
-    }
-    Ok(done(&stuck, "given another payload", signed.dry.dry_run))
-}
-
-/// A dry run promises nothing that would be refused.
-async fn try_out(db: &DatabaseConnection, which: &Which, trial: Trial) -> Result<(), RepairError> {
-    match &which.consumer {
-        None => Ok(()),
-        Some(consumer) => parked::try_out(db, consumer, which.event_id, trial).await,
-    }
-}
-
-fn by(signed: &Signed) -> By<'_> {
-    By { who: &signed.who, why: &signed.why }
-}
-
-/// An event that waits for a repair, of whichever side.
-struct Stuck {
-    event_id: Uuid,
-    aggregate_type: String,
-    aggregate_id: String,
-    aggregate_sequence: i64,
-    event_type: String,
-    schema_version: u16,
-    payload: Value,
-    reason: String,
-    attempts: u32,
-    error: Option<String>,
-    since: DateTime<Utc>,
-}
-
-impl Stuck {
-    fn name(&self) -> String {
-        format!(
-            "{} (`{}`, number {} of {} {})",
-            self.event_id, self.event_type, self.aggregate_sequence, self.aggregate_type, self.aggregate_id
-        )
-    }
-
-    fn json(&self) -> Value {
-        json!({
-            "event_id": self.event_id,
-            "event_type": self.event_type,
-            "schema_version": self.schema_version,
-            "aggregate_type": self.aggregate_type,
-            "aggregate_id": self.aggregate_id,
-            "aggregate_sequence": self.aggregate_sequence,
-            "reason": self.reason,
-            "attempts": self.attempts,
-            "error": self.error,
-            "since": instant(self.since),
-        })
-    }
-}
-
-async fn list(
-    db: &DatabaseConnection,
-    consumer: Option<&str>,
-    behind: Option<Uuid>,
-    limit: u32,
-) -> Result<Vec<Stuck>, Failure> {
-    Ok(match consumer {
-        None => quarantine::list(db, behind, limit).await?.into_iter().map(Stuck::from).collect(),
-        Some(consumer) => parked::list(db, consumer, behind, limit).await?.into_iter().map(Stuck::from).collect(),
-    })
-}
-
-/// A consumer whose name is mistyped has nothing either.
-async fn others(db: &DatabaseConnection, than: Option<&str>) -> Result<String, Failure> {
-    let mut others: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
-    others.dedup();
-    others.retain(|other| Some(other.as_str()) != than);
-    if others.is_empty() {
-        return Ok(String::new());
-    }
-    Ok(format!(" Consumers have parked events. With --consumer: {}.", others.join(", ")))
-}
-
-async fn find(db: &DatabaseConnection, which: &Which) -> Result<Stuck, Failure> {
-    let found = match &which.consumer {
-        None => quarantine::find(db, which.event_id).await?.map(Stuck::from),
-        Some(consumer) => {
-            // The list begins behind an id.
-            let before = Uuid::from_u128(which.event_id.as_u128().saturating_sub(1));
-            parked::list(db, consumer, Some(before), 1).await?.into_iter().next().map(Stuck::from)
-        }
+async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Result<Output, CliError> {
+    let events = repair::list(db, target, page.after, page.limit).await?;
+    let Some(last) = events.last() else {
+        let scope = match target {
+            Target::Outbox => String::new(),
+            Target::Consumer(consumer) => format!(" of consumer `{consumer}`"),
+        };
+        let hint = consumer_hint(db, target).await?;
+        return Ok(Output::new(format!("Nothing{scope} waits for a repair.{hint}"), json!([])));
     };
-    if let Some(stuck) = found.filter(|stuck| stuck.event_id == which.event_id) {
-        return Ok(stuck);
-    }
-    let hint = match &which.consumer {
-        None => "look at `events show` for where it stands.",
-        Some(_) => "perhaps it was applied meanwhile, or only waits behind another event of its aggregate.",
-    };
-    let others = others(db, which.consumer.as_deref()).await?;
-    Err(format!("event {} does not wait for a repair: {hint}{others}", which.event_id).into())
-}
-
-fn listed(stuck: &[Stuck], limit: u32) -> Answer {
-    let rows = stuck.iter().map(|event| {
+    let rows = events.iter().map(|event| {
         vec![
             event.event_id.to_string(),
-            since(event.since),
+            format_elapsed(event.since),
             event.event_type.clone(),
             format!("{} {}", event.aggregate_type, event.aggregate_id),
             event.attempts.to_string(),
-            event.reason.clone(),
-            event.error.as_deref().map(|error| short(error, 60)).unwrap_or_default(),
+            event.reason.to_string(),
+            truncate(&explain(event).unwrap_or_default(), 60),
         ]
     });
     let mut text = table(&["EVENT", "SINCE", "TYPE", "AGGREGATE", "TRIED", "REASON", "ERROR"], rows);
-    match stuck.last() {
-        None => "Nothing waits for a repair.".clone_into(&mut text),
-        Some(last) if stuck.len() == limit as usize => {
-            let _ = write!(text, "\n\nThere may be more: --behind {}", last.event_id);
-        }
-        Some(_) => {}
+    if events.len() == page.limit as usize {
+        let _ = write!(text, "\n\nThere may be more: --after {}", last.event_id);
     }
-    Answer::new(text, stuck.iter().map(Stuck::json).collect())
+    Ok(Output::new(text, events.iter().map(to_json).collect()))
 }
 
-fn show(stuck: &Stuck, reveal: bool) -> Answer {
-    let payload = shown(&stuck.event_type, stuck.schema_version, &stuck.payload, reveal);
+async fn show(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
+    let event = find(db, target, event_id).await?;
+    let payload = visible_payload(&event.event_type, event.schema_version, &event.payload, reveal);
     let text = format!(
-        "event       {}\ntype        {} version {}\naggregate   {} {}, number {}\nreason      {}\ntried       {} times\n\
-         since       {} ({} ago)\nerror       {}\npayload\n{payload:#}",
-        stuck.event_id,
-        stuck.event_type,
-        stuck.schema_version,
-        stuck.aggregate_type,
-        stuck.aggregate_id,
-        stuck.aggregate_sequence,
-        stuck.reason,
-        stuck.attempts,
-        instant(stuck.since),
-        since(stuck.since),
-        stuck.error.as_deref().unwrap_or("none"),
+        "event       {event_id}\n\
+         type        {} version {}\n\
+         aggregate   {} {}, number {}\n\
+         reason      {}\n\
+         tried       {} times\n\
+         since       {} ({} ago)\n\
+         error       {}\n\
+         payload\n{payload:#}",
+        event.event_type,
+        event.schema_version,
+        event.aggregate_type,
+        event.aggregate_id,
+        event.aggregate_sequence,
+        event.reason,
+        event.attempts,
+        format_time(event.since),
+        format_elapsed(event.since),
+        explain(&event).as_deref().unwrap_or("none"),
     );
-    Answer::new(text, with(stuck.json(), [("payload", payload)]))
+    Ok(Output::new(text, with_fields(to_json(&event), [("payload", payload)])))
 }
 
-fn done(stuck: &Stuck, what: &str, is_dry: bool) -> Answer {
-    let text =
-        if is_dry { format!("{} would be {what}.", stuck.name()) } else { format!("{} is {what}.", stuck.name()) };
-    Answer::new(text, json!({ "event_id": stuck.event_id, "done": !is_dry, "what": what }))
-}
-
-impl From<QuarantinedEvent> for Stuck {
-    fn from(event: QuarantinedEvent) -> Self {
-        Self {
-            event_id: event.event_id,
-            aggregate_type: event.aggregate_type,
-            aggregate_id: event.aggregate_id,
-            aggregate_sequence: event.aggregate_sequence,
-            event_type: event.event_type,
-            schema_version: event.schema_version,
-            payload: event.payload,
-            reason: if event.is_replaced { "rejected, and its replacement too" } else { "rejected" }.into(),
-            attempts: event.attempts,
-            error: event.error,
-            since: event.since,
-        }
+async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, dry_run: bool) -> Result<Output, CliError> {
+    let event = find(db, target, event_id).await?;
+    if event.reason == Reason::Gap {
+        let cause = explain(&event).unwrap_or_default();
+        let remedy = "`replay` sends it once more, `accept-gap` goes on without it";
+        return Err(format!("trying again does not help: {cause}. {remedy}").into());
     }
+    if dry_run {
+        repair::check(db, target, event_id, Action::Retry).await?;
+    } else {
+        repair::retry(db, target, event_id).await?;
+    }
+    let mut output = report(&event, "retry", "tried again", dry_run);
+    output.text.push_str(" Look again in some seconds.");
+    Ok(output)
 }
 
-/// Where nothing has failed.
-fn what_is_missing(event: &ParkedEvent) -> Option<String> {
-    match event.reason {
-        Reason::Gap => Some(missing(event.applied.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1)),
+async fn retry_all(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    dry_run: bool,
+) -> Result<Output, CliError> {
+    let (count, verb) = if dry_run {
+        (repair::count_quarantined(db, target, filter).await?, "would")
+    } else {
+        (repair::retry_all(db, target, filter).await?, "will")
+    };
+    let text = format!("{} {verb} be tried again.", plural(count, "event", "events"));
+    Ok(Output::new(text, json!({ "events": count, "dry_run": dry_run })))
+}
+
+async fn replace(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    file: &Path,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let event = find(db, target, event_id).await?;
+    let payload = read_payload(file)?;
+    // Reject an invalid payload before prompting, and in a dry run.
+    repair::validate_payload(&event.event_type, &payload).map_err(|error| match error {
+        RepairError::UnknownType(event_type) => CliError::from(format!(
+            "this program does not know the type `{event_type}`, so it cannot check the payload: run `replace` with \
+             the service's own program, where this command line is mounted"
+        )),
+        error => CliError::from(error),
+    })?;
+    if args.mode.dry_run {
+        repair::check(db, target, event_id, Action::Replace).await?;
+    } else {
+        confirm(&format!("Replace the payload of {}?", describe(&event)), args.yes)?;
+        repair::replace_json(db, target, event_id, payload, args.audit()).await?;
+    }
+    Ok(report(&event, "replace", "given another payload", args.mode.dry_run))
+}
+
+async fn skip(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let event = find(db, target, event_id).await?;
+    repair::check(db, target, event_id, Action::Skip).await?;
+    if !args.mode.dry_run {
+        confirm(&format!("Skip {}? Its effect will never happen.", describe(&event)), args.yes)?;
+        repair::skip(db, target, event_id, args.audit()).await?;
+    }
+    Ok(report(&event, "skip", "skipped", args.mode.dry_run))
+}
+
+async fn accept_gap(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let target = Target::Consumer(consumer);
+    let event = find(db, target, event_id).await?;
+    if args.mode.dry_run {
+        repair::check(db, target, event_id, Action::AcceptGap).await?;
+    } else {
+        let cause = explain(&event).unwrap_or_else(|| "nothing is missing".to_owned());
+        confirm(&format!("Go on at {}, though {cause}?", describe(&event)), args.yes)?;
+        repair::accept_gap(db, consumer, event_id, args.audit()).await?;
+    }
+    Ok(report(&event, "accept_gap", "handed on, gap accepted", args.mode.dry_run))
+}
+
+async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<StuckEvent, CliError> {
+    if let Some(event) = repair::find(db, target, event_id).await? {
+        return Ok(event);
+    }
+    let advice = match target {
+        Target::Outbox => "look at `events show` for where it stands.",
+        Target::Consumer(_) => "perhaps it was applied meanwhile, or only waits behind another event of its aggregate.",
+    };
+    let hint = consumer_hint(db, target).await?;
+    Err(format!("event {event_id} does not wait for a repair: {advice}{hint}").into())
+}
+
+/// Lists the other consumers with parked events, in case `--consumer` is missing or misspelled.
+async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>) -> Result<String, CliError> {
+    let mut consumers: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
+    consumers.dedup();
+    consumers.retain(|consumer| Target::Consumer(consumer.as_str()) != target);
+    if consumers.is_empty() {
+        return Ok(String::new());
+    }
+    Ok(format!(" Consumers have parked events. With --consumer: {}.", consumers.join(", ")))
+}
+
+fn read_payload(file: &Path) -> Result<Value, CliError> {
+    let text = if file == Path::new("-") {
+        io::read_to_string(io::stdin())?
+    } else {
+        std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?
+    };
+    serde_json::from_str(&text).map_err(|error| CliError::from(format!("{} holds no JSON: {error}", file.display())))
+}
+
+fn report(event: &StuckEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
+    let verb = if dry_run { "would be" } else { "is" };
+    let text = format!("{} {verb} {outcome}.", describe(event));
+    Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
+}
+
+fn describe(event: &StuckEvent) -> String {
+    let StuckEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
+    format!("{event_id} (`{event_type}`, number {aggregate_sequence} of {aggregate_type} {aggregate_id})")
+}
+
+/// Returns the event's last error, or else a description of the condition that it is waiting for.
+fn explain(event: &StuckEvent) -> Option<String> {
+    event.error.clone().or_else(|| match event.reason {
+        Reason::Gap => Some(describe_gap(event)),
         Reason::NewerVersion => Some("it waits for a newer consumer, and then goes on by itself".to_owned()),
         _ => None,
-    }
+    })
 }
 
-fn missing(first: i64, last: i64) -> String {
+fn describe_gap(event: &StuckEvent) -> String {
+    let (first, last) = (event.last_applied_sequence.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1);
     match last - first {
         0 => format!("number {first} of its aggregate has not come"),
         1.. => format!("numbers {first} to {last} of its aggregate have not come"),
-        // It came meanwhile.
+        // The gap has closed, but the consumer has not retried the event yet.
         _ => "it is about to go on".to_owned(),
     }
 }
 
-impl From<ParkedEvent> for Stuck {
-    fn from(event: ParkedEvent) -> Self {
-        let error = event.error.clone().or_else(|| what_is_missing(&event));
-        Self {
-            event_id: event.event_id,
-            aggregate_type: event.aggregate_type,
-            aggregate_id: event.aggregate_id,
-            aggregate_sequence: event.aggregate_sequence,
-            event_type: event.event_type,
-            schema_version: event.schema_version,
-            payload: event.payload,
-            reason: event.reason.to_string(),
-            attempts: event.attempts,
-            error,
-            since: event.since,
-        }
-    }
+fn to_json(event: &StuckEvent) -> Value {
+    json!({
+        "event_id": event.event_id,
+        "event_type": event.event_type,
+        "schema_version": event.schema_version,
+        "aggregate_type": event.aggregate_type,
+        "aggregate_id": event.aggregate_id,
+        "aggregate_sequence": event.aggregate_sequence,
+        "reason": event.reason.to_string(),
+        "attempts": event.attempts,
+        "error": explain(event),
+        "since": format_time(event.since),
+    })
 }

@@ -13,39 +13,43 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    answer::{Answer, Failure, plural},
-    args, broker,
-    repair::confirm,
+    args::ReplayArgs,
+    broker,
+    error::{CliError, EXIT_FAILURE, error_chain},
+    output::{Output, plural},
+    prompt::confirm,
 };
 use crate::{
-    replay::{Gaps, NamedEvent, OnBadEvent, Outcome, Replay, ReplayError, Selection},
-    telemetry::chain,
-    transport::BoxPublisher,
+    BoxPublisher,
+    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
 };
 
-pub(super) async fn replay(
+/// The delay after which a replay that has sent nothing prints a warning.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(
     db: &DatabaseConnection,
-    args: args::Replay,
-    known: &[(String, BoxPublisher)],
-) -> Result<Answer, Failure> {
-    let selection = select(&args);
-    let most = if args.resume.is_none() { selection.count(db).await? } else { 0 };
-    let unknown = if most == 0 && args.resume.is_none() { unknown(db, &args).await? } else { None };
-    if args.dry.dry_run {
-        let mut text = format!("{} would be sent again.", plural(most, "event", "events"));
-        if let Some(name) = unknown {
+    args: &ReplayArgs,
+    publishers: &[(String, BoxPublisher)],
+) -> Result<Output, CliError> {
+    let selection = build_selection(args);
+    let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
+    let unmatched = if total == 0 && args.resume.is_none() { unmatched_filter(db, args).await? } else { None };
+    if args.mode.dry_run {
+        let mut text = format!("{} would be sent again.", plural(total, "event", "events"));
+        if let Some(name) = unmatched {
             let _ = write!(text, " The log has nothing of the {name}.");
         }
-        return Ok(Answer::new(text, json!({ "events": most, "done": false })));
+        return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
     }
-    if let Some(name) = unknown {
+    if let Some(name) = unmatched {
         return Err(
             format!("the log has nothing of the {name}: `outbox events list` shows the names that it has").into()
         );
     }
-    let publisher = broker::publisher(&args.to, known).await?;
+    let publisher = broker::publisher(&args.to, publishers).await?;
     let question = match args.resume {
-        None => format!("Send {} again, to all who listen there?", plural(most, "event", "events")),
+        None => format!("Send {} again, to all who listen there?", plural(total, "event", "events")),
         Some(id) => format!("Go on with replay {id}?"),
     };
     confirm(&question, args.yes)?;
@@ -56,43 +60,44 @@ pub(super) async fn replay(
     if args.accept_gaps {
         replay = replay.gaps(Gaps::Accept);
     }
-    if args.go_on {
+    if args.continue_on_error {
         replay = replay.on_undecodable(OnBadEvent::Continue).on_rejected(OnBadEvent::Continue);
     }
     if let Some(rate) = args.rate {
         replay = replay.rate(rate);
     }
-    let bar = if most > 0 { ProgressBar::new(most) } else { ProgressBar::new_spinner() };
-    let (id, stopper, shown) = (replay.id(), replay.stopper(), bar.clone());
-    let mut running = std::pin::pin!(replay.on_progress(move |progress| shown.set_position(progress.sent)).run());
+    let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
+    let (id, stop_handle, progress_bar) = (replay.id(), replay.stop_handle(), bar.clone());
+    let mut running =
+        std::pin::pin!(replay.on_progress(move |progress| progress_bar.set_position(progress.sent)).run());
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    let mut silence = std::pin::pin!(tokio::time::sleep(PATIENCE));
-    let mut is_told = false;
+    let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
+    let mut stall_checked = false;
     let outcome = loop {
         tokio::select! {
             outcome = &mut running => break outcome,
-            // It ends after what is on its way, and can be resumed there.
+            // Wait for in-flight events, so that the replay can resume after them.
             _ = &mut interrupted => {
-                stopper.stop();
+                stop_handle.stop();
                 break running.await;
             }
-            () = &mut silence, if !is_told => {
-                is_told = true;
+            () = &mut stall_timer, if !stall_checked => {
+                stall_checked = true;
                 if bar.position() == 0 {
-                    let why = "Nothing was sent yet: the broker does not answer, or the first event waits for a relay. Both are tried again and \
-                        again. Ctrl-C stops.";
-                    // Whoever reads it may have closed the pipe.
-                    let _ = writeln!(io::stderr(), "{why}");
+                    let warning = "Nothing was sent yet: the broker does not answer, or the first event waits for \
+                        a relay. Both are tried again and again. Ctrl-C stops.";
+                    // The reader may have closed the pipe.
+                    let _ = writeln!(io::stderr(), "{warning}");
                 }
             }
         }
     };
     bar.finish_and_clear();
-    outcome.map(|outcome| told(id, &outcome)).map_err(|error| Failure::from(advice(id, &error)))
+    outcome.map(|outcome| report(id, &outcome)).map_err(|error| CliError::from(describe_error(id, &error)))
 }
 
-/// The first condition that nothing in the log meets whatever the others are: a misspelt name, most likely.
-async fn unknown(db: &DatabaseConnection, args: &args::Replay) -> Result<Option<String>, Failure> {
+/// Describes the first type filter that matches no event on its own, which suggests a typo.
+async fn unmatched_filter(db: &DatabaseConnection, args: &ReplayArgs) -> Result<Option<String>, CliError> {
     if let Some(name) = &args.aggregate_type
         && Selection::of(name).count(db).await? == 0
     {
@@ -106,36 +111,33 @@ async fn unknown(db: &DatabaseConnection, args: &args::Replay) -> Result<Option<
     Ok(None)
 }
 
-/// For the broker to take the first event.
-const PATIENCE: Duration = Duration::from_secs(10);
-
-fn advice(id: Uuid, error: &ReplayError) -> String {
-    let what_to_do = match error {
+fn describe_error(id: Uuid, error: &ReplayError) -> String {
+    let remedy = match error {
         ReplayError::HistoryGap { .. } => "begin again with --accept-gaps to send what is left".to_owned(),
         ReplayError::Undecodable { .. } | ReplayError::Rejected { .. } => {
-            format!("mend the cause, or add --go-on; then --resume {id}")
+            format!("mend the cause, or add --continue-on-error; then --resume {id}")
         }
-        ReplayError::Unknown(_) | ReplayError::Done(_) => "begin a new one".to_owned(),
+        ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "begin a new one".to_owned(),
         _ => format!("go on with --resume {id}"),
     };
-    format!("{}\n{what_to_do}", chain(error))
+    format!("{}\n{remedy}", error_chain(error))
 }
 
-fn told(id: Uuid, outcome: &Outcome) -> Answer {
+fn report(id: Uuid, outcome: &Outcome) -> Output {
     let sent = plural(outcome.sent, "event", "events");
     let mut text = if outcome.was_stopped {
         format!("Stopped after {sent}: go on with --resume {id}")
     } else {
         format!("{sent} sent again, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
     };
-    for event in &outcome.named {
+    for event in &outcome.bad_events {
         let _ = write!(text, "\n{event}: {}", event.problem.replace('\n', " "));
     }
-    let more = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.named.len() as u64);
-    if more > 0 {
+    let omitted = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.bad_events.len() as u64);
+    if omitted > 0 {
         let _ = write!(
             text,
-            "\n{more} more are not named: an earlier run has met them, or they come after the first thousand."
+            "\n{omitted} more are not named: an earlier run has met them, or they come after the first thousand."
         );
     }
     for (aggregate_type, aggregate_id, from) in &outcome.held {
@@ -151,14 +153,15 @@ fn told(id: Uuid, outcome: &Outcome) -> Answer {
         "events": outcome.sent,
         "undecodable": outcome.undecodable,
         "rejected": outcome.rejected,
-        "named": outcome.named.iter().map(named).collect::<Vec<_>>(),
+        "bad_events": outcome.bad_events.iter().map(event_to_json).collect::<Vec<_>>(),
         "held": held,
-        "done": !outcome.was_stopped,
+        "dry_run": false,
+        "completed": !outcome.was_stopped,
     });
-    Answer { code: u8::from(outcome.was_stopped), ..Answer::new(text, json) }
+    Output { exit_code: if outcome.was_stopped { EXIT_FAILURE } else { 0 }, ..Output::new(text, json) }
 }
 
-fn named(event: &NamedEvent) -> Value {
+fn event_to_json(event: &ReportedEvent) -> Value {
     json!({
         "event_id": event.event_id,
         "event_type": event.event_type,
@@ -171,7 +174,7 @@ fn named(event: &NamedEvent) -> Value {
     })
 }
 
-fn select(args: &args::Replay) -> Selection {
+fn build_selection(args: &ReplayArgs) -> Selection {
     let mut selection = args.aggregate_type.as_ref().map_or_else(Selection::all, Selection::of);
     if let Some(id) = &args.aggregate_id {
         selection = selection.aggregate(id);

@@ -1,57 +1,58 @@
-//! `outbox schema`: the lock files, from the command line. With the feature `testing`.
+//! `outbox schema`. Requires the `testing` feature.
 
 use serde_json::{Value, json};
 
 use super::{
-    answer::{Answer, Failure, plural, table},
-    args::Schema,
+    args::SchemaCommand,
+    error::{CliError, EXIT_PROBLEMS_FOUND},
+    output::{Output, plural, table},
 };
-use crate::schema::{SchemaLock, differences};
+use crate::schema::{SchemaLock, diff};
 
-pub(super) fn schema(command: &Schema) -> Result<Answer, Failure> {
+pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
     match command {
-        Schema::Check { files, against } => {
+        SchemaCommand::Check { files, against } => {
             let mut lock = SchemaLock::new(&files.schemas);
             if let Some(revision) = against {
                 lock = lock.against(revision);
             }
-            Ok(checked(&lock))
+            Ok(check(&lock))
         }
-        Schema::Add { files } => Ok(checked(&SchemaLock::new(&files.schemas).add_missing(true))),
-        Schema::Show { files, event_type: None } => {
-            let types = SchemaLock::new(&files.schemas).types()?;
+        SchemaCommand::Add { files } => Ok(check(&SchemaLock::new(&files.schemas).add_missing(true))),
+        SchemaCommand::Show { files, event_type: None } => {
+            let types = SchemaLock::new(&files.schemas).event_types()?;
             let text = if types.is_empty() {
                 format!("{} holds no schemas.", files.schemas.display())
             } else {
                 types.join("\n")
             };
-            Ok(Answer::new(text, json!(types)))
+            Ok(Output::new(text, json!(types)))
         }
-        Schema::Show { files, event_type: Some(event_type) } => {
+        SchemaCommand::Show { files, event_type: Some(event_type) } => {
             let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
             if schemas.is_empty() {
                 return Err(format!("`{event_type}` has no file: `outbox schema show` lists those there are").into());
             }
             let json: Value = schemas.iter().map(|(version, schema)| (version.to_string(), schema.clone())).collect();
-            Ok(Answer::new(format!("{json:#}"), json))
+            Ok(Output::new(format!("{json:#}"), json))
         }
-        Schema::Diff { files, event_type, old, new } => {
+        SchemaCommand::Diff { files, event_type, old, new } => {
             let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
             let version = |number| {
                 schemas.get(number).ok_or_else(|| {
                     let known: Vec<_> = schemas.keys().map(ToString::to_string).collect();
                     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                    Failure::from(format!("`{event_type}` has no locked version {number}; there are: {known}"))
+                    CliError::from(format!("`{event_type}` has no locked version {number}; there are: {known}"))
                 })
             };
-            let lines = differences(version(old)?, version(new)?);
+            let lines = diff(version(old)?, version(new)?);
             let text = if lines.is_empty() { "They describe the same payloads.".to_owned() } else { lines.join("\n") };
-            Ok(Answer::new(text, json!(lines)))
+            Ok(Output::new(text, json!(lines)))
         }
     }
 }
 
-fn checked(lock: &SchemaLock) -> Answer {
+fn check(lock: &SchemaLock) -> Output {
     match lock.check() {
         Ok(report) => {
             let mut text =
@@ -65,11 +66,11 @@ fn checked(lock: &SchemaLock) -> Answer {
                 .iter()
                 .map(|added| json!({ "event_type": added.event_type, "version": added.version }))
                 .collect();
-            Answer::new(text, json!({ "event_types": report.event_types, "added": added, "problems": [] }))
+            Output::new(text, json!({ "event_types": report.event_types, "added": added, "problems": [] }))
         }
         Err(error) => {
             let problems: Vec<_> = error.problems.iter().map(ToString::to_string).collect();
-            Answer { code: 3, ..Answer::new(error.to_string(), json!({ "problems": problems })) }
+            Output { exit_code: EXIT_PROBLEMS_FOUND, ..Output::new(error.to_string(), json!({ "problems": problems })) }
         }
     }
 }

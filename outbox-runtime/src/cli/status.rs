@@ -1,60 +1,69 @@
-//! `outbox status`: one screen.
+//! `outbox status`.
 
 use std::fmt::Write as _;
 
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
-use super::answer::{Answer, Failure, age, plural, table};
-use crate::{admin, admin::Status};
+use super::{
+    error::CliError,
+    output::{Output, format_age, plural, table},
+};
+use crate::admin::{self, Status};
 
-pub(super) async fn status(db: &DatabaseConnection) -> Result<Answer, Failure> {
+/// The number of lanes listed with their backlog, largest first.
+const MAX_LISTED_LANES: usize = 5;
+const MAX_LISTED_UNCLAIMED: usize = 20;
+
+pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     let status = admin::status(db).await?;
-    Ok(Answer::new(screen(&status), json(&status)))
+    Ok(Output::new(to_text(&status), to_json(&status)))
 }
 
-pub(super) fn screen(status: &Status) -> String {
+pub(super) fn to_text(status: &Status) -> String {
     let mut text = String::new();
     if !status.lanes.is_empty() {
-        text = producer(status);
+        text = outbox_text(status);
     }
     if !status.parked.is_empty() {
         let rows = status.parked.iter().map(|parked| {
-            let is_rebuilt = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
-            let waits = if is_rebuilt { "for a rebuild" } else { "behind another" };
-            let reason = parked.reason.as_ref().map_or_else(|| waits.to_owned(), ToString::to_string);
-            vec![parked.consumer.clone(), reason, parked.events.to_string(), age(parked.oldest)]
+            let is_rebuilding = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
+            let blocker = if is_rebuilding { "for a rebuild" } else { "behind another" };
+            let reason = parked.reason.as_ref().map_or_else(|| blocker.to_owned(), ToString::to_string);
+            vec![parked.consumer.clone(), reason, parked.events.to_string(), format_age(parked.oldest)]
         });
         let _ = write!(text, "\n\n{}", table(&["CONSUMER", "PARKED", "EVENTS", "OLDEST"], rows));
     }
     for rebuild in &status.rebuilds {
-        let end = if rebuild.is_running == Some(false) { ", and nobody runs it: see `outbox doctor`" } else { "" };
-        let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, age(rebuild.age));
-        let _ = write!(text, "\n\nReplay {replay} has been building the state of {consumer} anew for {age}{end}.");
+        let warning = if rebuild.is_running == Some(false) { ", and nobody runs it: see `outbox doctor`" } else { "" };
+        let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, format_age(rebuild.age));
+        let _ = write!(text, "\n\nReplay {replay} has been building the state of {consumer} anew for {age}{warning}.");
     }
     if text.is_empty() {
-        // A database with a consumer's tables only.
+        // The database has only the inbox tables.
         text.push_str("Nothing is parked.");
     }
     text.trim_start().to_owned()
 }
 
-fn producer(status: &Status) -> String {
+fn outbox_text(status: &Status) -> String {
     let backlog = &status.backlog;
     let about = if backlog.is_estimated { "about " } else { "" };
-    let oldest = backlog.oldest.map_or_else(String::new, |oldest| format!(", the oldest waits for {}", age(oldest)));
-    // What the broker has rejected may wait for days, and says nothing of the others.
-    let free = backlog.oldest_free.filter(|free| Some(*free) < backlog.oldest);
-    let free = free.map_or_else(String::new, |free| format!(", the oldest that nothing holds for {}", age(free)));
-    let mut text = format!("pending    {about}{}{oldest}{free}\n", plural(backlog.pending, "event", "events"));
-    let more = if status.recorded >= MOST_RECENT { "more than " } else { "" };
-    let stored = plural(status.recorded, "event", "events");
+    let oldest =
+        backlog.oldest.map_or_else(String::new, |oldest| format!(", the oldest waits for {}", format_age(oldest)));
+    // A rejected event can be days old, so also show the delay of the other events.
+    let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
+    let ready =
+        ready.map_or_else(String::new, |ready| format!(", the oldest that nothing holds for {}", format_age(ready)));
+    let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
+    let more = if status.recorded_last_minute >= Status::RECENT_LIMIT { "more than " } else { "" };
+    let stored = plural(status.recorded_last_minute, "event", "events");
     let _ = writeln!(
         text,
         "last minute {more}{stored} stored, {} of them wait, behind older ones if there are",
-        status.waiting
+        status.pending_last_minute
     );
-    let retrying = backlog.held.saturating_sub(backlog.scheduled + backlog.quarantined);
+    let retrying = backlog.retrying();
     let _ = writeln!(
         text,
         "held       {}: {} in quarantine, {retrying} tried again, {} scheduled",
@@ -62,21 +71,22 @@ fn producer(status: &Status) -> String {
         backlog.quarantined,
         backlog.scheduled
     );
-    let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), unclaimed(status));
+    let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
     if status.relays.is_empty() {
         text.push_str("\nNo relay runs: nothing is published.");
     } else {
         let rows = status.relays.iter().map(|relay| {
-            let state =
-                relay.silent_for.map_or_else(|| "live".to_owned(), |silent| format!("silent for {}", age(silent)));
-            vec![relay.relay.clone(), state, relay.lanes.to_string(), age(relay.age)]
+            let state = relay
+                .heartbeat_overdue
+                .map_or_else(|| "live".to_owned(), |overdue| format!("silent for {}", format_age(overdue)));
+            vec![relay.relay.clone(), state, relay.lanes.to_string(), format_age(relay.age)]
         });
         let _ = write!(text, "\n{}", table(&["RELAY", "STATE", "LANES", "AGE"], rows));
     }
     if let Some(lanes) = &backlog.lanes {
         let mut lanes: Vec<_> = lanes.iter().collect();
         lanes.sort_by(|a, b| b.1.cmp(a.1));
-        let rows = lanes.iter().take(LONGEST).map(|(lane, events)| {
+        let rows = lanes.iter().take(MAX_LISTED_LANES).map(|(lane, events)| {
             let owner = status.lanes.iter().find(|owner| owner.lane == **lane).and_then(|owner| owner.relay.clone());
             vec![lane.to_string(), events.to_string(), owner.unwrap_or_else(|| "nobody".to_owned())]
         });
@@ -87,43 +97,37 @@ fn producer(status: &Status) -> String {
     text
 }
 
-/// How many lanes have no relay, and which, unless it is all of them.
-fn unclaimed(status: &Status) -> String {
-    let free: Vec<_> =
+/// Counts the unclaimed lanes, and lists them unless all lanes are unclaimed.
+fn describe_unclaimed(status: &Status) -> String {
+    let unclaimed: Vec<_> =
         status.lanes.iter().filter(|lane| lane.relay.is_none()).map(|lane| lane.lane.to_string()).collect();
-    let mut text = format!("{} without a relay", free.len());
-    if !free.is_empty() && free.len() < status.lanes.len() {
-        let more = if free.len() > MOST_UNCLAIMED { ", …" } else { "" };
-        let _ = write!(text, ": {}{more}", free.get(..MOST_UNCLAIMED).unwrap_or(&free).join(", "));
+    let mut text = format!("{} without a relay", unclaimed.len());
+    if !unclaimed.is_empty() && unclaimed.len() < status.lanes.len() {
+        let more = if unclaimed.len() > MAX_LISTED_UNCLAIMED { ", …" } else { "" };
+        let _ = write!(text, ": {}{more}", unclaimed.get(..MAX_LISTED_UNCLAIMED).unwrap_or(&unclaimed).join(", "));
     }
     text
 }
 
-/// Where the count of recent events ends.
-const MOST_RECENT: u64 = 20_000;
-/// Lanes that are shown.
-const LONGEST: usize = 5;
-/// Of those without a relay.
-const MOST_UNCLAIMED: usize = 20;
-
-pub(super) fn json(status: &Status) -> Value {
+pub(super) fn to_json(status: &Status) -> Value {
     let backlog = &status.backlog;
     let seconds = |age: std::time::Duration| age.as_secs_f64();
+    let oldest_by_type: serde_json::Map<String, Value> =
+        backlog.oldest_by_type.iter().map(|(name, age)| (name.clone(), seconds(*age).into())).collect();
     json!({
         "pending": backlog.pending,
         "pending_is_estimated": backlog.is_estimated,
         "oldest_seconds": backlog.oldest.map(seconds),
-        "oldest_ready_age_seconds": backlog.oldest_free.map(seconds),
-        "oldest_seconds_by_aggregate_type":
-            backlog.oldest_by_type.iter().map(|(ty, age)| (ty.clone(), seconds(*age).into())).collect::<serde_json::Map<_, _>>(),
+        "oldest_ready_age_seconds": backlog.oldest_ready.map(seconds),
+        "oldest_seconds_by_aggregate_type": oldest_by_type,
         "held_aggregates": backlog.held,
         "scheduled_aggregates": backlog.scheduled,
         "quarantined_aggregates": backlog.quarantined,
-        "recorded_last_minute": status.recorded,
-        "waiting_of_last_minute": status.waiting,
+        "recorded_last_minute": status.recorded_last_minute,
+        "pending_last_minute": status.pending_last_minute,
         "relays": status.relays.iter().map(|relay| json!({
             "relay": relay.relay, "live": relay.is_live, "lanes": relay.lanes, "age_seconds": seconds(relay.age),
-            "silent_seconds": relay.silent_for.map(seconds),
+            "heartbeat_overdue_seconds": relay.heartbeat_overdue.map(seconds),
         })).collect::<Vec<_>>(),
         "lanes": status.lanes.iter().map(|lane| json!({
             "lane": lane.lane,

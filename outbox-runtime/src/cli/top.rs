@@ -1,4 +1,4 @@
-//! `outbox top`: the status, again and again.
+//! `outbox top`.
 
 use std::{
     io::{IsTerminal as _, Write},
@@ -9,52 +9,54 @@ use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::{
-    answer::{Failure, plain, with},
+    error::CliError,
+    output::{sanitize, with_fields},
     status,
 };
 use crate::admin;
 
-/// Until Ctrl-C, or so many times.
-pub(super) async fn top(
+/// Prints the status `count` times, or until Ctrl-C.
+pub(super) async fn run(
     db: &DatabaseConnection,
-    every: Duration,
-    times: Option<u32>,
+    interval: Duration,
+    count: Option<u32>,
     as_json: bool,
     out: &mut (dyn Write + Send),
-) -> Result<(), Failure> {
-    // Zero would be refused with a panic.
-    let mut ticks = tokio::time::interval(every.max(Duration::from_millis(100)));
+) -> Result<(), CliError> {
+    // Tokio panics on a zero interval.
+    let mut ticks = tokio::time::interval(interval.max(Duration::from_millis(100)));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let clears = std::io::stdout().is_terminal() && !as_json;
-    // One for all: after the first has been asked for, Ctrl-C does nothing by itself any more.
+    let clear_screen = std::io::stdout().is_terminal() && !as_json;
+    // Listening disables the default handler, so keep one listener to avoid losing a signal between refreshes.
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
-    let mut before: Option<(u64, Instant)> = None;
-    for _ in 0..times.unwrap_or(u32::MAX) {
-        let look = async {
+    let mut previous: Option<(u64, Instant)> = None;
+    for _ in 0..count.unwrap_or(u32::MAX) {
+        let refresh = async {
             ticks.tick().await;
             admin::status(db).await
         };
-        let seen = tokio::select! {
-            seen = look => seen?,
+        let current = tokio::select! {
+            current = refresh => current?,
             _ = &mut interrupted => return Ok(()),
         };
         let now = Instant::now();
-        let change = before.map(|(pending, then)| per_second(pending, seen.backlog.pending, now - then));
-        before = Some((seen.backlog.pending, now));
+        let change =
+            previous.map(|(pending, sampled_at)| per_second(pending, current.backlog.pending, now - sampled_at));
+        previous = Some((current.backlog.pending, now));
         if as_json {
-            let line = with(status::json(&seen), [("pending_change_per_second", change.into())]);
+            let line = with_fields(status::to_json(&current), [("pending_change_per_second", change.into())]);
             writeln!(out, "{line}")?;
         } else {
-            let clear = if clears { "\x1b[2J\x1b[H" } else { "" };
+            let clear = if clear_screen { "\x1b[2J\x1b[H" } else { "" };
             let change = change.map_or_else(String::new, |change| format!("backlog    {change:+.0} events a second\n"));
-            writeln!(out, "{clear}{change}{}\n", plain(&status::screen(&seen)))?;
+            writeln!(out, "{clear}{change}{}\n", sanitize(&status::to_text(&current)))?;
         }
         out.flush()?;
     }
     Ok(())
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a rate is read by people")]
-fn per_second(before: u64, now: u64, took: Duration) -> f64 {
-    (now as f64 - before as f64) / took.as_secs_f64().max(0.001)
+#[allow(clippy::cast_precision_loss, reason = "the rate is only displayed")]
+fn per_second(previous: u64, now: u64, elapsed: Duration) -> f64 {
+    (now as f64 - previous as f64) / elapsed.as_secs_f64().max(0.001)
 }

@@ -1,13 +1,22 @@
-//! How a consumer is put together and started.
+//! Configures and starts a consumer.
 
-use std::{fmt, future::Future, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::{
-    ConsumeError, ConsumerStatus, Delivery, HandlerError, Handlers, NoHandlers, On, OrderPolicy, Replayed,
-    UnknownTypes, deliver::Deliver, handlers::Dispatch, retention::InboxRetention, run, run::Ending, status::Counter,
+    config::{Config, OrderPolicy, UnknownTypes},
+    delivery::Delivery,
+    effects::Effects,
+    error::{ConsumeError, HandlerError},
+    handler::{Dispatch, Handlers, NoHandlers, On, OnEffects},
+    instance::Instance,
+    processor::Processor,
+    rebuild::ReplayConsumer,
+    runner,
+    status::{ConsumerStatus, StatusReporter},
 };
 use crate::{
     backoff::RetryPolicy,
@@ -15,24 +24,15 @@ use crate::{
     event::EventSet,
     retention::CleanupConfig,
     store::inbox::{Inbox, RetryOrder},
+    telemetry::chain,
     transport::Source,
 };
 
-/// Applies events to a database of its own: each exactly once in effect, and in order within an aggregate.
+/// Applies events to a database, exactly once and in order per aggregate.
 ///
-/// The handler runs inside the transaction that also writes the inbox row and the aggregate's position. It gets
-/// the event, the [`Delivery`] and the transaction, and writes through the transaction only. A duplicate never
-/// reaches it. When it fails, all is rolled back, the event is parked (stored, then acknowledged) and tried again
-/// later, and later events of the same aggregate wait behind it. Other aggregates go on.
-///
-/// While it runs, its aggregate is locked. So that a run which is frozen, or whose machine has gone, does not keep it for hours,
-/// PostgreSQL ends the transaction of a handler that sends no statement for a minute, which counts as a failed attempt, after
-/// three runs at the latest.
-/// A limit that the connection has already (`idle_in_transaction_session_timeout`) stands. `MariaDB` has one for the whole server,
-/// `idle_transaction_timeout`: set it there. On `MySQL`, set `wait_timeout`.
-///
-/// Runs of the same name may work beside each other, in one program or in several: the position's lock keeps them
-/// apart. Their [`Source`]s must give the events of an aggregate to one run at a time.
+/// Handlers run in the transaction that records the event as processed, and must make all their writes through it.
+/// Duplicates do not reach a handler. If a handler fails or panics, its changes are rolled back and the event is
+/// *parked*: stored, acknowledged and retried later. A parked event blocks only the later events of its own aggregate.
 ///
 /// ```
 /// use std::time::Duration;
@@ -66,180 +66,154 @@ use crate::{
 ///     Ok(())
 /// }
 /// ```
+///
+/// # Multiple instances
+///
+/// Instances with the same name can run concurrently, in one process or several. Their [`Source`]s must deliver the
+/// events of an aggregate to one instance at a time.
+///
+/// # Idle transactions
+///
+/// An aggregate is locked while its handler runs, so a frozen instance could block it for hours. On PostgreSQL, the
+/// consumer therefore sets `idle_in_transaction_session_timeout` to one minute, unless the connection already has a
+/// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
+/// limit counts as a failed attempt after at most three occurrences.
 #[must_use = "a consumer does nothing until it is `run`"]
 pub struct Consumer<H = NoHandlers> {
     db: DatabaseConnection,
     name: Arc<str>,
-    retries: RetryPolicy,
-    gap_alarm: Duration,
-    upgrade_wait: Duration,
-    unknown_types: UnknownTypes,
-    order: OrderPolicy,
-    concurrency: usize,
-    batch: usize,
-    retention: InboxRetention,
+    config: Config,
+    status: StatusReporter,
     handlers: H,
-    counter: Counter,
 }
 
 impl Consumer {
-    /// A consumer without handlers yet. The name tells its inbox from those of others in the same database: it
-    /// must stay the same for ever, since under a new name everything delivered is new.
+    /// Creates a consumer without handlers.
     ///
-    /// ```
-    /// # async fn run() -> Result<(), sea_orm::DbErr> {
-    /// let db = sea_orm::Database::connect("sqlite::memory:").await?;
-    /// let consumer = outbox_runtime::Consumer::builder(db, "billing");
-    /// assert_eq!(consumer.name(), "billing");
-    /// # Ok(()) }
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run())?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
+    /// The name identifies the consumer's inbox in `db` and must not change. Under a new name, redelivered events would
+    /// be applied again.
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> Self {
         let name: Arc<str> = name.into().into();
-        Self {
-            db,
-            retries: RetryPolicy::default(),
-            gap_alarm: Duration::from_mins(1),
-            upgrade_wait: Duration::from_mins(1),
-            unknown_types: UnknownTypes::default(),
-            order: OrderPolicy::default(),
-            concurrency: 16,
-            batch: 1,
-            retention: InboxRetention::default(),
-            handlers: NoHandlers,
-            counter: Counter::new(Arc::clone(&name)),
-            name,
-        }
+        let status = StatusReporter::new(Arc::clone(&name));
+        Self { db, name, config: Config::default(), status, handlers: NoHandlers }
     }
 }
 
 impl<H> Consumer<H> {
-    /// The name given to [`Consumer::builder`].
+    /// Returns the name passed to [`Consumer::builder`].
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// How often a failing handler is tried and how long to wait in between (default 8 attempts, 1 s to 5 min).
+    /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second
+    /// to 5 minutes.
     pub fn retries(mut self, retries: RetryPolicy) -> Self {
-        self.retries = retries;
+        self.config.retries = retries;
         self
     }
 
-    /// How long a missing event may take to arrive before an alarm is raised; 1 minute unless told. The events
-    /// behind the gap go on waiting: nothing is skipped.
-    pub fn gap_alarm(mut self, wait: Duration) -> Self {
-        self.gap_alarm = wait;
+    /// Sets how long an event may be missing before the gap is logged as an error and counted in
+    /// [`ConsumerStatus::overdue_gaps`]. Later events stay parked after that. Defaults to 1 minute.
+    pub fn gap_alert_after(mut self, delay: Duration) -> Self {
+        self.config.gap_alert_after = delay;
         self
     }
 
-    /// What to do with events of types that no handler's set knows; they are skipped unless told.
-    pub fn unknown_types(mut self, choice: UnknownTypes) -> Self {
-        self.unknown_types = choice;
+    /// Sets the policy for event types that no handler accepts. Defaults to [`UnknownTypes::Skip`].
+    pub fn unknown_types(mut self, policy: UnknownTypes) -> Self {
+        self.config.unknown_types = policy;
         self
     }
 
-    /// How long an event that this program is too old for waits until it is looked at again; 1 minute unless told. It is
-    /// parked, and later events of its aggregate behind it. Any run of the same name that can read it takes it up, and one
-    /// that starts looks at once; no attempt is counted.
-    pub fn upgrade_wait(mut self, wait: Duration) -> Self {
-        self.upgrade_wait = wait;
+    /// Sets how often to retry an event that was parked because it needs a newer consumer. Defaults to 1 minute.
+    ///
+    /// Every instance also retries such events at startup. These retries do not count as attempts.
+    pub fn upgrade_retry_interval(mut self, interval: Duration) -> Self {
+        self.config.upgrade_retry_interval = interval;
         self
     }
 
-    /// How many deliveries are in work at once, over different aggregates; 16 unless told, at least 1. Each needs
-    /// a connection of the pool.
+    /// Sets the maximum number of deliveries or batches processed concurrently. Each uses one pooled connection. Events
+    /// of one aggregate run sequentially. Defaults to 16; 0 is treated as 1.
     pub fn concurrency(mut self, deliveries: usize) -> Self {
-        self.concurrency = deliveries.max(1);
+        self.config.concurrency = deliveries.max(1);
         self
     }
 
-    /// How many deliveries may share a transaction; 1 unless told, at most 256. Those that are there are taken, nobody is
-    /// waited for: of different aggregates, and successive ones of one. They are acknowledged after the commit.
+    /// Sets the maximum number of deliveries per transaction. Defaults to 1 and is clamped to `1..=256`.
     ///
-    /// Most of what a small event costs is its transaction, so this is for throughput. Handlers stay the same; one that fails
-    /// undoes the batch, and each delivery is then settled by itself, so handlers run twice for them. What is not the next of
-    /// its aggregate, has something parked before it or needs [`calls`](Self::calls) is settled by itself too. Rows that a
-    /// handler locks stay locked until the whole batch is committed: handlers that lock rows of other aggregates may meet
-    /// deadlocks, which are repaired by running the batch again.
+    /// Batching increases throughput for cheap handlers. The consumer never waits for a batch to fill. Events that are
+    /// out of order, follow a parked event or have [`effects`](Self::effects) are processed individually.
     ///
-    /// ```
-    /// # fn build(db: sea_orm::DatabaseConnection) {
-    /// let consumer = outbox_runtime::Consumer::builder(db, "search").batch(100).concurrency(4);
-    /// # drop(consumer);
-    /// # }
-    /// ```
+    /// If a handler fails, the batch is rolled back and its handlers run again in separate transactions. Row locks are
+    /// held until the batch commits, so handlers that share rows across aggregates may deadlock, which causes a retry.
     pub fn batch(mut self, deliveries: usize) -> Self {
-        self.batch = deliveries.clamp(1, 256);
+        self.config.batch_size = deliveries.clamp(1, 256);
         self
     }
 
-    /// What to do with events that arrive out of order; they wait for the missing ones unless told.
+    /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
     pub fn order(mut self, order: OrderPolicy) -> Self {
-        self.order = order;
+        self.config.order = order;
         self
     }
 
-    /// How late a duplicate of an event may still come: as long as the broker may redeliver, or somebody replay to it.
-    /// What it means is that [`inbox_retention`](Self::inbox_retention) may not be shorter.
+    /// Declares how long after an event a duplicate can still arrive, through redelivery or a replay. This is the lower
+    /// bound for [`inbox_retention`](Self::inbox_retention) and has no default.
     pub fn redelivery_window(mut self, window: Duration) -> Self {
-        self.retention.redelivery_window = Some(window);
+        self.config.retention.redelivery_window = Some(window);
         self
     }
 
-    /// How long the inbox remembers the events that were settled, by the database's clock; for ever unless told. It may
-    /// not be shorter than the [`redelivery_window`](Self::redelivery_window), which must be declared.
+    /// Sets how long the IDs of processed events are kept, by the database clock. By default they are kept forever.
+    /// Requires a [`redelivery_window`](Self::redelivery_window) that is no longer than `retention`.
     ///
-    /// One run of each name at a time deletes older rows, in batches with pauses; it takes one connection of the pool.
-    /// Rows of events that are still parked stay, and so does the position of every aggregate, for ever: a duplicate that
-    /// comes later than the inbox remembers is at or below that mark, so its effect is not repeated. But it cannot be told
-    /// any more from an event of a restored producer that bears an old number: it is parked as `sequence_conflict`
-    /// ([`ConsumerStatus::conflicts`]), and later events of its aggregate wait behind it. That is why the window must be
-    /// declared.
+    /// One instance at a time deletes expired rows, using one pooled connection. Positions and the rows of parked
+    /// events never expire, so an ordered consumer does not apply a late duplicate again. However, it parks the
+    /// duplicate as a [sequence conflict](ConsumerStatus::conflicts), which blocks the aggregate until it is repaired.
     ///
     /// ```
     /// use std::time::Duration;
     ///
     /// # fn build(db: sea_orm::DatabaseConnection) {
-    /// let day = Duration::from_secs(24 * 3_600);
+    /// let day = Duration::from_hours(24);
     /// let consumer = outbox_runtime::Consumer::builder(db, "billing")
-    ///     .redelivery_window(7 * day) // the broker keeps a message that long
+    ///     .redelivery_window(7 * day) // The broker's retention.
     ///     .inbox_retention(14 * day);
     /// # drop(consumer);
     /// # }
     /// ```
     pub fn inbox_retention(mut self, retention: Duration) -> Self {
-        self.retention.duration = Some(retention);
+        self.config.retention.duration = Some(retention);
         self
     }
 
-    /// How fast old inbox rows are deleted.
+    /// Sets how often and how fast expired inbox rows are deleted. See [`CleanupConfig`] for the defaults.
     pub fn cleanup_config(mut self, config: CleanupConfig) -> Self {
-        self.retention.cleanup = config;
+        self.config.retention.cleanup = config;
         self
     }
 
-    /// Counts that can be waited on, before, while and after the consumer runs.
+    /// Subscribes to the consumer's status. The receiver keeps the last value after the consumer ends.
     ///
     /// ```
     /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), Box<dyn std::error::Error>> {
     /// let consumer = outbox_runtime::Consumer::builder(db, "billing");
     /// let mut status = consumer.status();
-    /// // … run the consumer in a task …
+    /// // Add handlers and spawn the consumer here.
     /// status.wait_for(|status| status.applied >= 10).await?;
     /// # Ok(()) }
     /// ```
     pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
-        self.counter.subscribe()
+        self.status.subscribe()
     }
 }
 
 impl<H: Dispatch> Consumer<H> {
-    /// Adds a handler for the set of events `E`. May be called several times; an event that several sets know
-    /// goes to each of them, in this order, in one transaction.
+    /// Adds a handler for the event set `E`.
     ///
-    /// The type of a consumer with closures has no name. So build it and start its run in one function, or return the
-    /// run, as [`Consumer::run`] shows.
+    /// If several sets contain an event, their handlers run in one transaction, in the order in which they were added.
+    /// The handler is cloned for each call.
     ///
     /// ```
     /// use outbox_runtime::prelude::*;
@@ -265,68 +239,123 @@ impl<H: Dispatch> Consumer<H> {
         E: EventSet,
         F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        self.with(|before| On::new(handler, before))
+        self.map_handlers(|before| On::new(handler, before))
     }
 
-    /// The same with another list of handlers.
-    pub(super) fn with<T>(self, handlers: impl FnOnce(H) -> T) -> Consumer<T> {
-        Consumer {
-            db: self.db,
-            name: self.name,
-            retries: self.retries,
-            gap_alarm: self.gap_alarm,
-            upgrade_wait: self.upgrade_wait,
-            unknown_types: self.unknown_types,
-            order: self.order,
-            concurrency: self.concurrency,
-            batch: self.batch,
-            retention: self.retention,
-            handlers: handlers(self.handlers),
-            counter: self.counter,
-        }
+    /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
+    ///
+    /// The closure runs before the handlers and outside any transaction, once the event is ready to be applied. It does
+    /// not run for duplicates, blocked events or [replayed](Delivery::is_replay) events. Make each call through
+    /// [`Effects`], and read its response in a handler with [`Delivery::response`].
+    ///
+    /// An error is treated like a handler error. After an error or a crash, the closure runs again from the start, and
+    /// steps that have succeeded return their stored responses.
+    ///
+    /// ```
+    /// use outbox_runtime::{CallError, HandlerError, prelude::*};
+    /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    /// # #[event(type = "order.paid", version = 1)]
+    /// # struct OrderPaid { cents: i64 }
+    /// # #[derive(Debug, EventSet)]
+    /// # enum OrderEvent { Paid(OrderPaid) }
+    /// # #[derive(Clone)]
+    /// # struct Gateway;
+    /// # impl Gateway {
+    /// #     async fn charge(&self, key: uuid::Uuid, cents: i64) -> Result<Receipt, CallError> {
+    /// #         Ok(Receipt { number: format!("{key} {cents}") })
+    /// #     }
+    /// # }
+    ///
+    /// #[derive(Serialize, Deserialize)]
+    /// struct Receipt {
+    ///     number: String,
+    /// }
+    ///
+    /// fn start(db: sea_orm::DatabaseConnection, bus: LocalBus, gateway: Gateway) -> Result<(), BoxError> {
+    ///     let billing = Consumer::builder(db, "billing")
+    ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+    ///             let OrderEvent::Paid(paid) = event;
+    ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
+    ///             Ok(())
+    ///         })
+    ///         .on(async |_: OrderEvent, delivery: Delivery, _: &Tx| {
+    ///             let receipt: Option<Receipt> = delivery.response("charge")?;
+    ///             // Store the receipt through the transaction.
+    /// #           drop(receipt);
+    ///             Ok(())
+    ///         });
+    ///     tokio::spawn(billing.run(bus.source("billing")?));
+    ///     Ok(())
+    /// }
+    /// ```
+    pub fn effects<E, F>(self, closure: F) -> Consumer<OnEffects<E, F, H>>
+    where
+        E: EventSet,
+        F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+    {
+        self.map_handlers(|before| OnEffects::new(closure, before, false))
+    }
+
+    /// Adds an [`effects`](Self::effects) closure that also runs for replayed events, to make up for missed calls.
+    ///
+    /// Steps that have succeeded are not repeated, unless their records have [expired](Self::inbox_retention).
+    pub fn effects_including_replays<E, F>(self, closure: F) -> Consumer<OnEffects<E, F, H>>
+    where
+        E: EventSet,
+        F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+    {
+        self.map_handlers(|before| OnEffects::new(closure, before, true))
+    }
+
+    fn map_handlers<T>(self, map: impl FnOnce(H) -> T) -> Consumer<T> {
+        let Self { db, name, config, status, handlers } = self;
+        Consumer { db, name, config, status, handlers: map(handlers) }
     }
 }
 
 impl<H: Handlers> Consumer<H> {
-    /// Works until the source is closed and everything taken from it is settled.
+    /// Processes events until the source is closed and all received deliveries are committed.
     ///
-    /// Give it a task of its own (`tokio::spawn`): what `main` awaits itself is polled outside of tokio's worker threads.
-    ///
-    /// Dropping the future loses nothing: what was not acknowledged is delivered again. On `MariaDB` end it by
-    /// [`Consumer::run_until`] instead: see [`OutboxConnection`](crate::OutboxConnection).
-    ///
-    /// While the database is away nothing is acknowledged; the consumer waits and goes on when it is back. An event
-    /// that the database refuses while it takes others (an aggregate id with a U+0000 on PostgreSQL) is not
-    /// acknowledged either: it is tried again after growing waits, its aggregate waits behind it, and others go on, unless the
-    /// broker gives out no more before it is acknowledged (NATS within its partition, RabbitMQ beyond the prefetch count). See
-    /// [`ConsumerStatus::refused`]. Up to 256 such and waiting deliveries are kept; beyond that none is taken. A copy of one
-    /// that waits does not count: only its acknowledgement is kept, and a broker that delivers again and again would
-    /// stop all other aggregates.
-    ///
-    /// # Errors
-    /// Only what no wait can mend: a setting that breaks a promise, tables that are not migrated, a closed connection
-    /// pool, a broken source.
+    /// Prefer `tokio::spawn` to awaiting this in `main`, which does not run on a Tokio worker thread. The type of a
+    /// consumer with closures cannot be named, so a function that builds one should return this future:
     ///
     /// ```
     /// use outbox_runtime::{ConsumeError, Consumer, Delivery, EventSet, LocalSource, Tx};
     ///
-    /// /// The run of a consumer whose handlers' types stay hidden, ready for `tokio::spawn`.
     /// fn audit<E: EventSet + Send + 'static>(
     ///     db: sea_orm::DatabaseConnection,
     ///     source: LocalSource,
-    /// ) -> impl Future<Output = Result<(), ConsumeError>> + Send {
+    /// ) -> impl Future<Output = Result<(), ConsumeError>> + Send + 'static {
     ///     Consumer::builder(db, "audit").on(async |_: E, _: Delivery, _: &Tx| Ok(())).run(source)
     /// }
     /// ```
+    ///
+    /// # Database failures
+    ///
+    /// While the database is unreachable, read-only or full, the consumer retries with backoff and acknowledges nothing
+    /// that it cannot commit.
+    ///
+    /// An event that the database [rejects](ConsumerStatus::write_errors), such as one with U+0000 in its aggregate ID
+    /// on PostgreSQL, is also retried without being acknowledged. Other aggregates continue until 256 deliveries are
+    /// waiting, excluding duplicates, or until the broker stops delivering. NATS stops the event's partition, and
+    /// RabbitMQ stops at the prefetch limit.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future loses no events, because unacknowledged ones are redelivered. On MySQL and MariaDB, use
+    /// [`Consumer::run_until`] instead; see [`OutboxConnection`](crate::OutboxConnection).
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the configuration is invalid, the tables are unusable at startup, the pool is closed or the
+    /// source fails permanently.
     pub async fn run<S: Source>(self, source: S) -> Result<(), ConsumeError> {
         self.run_until(source, std::future::pending::<()>()).await
     }
 
-    /// Like [`Consumer::run`], and ends gracefully when `shutdown` is ready: takes no new delivery, ends those in
-    /// work, and leaves those not begun to the broker.
+    /// Runs like [`Consumer::run`], but stops gracefully when `shutdown` completes.
     ///
-    /// # Errors
-    /// As [`Consumer::run`].
+    /// Running transactions finish. Deliveries that are queued or waiting for a retry are left unacknowledged.
     ///
     /// ```
     /// use outbox_runtime::prelude::*;
@@ -338,53 +367,46 @@ impl<H: Handlers> Consumer<H> {
     ///     let audit = Consumer::builder(db, "audit").on(async |_: E, _: Delivery, _: &Tx| Ok(()));
     ///     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     ///     tokio::spawn(audit.run_until(bus.source("audit")?, stopped));
-    ///     // … `stop` goes to whoever ends the program …
+    ///     // Send on `stop`, or drop it, to shut down.
     /// #   drop(stop);
     ///     Ok(())
     /// }
     /// ```
+    ///
+    /// # Errors
+    ///
+    /// See [`Consumer::run`].
     pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
-        let ending = Ending::new(&self.name, self.counter.clone());
-        let at_once = (self.concurrency, if self.order == OrderPolicy::Ignore { 1 } else { self.batch });
-        let retention = self.retention;
-        let ended = match self.checked() {
-            Ok(deliver) => run::run(deliver, at_once, retention, source, shutdown).await,
+        let _ended = self.status.end_guard();
+        let name = Arc::clone(&self.name);
+        let result = match self.into_processor(CancellationToken::new()) {
+            Ok(processor) => runner::run(processor, source, shutdown).await,
             Err(error) => Err(error),
         };
-        ending.because_of(ended)
+        if let Err(error) = &result {
+            // The result of a spawned task is often discarded.
+            let (consumer, cause) = (&*name, chain(error));
+            tracing::error!(consumer, cause, "the consumer has ended, and takes nothing more");
+        }
+        result
     }
 
-    /// For a replay, which stops when the other end of `stop` says so.
-    pub(crate) fn replayed(self, stop: watch::Sender<bool>) -> Result<Replayed<H>, ConsumeError> {
-        Ok(Replayed::new(self.checked()?, stop))
+    /// Prepares the consumer for a replay. Cancelling `shutdown` interrupts its retries.
+    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer<H>, ConsumeError> {
+        self.into_processor(shutdown).map(ReplayConsumer::new)
     }
 
-    fn checked(self) -> Result<Deliver<H>, ConsumeError> {
-        self.retention.validate()?;
-        let retry_order = if self.order == OrderPolicy::Ignore { RetryOrder::DueTime } else { RetryOrder::Sequence };
-        let inbox = Inbox::new(&self.db, &self.name, retry_order).map_err(ConsumeError::Tables)?;
-        Ok(Deliver {
-            db: self.db,
-            inbox,
-            consumer: self.name,
-            handlers: self.handlers,
-            retries: self.retries,
-            gap_alarm: self.gap_alarm,
-            upgrade_wait: self.upgrade_wait,
-            unknown_types: self.unknown_types,
-            order: self.order,
-            counter: self.counter,
-        })
+    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor<H>, ConsumeError> {
+        let Self { db, name, config, status, handlers } = self;
+        config.retention.validate()?;
+        let retry_order = if config.is_ordered() { RetryOrder::Sequence } else { RetryOrder::DueTime };
+        let store = Inbox::new(&db, &name, retry_order).map_err(ConsumeError::Tables)?;
+        Ok(Processor::new(Instance { name, config, db, store, status, shutdown }, handlers))
     }
 }
 
 impl<H> fmt::Debug for Consumer<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Consumer")
-            .field("name", &self.name)
-            .field("retries", &self.retries)
-            .field("order", &self.order)
-            .field("concurrency", &self.concurrency)
-            .finish_non_exhaustive()
+        f.debug_struct("Consumer").field("name", &self.name).field("config", &self.config).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! What a handler is told about an event beside its payload.
+//! The event metadata passed to handlers.
 
 use std::sync::Arc;
 
@@ -6,33 +6,25 @@ use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::effect::{EffectError, read};
+use super::effects::{EffectError, decode_response};
 use crate::{
     event::{Headers, REPLAY_HEADER, RawEvent},
     store::inbox::effects::StoredResponse,
 };
 
-/// One delivery of one event to one consumer. Owned and cheap to clone.
+/// Metadata about the event that a handler is processing. Cheap to clone.
 ///
-/// A duplicate never reaches a handler, so its effects in the database need no guard. An external call (a payment,
-/// an e-mail) does: make it in [`Consumer::calls`](crate::Consumer::calls). Where you make one by yourself, pass
-/// [`Delivery::event_id`] as its idempotency key: it is the same on every attempt.
-///
-/// ```
-/// use outbox_runtime::Delivery;
-///
-/// fn idempotency_key(delivery: &Delivery) -> String {
-///     format!("{}:{}", delivery.consumer(), delivery.event_id())
-/// }
-/// ```
+/// A handler may run several times for an event, but only one of its transactions commits. External calls cannot be
+/// rolled back, so make them in [`Consumer::effects`](crate::Consumer::effects), or use [`Delivery::event_id`] as their
+/// idempotency key.
 #[derive(Clone, Debug)]
 pub struct Delivery {
     event: Arc<RawEvent>,
     consumer: Arc<str>,
     attempt: u32,
-    /// Which of the events that the stored one was read into.
+    /// The index among the decoded events. An upcast can split one stored event into several.
     part: i32,
-    /// Of the calls that were made for it, by part and step.
+    /// The part, step name and response of each successful effect.
     responses: Arc<[(i32, String, StoredResponse)]>,
 }
 
@@ -41,100 +33,89 @@ impl Delivery {
         Self { event, consumer, attempt, part: 0, responses: Arc::default() }
     }
 
-    /// Gives it the responses of calls.
-    pub(super) fn answer(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
+    pub(super) fn set_responses(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
         self.responses = responses.into();
     }
 
-    /// The same for one of several events that were read from the stored one.
-    pub(super) fn of_part(&self, part: i32) -> Self {
+    pub(super) fn for_part(&self, part: i32) -> Self {
         Self { part, ..self.clone() }
     }
 
-    pub(super) fn raw(&self) -> &Arc<RawEvent> {
+    pub(super) fn event(&self) -> &Arc<RawEvent> {
         &self.event
     }
 
-    /// The response of a call that [`Consumer::calls`](crate::Consumer::calls) has made for this event, by the name of its
-    /// step. `None`: there was no such call, or it did not succeed.
-    ///
-    /// In a replay it is what was stored when the event came for the first time.
+    /// Returns the response of an [effect](crate::Consumer::effects) of this event, or `None` if no step with this name
+    /// has succeeded. During a replay, returns the response stored for the original delivery.
     ///
     /// # Errors
-    /// [`EffectError::Response`] if it does not fit `T`; [`EffectError::NotKept`] if the call has succeeded and its response
-    /// was not kept.
     ///
-    /// ```
-    /// use outbox_runtime::{Delivery, HandlerError};
-    ///
-    /// fn receipt(delivery: &Delivery) -> Result<String, HandlerError> {
-    ///     Ok(delivery.response("charge")?.ok_or("it was not charged")?)
-    /// }
-    /// ```
+    /// Returns [`EffectError::InvalidResponse`] if the response cannot be deserialized as `T`, and
+    /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
     pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
-        let of_step = |(part, name, _): &&(i32, String, StoredResponse)| *part == self.part && name == step;
-        self.responses.iter().find(of_step).map(|(_, _, stored)| read(step, stored)).transpose()
+        let entry = self.responses.iter().find(|(part, name, _)| *part == self.part && name == step);
+        entry.map(|(_, _, stored)| decode_response(step, stored)).transpose()
     }
 
-    /// The event's id, the same on every delivery and attempt.
+    /// Returns the event's ID, which is the same for every delivery and attempt.
     pub fn event_id(&self) -> Uuid {
         self.event.context.event_id
     }
 
-    /// The `name` of the aggregate that emitted it.
+    /// Returns the `name` of the aggregate that emitted the event.
     pub fn aggregate_type(&self) -> &str {
         &self.event.context.aggregate_type
     }
 
-    /// The encoded primary key of the aggregate's row.
+    /// Returns the aggregate's encoded primary key.
     pub fn aggregate_id(&self) -> &str {
         &self.event.context.aggregate_id
     }
 
-    /// Position among the events of its aggregate, counted from 1.
+    /// Returns the event's sequence within its aggregate, starting at 1.
     pub fn aggregate_sequence(&self) -> i64 {
         self.event.context.aggregate_sequence
     }
 
-    /// The wire name of the event.
+    /// Returns the event's type as published, such as `order.paid`.
     pub fn event_type(&self) -> &str {
-        &self.event.ty
+        &self.event.event_type
     }
 
-    /// The schema version in which it was stored; the handler gets it converted.
+    /// Returns the event's schema version before upcasting.
     pub fn schema_version(&self) -> u16 {
         self.event.version
     }
 
-    /// The emitting program's clock at `emit`.
+    /// Returns the time of `emit`, by the producer's clock.
     pub fn occurred_at(&self) -> DateTime<Utc> {
         self.event.context.occurred_at
     }
 
-    /// Text headers stored with the event.
+    /// Returns the event's headers.
     pub fn headers(&self) -> &Headers {
         &self.event.context.headers
     }
 
-    /// The id of the replay that has sent it, if this consumer may have had it before: leave out external effects then.
+    /// Returns the ID of the replay that sent the event, if this consumer may have applied it before.
     ///
-    /// A replay to the broker marks all that it sends, also what this consumer has never had: nobody there knows. One into this
-    /// consumer's tables ([`Replay::redeliver`](crate::replay::Replay::redeliver)) marks nothing that comes for the first time.
+    /// A replay through a broker marks all events, because it cannot determine which ones a consumer has applied.
+    /// [`Replay::redeliver`](crate::replay::Replay::redeliver) only applies missed events and marks none.
     pub fn replay(&self) -> Option<&str> {
         self.headers().get(REPLAY_HEADER).map(String::as_str)
     }
 
-    /// A replay has sent it, and its external effects may have taken place. See [`Delivery::replay`].
+    /// Returns whether the event is [replayed](Delivery::replay), in which case handlers should skip external calls.
     pub fn is_replay(&self) -> bool {
         self.replay().is_some()
     }
 
-    /// Which attempt this is, counted from 1. Reruns after a deadlock or serialization failure do not count.
+    /// Returns the attempt number, starting at 1. Retries after a deadlock or serialization failure do not count.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
 
-    /// The name of the consumer.
+    /// Returns the consumer's name.
     pub fn consumer(&self) -> &str {
         &self.consumer
     }

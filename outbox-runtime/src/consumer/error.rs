@@ -1,4 +1,4 @@
-//! Why a consumer's run ended, and why a source could not be read.
+//! Errors from consumers and their handlers.
 
 use std::fmt;
 
@@ -8,27 +8,20 @@ use crate::{
     transport::SourceError,
 };
 
-/// Why [`Consumer::run`](crate::Consumer::run) ended: only for what no wait can mend.
-///
-/// ```
-/// use outbox_runtime::{ConsumeError, SourceError};
-///
-/// let error = ConsumeError::from(SourceError::broken("the subscription was deleted"));
-/// assert!(error.to_string().contains("source"));
-/// ```
+/// A permanent error that ended [`Consumer::run`](crate::Consumer::run). Temporary errors are retried instead.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeError {
     /// The consumer's tables cannot be read or written at startup, or have another schema version.
     #[error("the consumer's tables cannot be used{}", remedy(.0))]
     Tables(#[source] StoreError),
-    /// The connection pool was closed. Nothing that was in work has been acknowledged.
+    /// The connection pool was closed. Unfinished deliveries were not acknowledged.
     #[error("the database connection was closed while the consumer ran: stop the consumer with `run_until` first")]
     Closed(#[source] StoreError),
-    /// A setting breaks a promise. Nothing was taken from the source.
+    /// The configuration is invalid. The source was not read.
     #[error("the consumer was not started: {0}")]
-    Setting(String),
-    /// The source is broken for good.
+    InvalidConfig(String),
+    /// The source failed permanently.
     #[error("the source is broken")]
     Source(#[from] SourceError),
 }
@@ -42,24 +35,24 @@ fn remedy(error: &StoreError) -> &'static str {
     }
 }
 
-/// What a handler returns when it fails: any error, or a text, by `?` or `.into()`.
+/// An error returned by a handler. Any error or string converts into it with `?` or `.into()`.
 ///
-/// The event is rolled back, parked with this error's text and tried again later.
+/// The consumer rolls back the handler's changes, parks the event with the error message and retries it later.
 ///
 /// ```
 /// use outbox_runtime::HandlerError;
 ///
-/// fn check(cents: i64) -> Result<(), HandlerError> {
+/// fn parse_amount(text: &str) -> Result<i64, HandlerError> {
+///     let cents: i64 = text.parse()?;
 ///     if cents < 0 {
-///         return Err("a negative amount".into());
+///         return Err("amount is negative".into());
 ///     }
-///     let _: i32 = cents.to_string().parse()?;
-///     Ok(())
+///     Ok(cents)
 /// }
-/// assert_eq!(check(-1).unwrap_err().to_string(), "a negative amount");
+/// assert_eq!(parse_amount("-1").unwrap_err().to_string(), "amount is negative");
 /// ```
-// A type of its own, and not `BoxError`: with the lifetime of a trait object in its output, the future of a handler
-// closure could not be shown to be `Send` inside `tokio::spawn(async move { consumer.run(…).await })`.
+// This must be a newtype. With the trait object lifetime of `BoxError` in a handler closure's output, the compiler
+// cannot prove that `async move { consumer.run(source).await }` is `Send`.
 pub struct HandlerError(BoxError);
 
 impl<E: Into<BoxError>> From<E> for HandlerError {
@@ -69,12 +62,7 @@ impl<E: Into<BoxError>> From<E> for HandlerError {
 }
 
 impl HandlerError {
-    /// The error itself.
-    ///
-    /// ```
-    /// let error = outbox_runtime::HandlerError::from("no such order").into_inner();
-    /// assert!(error.source().is_none());
-    /// ```
+    /// Returns the wrapped error.
     pub fn into_inner(self) -> BoxError {
         self.0
     }

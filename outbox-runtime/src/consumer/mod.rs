@@ -1,43 +1,49 @@
-//! From a broker to a handler: each event changes the consumer's state once and in order, or it is parked.
+//! Applies events from a broker to the consumer's database, once and in order per aggregate.
 //!
-//! One delivery is one transaction of the consumer's own database: lock the aggregate's position, write the inbox
-//! row, run the handler, commit, and only then acknowledge. What cannot be applied now is *parked*: its whole
-//! envelope is committed, and only then acknowledged. So nothing is acknowledged that is not stored: an event of which
-//! the database will not even take that much stays with the broker, aside, and others go on.
+//! A delivery runs in one transaction that locks the aggregate's position, records the event as processed and calls
+//! the handlers. An event that cannot be applied yet is *parked*: its envelope is stored for a later retry. In both
+//! cases the delivery is acknowledged only after the commit.
 //!
-//! Calls to others ([`effect`]) cannot join the transaction: they are made before it, when the event's turn has come.
+//! Each module imports only modules that are listed before it:
+//!
+//! | Modules | Responsibility |
+//! | --- | --- |
+//! | `error`, `types`, `status`, `retention`, `config`, `instance` | Data, counters and settings |
+//! | `retry` | Error classification and backoff |
+//! | `ordering` | Whether to apply or park an event, without I/O |
+//! | `effects`, `delivery`, `handler` | The interface to application code |
+//! | `inbox` | The statements before and after a handler call |
+//! | `processor` | Transactions and handler calls |
+//! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
+//! | `runner`, `rebuild`, `builder` | Entry points |
 
-mod any_order;
-mod batch;
 mod builder;
-mod deliver;
+mod config;
 mod delivery;
-mod effect;
+mod effects;
 mod error;
-mod failure;
-mod gap;
-mod handlers;
-mod line;
-mod order;
-mod parked;
-mod policy;
+mod handler;
+mod inbox;
+mod instance;
+mod ordering;
+mod permits;
+mod poller;
+mod processor;
+mod reader;
 mod rebuild;
-mod replayed;
 mod retention;
 mod retry;
-mod run;
-mod settled;
-mod slot;
+mod runner;
+mod scheduler;
 mod status;
+mod types;
 
 pub use builder::Consumer;
+pub use config::{Gap, GapAction, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub use delivery::Delivery;
-pub use effect::{CallError, Calls, EffectError, Effects, MAX_RESPONSE};
+pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
 pub use error::{ConsumeError, HandlerError};
-pub use handlers::{Handlers, NoHandlers, On};
-pub use policy::{Gap, Missing, OrderPolicy, Reconcile, Reconciling, UnknownTypes};
-pub(crate) use rebuild::NotCleared;
-pub(crate) use replayed::{Received, Replayed, Strictness};
-pub(crate) use retry::Halt;
-pub(crate) use settled::Through;
+pub use handler::{Handlers, NoHandlers, On, OnEffects};
+pub(crate) use rebuild::{ClearError, Cleared, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;
+pub(crate) use types::{DeliveryOrigin, Halt};

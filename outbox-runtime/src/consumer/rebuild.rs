@@ -1,4 +1,4 @@
-//! Building a consumer's state anew: its gate is closed and all is cleared, the log is applied, the gate is opened.
+//! The consumer's side of rebuilds and redeliveries, which supply events from the log instead of a source.
 
 use std::sync::Arc;
 
@@ -6,284 +6,303 @@ use sea_orm::{DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use super::{
-    HandlerError,
-    deliver::{Deliver, Waiting, until_rebuilt},
-    handlers::Dispatch,
-    replayed::Replayed,
-    retry::{Halt, reruns},
-    settled::{Cause, Known, LOSSES, Settled},
+    error::HandlerError,
+    handler::Dispatch,
+    inbox,
+    instance::Instance,
+    processor::Processor,
+    retry::{MAX_DISCONNECTS, ProcessError, Retry, with_retry},
+    types::{DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
-    db::{StoreError, Tx, TxError, is_outage, is_transient, read_committed},
-    event::{Envelope, REPLAY_HEADER, RawEvent},
-    store::inbox::{ParkReason, rebuild::RebuildPhase},
+    db::{StoreError, Tx, TxError, is_outage, read_committed},
+    event::{BoxError, DecodeError, Envelope},
+    store::inbox::rebuild::RebuildPhase,
 };
 
-/// Why a consumer's state was not cleared. Nothing was changed.
+/// Which failures are returned to the replay instead of parking the event.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StopOn {
+    pub(crate) undecodable: bool,
+    pub(crate) failed: bool,
+}
+
+/// The result of delivering an event from the log. Only `Accepted` and `Parked` store the event.
 #[derive(Debug)]
-pub(crate) enum NotCleared {
-    /// Another rebuild has the consumer.
-    Wanted(Uuid),
-    /// Another has had it and is gone.
-    Lost,
-    /// It knows aggregates of a type that is not selected.
+pub(crate) enum ReplayOutcome {
+    /// The event was applied, was a duplicate or was parked without a failed attempt.
+    Accepted,
+    /// The event failed with this error and was parked.
+    Parked(String),
+    /// The event is at or below the position but not in the inbox.
+    Stale,
+    /// The event with this sequence must be applied first.
+    MissingPredecessor(i64),
+    /// Another rebuild has taken over the consumer.
+    Superseded,
+    Undecodable(DecodeError),
+    /// A handler failed, or the database rejected a statement.
+    Failed(BoxError),
+}
+
+/// The result of [`ReplayConsumer::clear`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cleared {
+    /// The rebuild has cleared the state, now or before it was resumed.
+    InProgress,
+    AlreadyFinished,
+}
+
+/// Why a consumer's state was not cleared.
+#[derive(Debug)]
+pub(crate) enum ClearError {
+    /// This other rebuild has requested the lock.
+    LockedBy(Uuid),
+    /// Another rebuild took over and has since ended.
+    Superseded,
+    /// The consumer has processed this aggregate type, which the rebuild would not restore.
     NotCovered(String),
-    /// The user's reset failed.
+    /// The application's reset callback failed.
     Reset(HandlerError),
     Halt(Halt),
 }
 
-impl From<Halt> for NotCleared {
+impl From<Halt> for ClearError {
     fn from(halt: Halt) -> Self {
         Self::Halt(halt)
     }
 }
 
-enum Cleared {
-    Now,
-    Before,
-    /// It went to its end before.
-    Finished,
-    Lost,
+/// The result of one transaction that tries to clear the state.
+enum ClearAttempt {
+    Succeeded,
+    Unnecessary(Cleared),
+    Superseded,
     NotCovered(String),
-    Reset {
+    ResetFailed {
         error: HandlerError,
         is_transient: bool,
     },
-    /// The reset was done, and its connection was gone.
-    Gone(DbErr),
+    /// The connection was lost on commit, so the outcome is unknown.
+    Disconnected(DbErr),
 }
 
-impl<H: Dispatch> Deliver<H> {
-    /// The log is read in sequence, and all that was applied was applied by this rebuild.
-    pub(super) async fn rebuilt(
+/// A consumer instance that is driven by a replay.
+#[derive(Debug)]
+pub(crate) struct ReplayConsumer<H> {
+    processor: Processor<H>,
+}
+
+impl<H: Dispatch> ReplayConsumer<H> {
+    pub(super) fn new(processor: Processor<H>) -> Self {
+        Self { processor }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.processor.instance().name
+    }
+
+    /// Runs the consumer's startup checks.
+    pub(crate) async fn initialize(&self) -> Result<(), Halt> {
+        inbox::initialize(self.processor.instance(), H::HAS_EFFECTS).await
+    }
+
+    /// Processes one event, retrying conflicts and outages.
+    pub(crate) async fn deliver(
         &self,
-        tx: &Tx,
-        event: &Arc<RawEvent>,
-        rebuild: Uuid,
-        over_gaps: bool,
-        known: &Known,
-    ) -> Result<Settled, Cause> {
-        let context = &event.context;
-        let (aggregate, sequence) = ((&*context.aggregate_type, &*context.aggregate_id), context.aggregate_sequence);
-        let history =
-            self.inbox.rebuild_lock.share_as_owner(tx, rebuild, aggregate, sequence, context.event_id).await?;
-        let Some(history) = history else { return Ok(Settled::TakenOver) };
-        let mark = self.inbox.positions.lock(tx, aggregate, sequence.saturating_sub(1)).await?;
-        if sequence <= mark {
-            return Ok(Settled::Duplicate { more: false });
-        }
-        let mut head = self.inbox.parked.head(tx, aggregate).await?;
-        // Copies of what is applied by now, parked while it was not.
-        while let Some(copy) = head.as_ref().filter(|head| head.sequence <= mark)
-            && self.inbox.processed.contains(tx, copy.event_id).await?
-        {
-            self.inbox.parked.remove(tx, copy.event_id).await?;
-            head = self.inbox.parked.head(tx, aggregate).await?;
-        }
-        if head.as_ref().is_some_and(|head| head.sequence < sequence) {
-            if history.was_applied == Some(true) || history.replacement.is_some() {
-                // A copy that came meanwhile knows nothing of that.
-                self.inbox.parked.remove(tx, context.event_id).await?;
+        event: Envelope,
+        origin: DeliveryOrigin,
+        stop_on: StopOn,
+    ) -> Result<ReplayOutcome, Halt> {
+        let instance = self.processor.instance();
+        let item = WorkItem::Delivery(Arc::new(event.into_raw()), origin);
+        let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
+        let outcome = loop {
+            let result = self.processor.process(&item, &mut prior, &mut retry).await;
+            match result {
+                Ok(outcome) => break outcome,
+                Err(ProcessError::Failed(FailedAttempt { info, failure })) => {
+                    let needs_upgrade = failure.needs_upgrade();
+                    match failure {
+                        Failure::Decode(error) if stop_on.undecodable && !needs_upgrade => {
+                            return Ok(ReplayOutcome::Undecodable(error));
+                        }
+                        Failure::Handler(error) if stop_on.failed => return Ok(ReplayOutcome::Failed(error)),
+                        failure => prior = PriorAttempt::Failed(FailedAttempt { info, failure }),
+                    }
+                }
+                Err(ProcessError::Contended(delay)) => instance.sleep(delay).await?,
+                Err(ProcessError::Rejected(error)) => return Ok(ReplayOutcome::Failed(error.into())),
+                Err(ProcessError::Halt(halt)) => return Err(halt),
             }
-            let replay = history.was_applied.unwrap_or(true).then_some(rebuild);
-            let event = as_known(event, history.replacement, replay);
-            let parked = self.park(tx, &event, until_rebuilt(), false).await?;
-            if history.was_applied == Some(false) {
-                self.inbox.rebuild_lock.mark_unapplied(tx, context.event_id).await?;
-            }
-            return Ok(parked);
-        }
-        if sequence > mark.saturating_add(1) {
-            if !over_gaps {
-                return Ok(Settled::Hole(mark.saturating_add(1)));
-            }
-            self.inbox.positions.advance(tx, aggregate, sequence.saturating_sub(1)).await?;
-        }
-        let others = head.is_some();
-        let copy = head.filter(|head| head.event_id == context.event_id);
-        if copy.as_ref().is_some_and(|copy| copy.reason != Some(ParkReason::BehindParked)) {
-            // This rebuild has tried it.
-            return Ok(Settled::Duplicate { more: false });
-        }
-        if copy.is_some() {
-            self.inbox.parked.remove(tx, context.event_id).await?;
-        }
-        // What was parked had no effects yet, unless it is a late copy.
-        let replay = history.was_applied.unwrap_or(copy.is_none()).then_some(rebuild);
-        if replay.is_none() && history.is_past_former_position && known.failed().is_none() {
-            self.inbox.rebuild_lock.set_former_position(tx, aggregate, sequence).await?;
-        }
-        // As it came, if it did.
-        let event = as_known(event, history.replacement.or(copy.and_then(|copy| copy.envelope.ok())), replay);
-        let settled =
-            self.next(tx, &event, known, Waiting { this: false, others, mark: sequence.saturating_sub(1) }).await?;
-        if replay.is_none() && matches!(settled, Settled::Parked { .. }) {
-            self.inbox.rebuild_lock.mark_unapplied(tx, context.event_id).await?;
-        }
-        Ok(settled)
+        };
+        instance.status.record_without_lag(&outcome);
+        Ok(match outcome {
+            Outcome::Parked { is_failure: true, error, .. } => ReplayOutcome::Parked(error.unwrap_or_default()),
+            Outcome::Stale => ReplayOutcome::Stale,
+            Outcome::MissingPredecessor(sequence) => ReplayOutcome::MissingPredecessor(sequence),
+            Outcome::Superseded => ReplayOutcome::Superseded,
+            _ => ReplayOutcome::Accepted,
+        })
     }
-}
 
-/// What is known of the event instead of what the log has, marked as sent by this replay.
-fn as_known(event: &Arc<RawEvent>, known: Option<Envelope>, replay: Option<Uuid>) -> Arc<RawEvent> {
-    let mut event = known.map_or_else(|| RawEvent::clone(event), Envelope::into_raw);
-    if let Some(replay) = replay {
-        event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());
-    }
-    Arc::new(event)
-}
-
-impl<H: Dispatch> Replayed<H> {
-    /// Parks live events from now on and clears the consumer's state, once for each rebuild. `false`: it went to its end
-    /// before.
+    /// Acquires the rebuild lock, clears the inbox and calls `reset`. The state is cleared at most once per rebuild.
+    ///
+    /// `replaces` is an abandoned rebuild to take over from. `aggregate_type` is the selected type, or `None` for all.
     pub(crate) async fn clear<R>(
         &self,
         rebuild: Uuid,
-        instead_of: Option<Uuid>,
-        covers: impl Fn(&str) -> bool,
+        replaces: Option<Uuid>,
+        aggregate_type: Option<&str>,
         reset: &R,
-    ) -> Result<bool, NotCleared>
+    ) -> Result<Cleared, ClearError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        let (db, lock) = (&self.deliver.db, &self.deliver.inbox.rebuild_lock);
-        if let Some(former) = instead_of {
-            self.deliver.surely(&self.bell, || lock.take_over(db, rebuild, former)).await?;
+        let instance = self.processor.instance();
+        let (db, lock) = (&instance.db, &instance.store.rebuild_lock);
+        if let Some(previous) = replaces {
+            with_retry(instance, || lock.take_over(db, rebuild, previous)).await?;
         }
-        if let Some(other) = self.deliver.surely(&self.bell, || lock.request(db, rebuild)).await? {
-            return Err(NotCleared::Wanted(other));
+        if let Some(other) = with_retry(instance, || lock.request(db, rebuild)).await? {
+            return Err(ClearError::LockedBy(other));
         }
-        let cleared = self.clear_surely(rebuild, covers, reset).await;
-        if !matches!(cleared, Ok(true) | Err(NotCleared::Wanted(_) | NotCleared::Lost)) {
-            // Live events need not wait for a rebuild that has not begun, or that is over.
-            self.deliver.surely(&self.bell, || lock.cancel_request(db, rebuild)).await?;
+        let result = self.clear_with_retry(rebuild, aggregate_type, reset).await;
+        if !matches!(result, Ok(Cleared::InProgress) | Err(ClearError::LockedBy(_) | ClearError::Superseded)) {
+            // A rebuild that failed to start or has finished must not block live deliveries.
+            with_retry(instance, || lock.cancel_request(db, rebuild)).await?;
         }
-        cleared
+        result
     }
 
-    async fn clear_surely<R>(&self, rebuild: Uuid, covers: impl Fn(&str) -> bool, reset: &R) -> Result<bool, NotCleared>
+    async fn clear_with_retry<R>(
+        &self,
+        rebuild: Uuid,
+        aggregate_type: Option<&str>,
+        reset: &R,
+    ) -> Result<Cleared, ClearError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        let (mut delays, mut lost, mut given_up) = (reruns(), 0, None);
+        let instance = self.processor.instance();
+        let (mut retry, mut disconnects, mut final_error) = (Retry::new(instance), 0, None);
         loop {
-            match self.deliver.surely(&self.bell, || self.try_clear(rebuild, &covers, reset, given_up.as_ref())).await?
-            {
-                Cleared::Now | Cleared::Before => return Ok(true),
-                Cleared::Finished => return Ok(false),
-                Cleared::Lost => {
-                    return Err(self.wanted_by().await?.map_or(NotCleared::Lost, NotCleared::Wanted));
+            match with_retry(instance, || self.try_clear(rebuild, aggregate_type, reset, final_error.as_ref())).await? {
+                ClearAttempt::Succeeded => return Ok(Cleared::InProgress),
+                ClearAttempt::Unnecessary(cleared) => return Ok(cleared),
+                ClearAttempt::Superseded => {
+                    return Err(self.active_rebuild().await?.map_or(ClearError::Superseded, ClearError::LockedBy));
                 }
-                Cleared::NotCovered(ty) => return Err(NotCleared::NotCovered(ty)),
-                Cleared::Reset { error, is_transient } => match is_transient.then(|| delays.next()).flatten() {
-                    Some(delay) => self.bell.pause(delay).await?,
-                    None => return Err(NotCleared::Reset(error)),
-                },
-                Cleared::Gone(error) => {
-                    lost += 1;
-                    // The next look is only whether that COMMIT took place.
-                    given_up = (lost == LOSSES).then_some(error);
+                ClearAttempt::NotCovered(other) => return Err(ClearError::NotCovered(other)),
+                ClearAttempt::ResetFailed { error, is_transient } => {
+                    if is_transient && let Some(delay) = retry.next_conflict_delay() {
+                        instance.sleep(delay).await?;
+                    } else {
+                        return Err(ClearError::Reset(error));
+                    }
+                }
+                ClearAttempt::Disconnected(error) => {
+                    disconnects += 1;
+                    final_error = (disconnects == MAX_DISCONNECTS).then_some(error);
                 }
             }
         }
     }
 
+    /// Clears the state in one transaction. With `final_error`, only checks whether the previous attempt committed.
     async fn try_clear<R>(
         &self,
         rebuild: Uuid,
-        covers: &impl Fn(&str) -> bool,
+        aggregate_type: Option<&str>,
         reset: &R,
-        given_up: Option<&DbErr>,
-    ) -> Result<Cleared, StoreError>
+        final_error: Option<&DbErr>,
+    ) -> Result<ClearAttempt, StoreError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
-        let lock = &self.deliver.inbox.rebuild_lock;
-        let tx = Tx::open(&self.deliver.db, read_committed(&self.deliver.db)).await?;
-        let cleared = async {
+        let Instance { db, store, .. } = self.processor.instance();
+        let lock = &store.rebuild_lock;
+        let tx = Tx::open(db, read_committed(db)).await?;
+        let attempt = async {
             match lock.lock_exclusive(&tx, rebuild).await? {
-                RebuildPhase::Cleared => return Ok(Cleared::Before),
-                RebuildPhase::Finished => return Ok(Cleared::Finished),
-                RebuildPhase::Superseded => return Ok(Cleared::Lost),
+                RebuildPhase::Cleared => return Ok(ClearAttempt::Unnecessary(Cleared::InProgress)),
+                RebuildPhase::Finished => return Ok(ClearAttempt::Unnecessary(Cleared::AlreadyFinished)),
+                RebuildPhase::Superseded => return Ok(ClearAttempt::Superseded),
                 RebuildPhase::Requested => {}
             }
-            if let Some(error) = given_up {
-                return Ok(Cleared::Reset { error: error.clone().into(), is_transient: false });
+            if let Some(error) = final_error {
+                return Ok(ClearAttempt::ResetFailed { error: error.clone().into(), is_transient: false });
             }
-            if let Some(other) = lock.aggregate_types(&tx).await?.into_iter().find(|ty| !covers(ty)) {
-                return Ok(Cleared::NotCovered(other));
+            for known in lock.aggregate_types(&tx).await? {
+                if aggregate_type.is_some_and(|selected| selected != known) {
+                    return Ok(ClearAttempt::NotCovered(known));
+                }
             }
             lock.acquire_and_clear(&tx, rebuild).await?;
             Ok(match reset.clone()(&tx).await {
-                Ok(()) => Cleared::Now,
-                Err(error) => Cleared::Reset { error, is_transient: tx.saw_transient_failure() },
+                Ok(()) => ClearAttempt::Succeeded,
+                Err(error) => ClearAttempt::ResetFailed { error, is_transient: tx.saw_transient_failure() },
             })
         };
-        match cleared.await {
-            Ok(Cleared::Now) => {
-                let is_transient = tx.saw_transient_failure();
-                match tx.finish().await {
-                    Ok(()) => Ok(Cleared::Now),
-                    // The server ends a connection that is silent for too long, which may be the reset's doing.
-                    Err(TxError::Commit(error)) if !is_transient && is_outage(&error) => Ok(Cleared::Gone(error)),
-                    Err(refusal) if is_resets(&refusal, &self.deliver.db) => {
-                        Ok(Cleared::Reset { error: refusal.into(), is_transient })
-                    }
-                    Err(refusal) => Err(refusal.into()),
-                }
+        let result: Result<ClearAttempt, StoreError> = attempt.await;
+        if !matches!(result, Ok(ClearAttempt::Succeeded)) {
+            tx.abort().await;
+            return result;
+        }
+        let is_transient = tx.saw_transient_failure();
+        match tx.finish().await {
+            Ok(()) => Ok(ClearAttempt::Succeeded),
+            // The callback may have exceeded the server's idle timeout, so these retries must be limited.
+            Err(TxError::Commit(error)) if !is_transient && is_outage(&error) => Ok(ClearAttempt::Disconnected(error)),
+            Err(error) if is_caused_by_reset(&error, db) => {
+                Ok(ClearAttempt::ResetFailed { error: error.into(), is_transient })
             }
-            other => {
-                tx.abort().await;
-                other
-            }
+            Err(error) => Err(error.into()),
         }
     }
 
-    /// Opens the gate: what was parked meanwhile is due. `false`: another rebuild has the consumer.
+    /// Releases the rebuild lock, so that parked live events are applied. Returns `false` if another rebuild has taken
+    /// over.
     pub(crate) async fn finish(&self, rebuild: Uuid) -> Result<bool, Halt> {
-        self.deliver.surely(&self.bell, || self.try_finish(rebuild)).await
+        let instance = self.processor.instance();
+        with_retry(instance, || release_lock(instance, rebuild)).await
     }
 
-    async fn try_finish(&self, rebuild: Uuid) -> Result<bool, StoreError> {
-        let lock = &self.deliver.inbox.rebuild_lock;
-        let tx = Tx::open(&self.deliver.db, read_committed(&self.deliver.db)).await?;
-        let opened = async {
-            let found = lock.lock_exclusive(&tx, rebuild).await?;
-            if found == RebuildPhase::Cleared {
-                lock.release(&tx, rebuild).await?;
-            }
-            Ok(matches!(found, RebuildPhase::Cleared | RebuildPhase::Finished))
-        };
-        match opened.await {
-            Ok(is_ours) => {
-                tx.finish().await?;
-                Ok(is_ours)
-            }
-            Err(error) => {
-                tx.abort().await;
-                Err(error)
-            }
-        }
+    /// Returns the rebuild that has requested or acquired the lock.
+    pub(crate) async fn active_rebuild(&self) -> Result<Option<Uuid>, Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || instance.store.rebuild_lock.requested_by(&instance.db)).await
     }
 
-    /// The rebuild that has the consumer.
-    pub(crate) async fn wanted_by(&self) -> Result<Option<Uuid>, Halt> {
-        self.deliver.surely(&self.bell, || self.deliver.inbox.rebuild_lock.requested_by(&self.deliver.db)).await
-    }
-
-    /// This rebuild was the last to come to its end.
-    pub(crate) async fn was_last(&self, rebuild: Uuid) -> Result<bool, Halt> {
-        let lock = &self.deliver.inbox.rebuild_lock;
-        self.deliver.surely(&self.bell, || lock.is_last_finished(&self.deliver.db, rebuild)).await
+    /// Returns whether `rebuild` is the most recent one to have finished.
+    pub(crate) async fn is_last_finished(&self, rebuild: Uuid) -> Result<bool, Halt> {
+        let instance = self.processor.instance();
+        with_retry(instance, || instance.store.rebuild_lock.is_last_finished(&instance.db, rebuild)).await
     }
 }
 
-/// The reset has let a statement fail in silence, or broken a constraint that is looked at by COMMIT.
-fn is_resets(refusal: &TxError, db: &DatabaseConnection) -> bool {
-    match refusal {
+async fn release_lock(instance: &Instance, rebuild: Uuid) -> Result<bool, StoreError> {
+    let lock = &instance.store.rebuild_lock;
+    let tx = Tx::open(&instance.db, read_committed(&instance.db)).await?;
+    let result = match lock.lock_exclusive(&tx, rebuild).await {
+        Ok(RebuildPhase::Cleared) => lock.release(&tx, rebuild).await.map(|()| true),
+        Ok(phase) => Ok(phase == RebuildPhase::Finished),
+        Err(error) => Err(error),
+    };
+    if result.is_ok() {
+        tx.finish().await?;
+    } else {
+        tx.abort().await;
+    }
+    Ok(result?)
+}
+
+/// Returns whether the reset callback prevented the commit, for example by ignoring a failed statement or violating a
+/// deferred constraint.
+fn is_caused_by_reset(error: &TxError, db: &DatabaseConnection) -> bool {
+    match error {
         TxError::Begin(_) => false,
-        TxError::Commit(error) => !is_outage(error) && !is_transient(db.get_database_backend(), error),
+        TxError::Commit(cause) => !is_outage(cause) && !error.is_transient(db),
         TxError::Aborted | TxError::Unfinished => true,
     }
 }

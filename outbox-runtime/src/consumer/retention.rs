@@ -6,7 +6,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::{error::ConsumeError, status::Counter};
+use super::{error::ConsumeError, status::StatusReporter};
 use crate::retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,11 +22,11 @@ impl InboxRetention {
     /// Checks that rows outlive the redelivery window. Otherwise late duplicates would not be recognized.
     pub(super) fn validate(&self) -> Result<(), ConsumeError> {
         match (self.duration, self.redelivery_window) {
-            (Some(duration), Some(window)) if duration < window => Err(ConsumeError::Setting(format!(
+            (Some(duration), Some(window)) if duration < window => Err(ConsumeError::InvalidConfig(format!(
                 "inbox rows are kept for {duration:?}, but a duplicate may come after {window:?} \
                  (`redelivery_window`): keep them at least that long"
             ))),
-            (Some(duration), None) => Err(ConsumeError::Setting(format!(
+            (Some(duration), None) => Err(ConsumeError::InvalidConfig(format!(
                 "inbox rows are kept for {duration:?}, but nothing says how late a duplicate may come: \
                  declare it with `redelivery_window`"
             ))),
@@ -39,15 +39,15 @@ impl InboxRetention {
         &self,
         db: &DatabaseConnection,
         consumer: &str,
-        counter: Counter,
+        reporter: StatusReporter,
         shutdown: CancellationToken,
     ) -> Result<Option<BoxFuture<'static, ()>>, ConsumeError> {
         let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
         let runner = CleanupRunner::inbox(db, consumer, retention_ms, self.cleanup).map_err(ConsumeError::Tables)?;
-        let mut reported = 0_u64;
+        let mut previous = 0_u64;
         let on_status = move |status: &CleanupStatus| {
-            counter.cleaned(status.deleted - reported);
-            reported = status.deleted;
+            reporter.record_cleanup(status.deleted - previous);
+            previous = status.deleted;
         };
         Ok(Some(runner.run(shutdown, on_status).boxed()))
     }

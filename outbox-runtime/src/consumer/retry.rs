@@ -1,361 +1,283 @@
-//! Everything that waits: reruns, outages of database and source, and the time of parked events.
+//! The consumer's retry policy.
+//!
+//! | Error | Response |
+//! | --- | --- |
+//! | Conflict, such as a deadlock | A few fast retries, then the backoff of an outage |
+//! | Outage | Unlimited retries with backoff, during which the consumer is not ready |
+//! | Statement rejected by an available database | Returned to the caller |
+//! | Closed pool | The instance stops |
+//! | Failure of the event or its handler | The event is parked; see [`park_state_after`] |
+//!
+//! Only the last kind uses up an event's attempts.
 
-mod reader;
-
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
-use tokio::{
-    sync::{Notify, watch},
-    time::{Instant, sleep, timeout_at},
-};
-use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
+use sea_orm::ConnectionTrait as _;
 
-pub(super) use self::reader::Reader;
 use super::{
-    ConsumeError,
-    deliver::Deliver,
-    failure::Failure,
-    handlers::Dispatch,
-    line::Key,
-    replayed::{Received, Strictness},
-    run::AHEAD,
-    settled::{Cause, Failed, Known, LOSSES, Matter, Settled},
-    slot::Slot,
+    config::Config,
+    error::ConsumeError,
+    instance::Instance,
+    status::OutageGuard,
+    types::{AttemptError, FailedAttempt, Failure, Halt, PriorAttempt},
 };
 use crate::{
     backoff::Backoff,
-    db::{PROBE, StoreError, is_connection_lost, is_outage, is_transient},
-    store::{inbox::ParkReason, migrations::check_inbox},
+    db::{self, PROBE, StoreError},
+    store::inbox::{ParkReason, ParkState},
     telemetry::chain,
 };
 
-/// How often a transaction is run again at once after a deadlock or serialization failure.
-const RERUNS: usize = 5;
-/// Parked events of one aggregate that are taken up before its deliveries have a turn: until then these stay in memory, and
-/// too many of them keep the source from being read. More than these can be, or it would never catch up.
-const IN_A_ROW: usize = 2 * AHEAD;
-/// How many parked aggregates are taken up in one go, beside those in work.
-const TAKE: u32 = 64;
-/// How long to rely on signals: another program may have parked or released something.
-const POLL: Duration = Duration::from_secs(1);
-/// A database that says nothing for so long does not answer.
-pub(super) const HANGS: Duration = Duration::from_secs(10);
-/// The least wait after a look that found nothing although something was due.
-const BREATH: Duration = Duration::from_millis(20);
+/// How long a query may take before the database counts as unresponsive.
+pub(super) const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(10);
 
-/// The run is to end.
-#[derive(Debug)]
-pub(crate) enum Halt {
-    /// It was asked to.
-    Stopped,
-    /// It cannot go on.
-    Broken(ConsumeError),
-}
+/// An operation that loses its connection this many times is assumed to be the cause.
+pub(super) const MAX_DISCONNECTS: u32 = 3;
 
-/// What wakes those who wait.
-#[derive(Clone, Debug)]
-pub(super) struct Bell {
-    stop: watch::Sender<bool>,
-    parked: Arc<Notify>,
-}
+const MAX_CONFLICT_RETRIES: usize = 5;
 
-impl Bell {
-    pub(super) fn new() -> Self {
-        Self::stopped_by(watch::Sender::new(false))
-    }
-
-    /// Whoever else has the sender may stop the run.
-    pub(super) fn stopped_by(stop: watch::Sender<bool>) -> Self {
-        Self { stop, parked: Arc::default() }
-    }
-
-    /// Nobody waits any longer.
-    pub(super) fn stop(&self) {
-        self.stop.send_replace(true);
-    }
-
-    pub(super) fn is_stopped(&self) -> bool {
-        *self.stop.borrow()
-    }
-
-    /// Something that waits for its time has changed.
-    pub(super) fn parked(&self) {
-        self.parked.notify_one();
-    }
-
-    /// Returns when the run is to end.
-    pub(super) async fn stopped(&self) {
-        // An error would say that the sender is gone, and it is ours.
-        let _ = self.stop.subscribe().wait_for(|stop| *stop).await;
-    }
-
-    pub(super) async fn pause(&self, delay: Duration) -> Result<(), Halt> {
-        tokio::select! {
-            () = sleep(delay) => Ok(()),
-            () = self.stopped() => Err(Halt::Stopped),
-        }
-    }
-}
-
-pub(super) fn reruns() -> ExponentialBackoff {
-    let (first, longest) = (Duration::from_millis(5), Duration::from_millis(200));
-    ExponentialBuilder::new().with_min_delay(first).with_max_delay(longest).with_max_times(RERUNS).with_jitter().build()
-}
-
-fn outage() -> Backoff {
+/// Returns the delays for retrying an unavailable database or source.
+pub(super) fn outage_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(50), Duration::from_secs(5))
 }
 
-pub(super) fn refusals() -> Backoff {
+/// Returns the delays for retrying a rejected write.
+pub(super) fn rejection_backoff() -> Backoff {
     Backoff::new(Duration::from_millis(100), Duration::from_secs(30))
 }
 
-/// Asks until the database answers; an error that it gives while it takes other work is an answer.
-pub(super) async fn answered<T, F>(
-    db: &DatabaseConnection,
-    bell: &Bell,
-    work: impl Fn() -> F,
+/// An error that [`Retry`] leaves to its caller, because live deliveries and replays handle it differently.
+#[derive(Debug)]
+pub(super) enum ProcessError {
+    /// The failure has not been recorded yet. To record it, process the item again with [`PriorAttempt::Failed`].
+    Failed(FailedAttempt),
+    /// Another instance is processing the aggregate. Try again after this delay.
+    Contended(Duration),
+    /// The database is available but rejected a statement.
+    Rejected(StoreError),
+    Halt(Halt),
+}
+
+impl From<Halt> for ProcessError {
+    fn from(halt: Halt) -> Self {
+        Self::Halt(halt)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ErrorClass {
+    PoolClosed,
+    Conflict,
+    Outage,
+    Rejection,
+}
+
+/// Classifies an error. `isolated_disconnects` counts consecutive lost connections while the database was reachable.
+fn classify(error: &StoreError, is_transient: bool, isolated_disconnects: u32) -> ErrorClass {
+    if error.is_closed() {
+        ErrorClass::PoolClosed
+    } else if is_transient {
+        ErrorClass::Conflict
+    } else if error.database_error().is_some_and(db::is_outage) && isolated_disconnects < MAX_DISCONNECTS {
+        ErrorClass::Outage
+    } else {
+        ErrorClass::Rejection
+    }
+}
+
+/// The retry state of one operation. Drop it when the operation ends, so that the consumer becomes ready again.
+pub(super) struct Retry<'a> {
+    instance: &'a Instance,
+    conflict_delays: ExponentialBackoff,
+    outage_delays: Backoff,
+    outage: Option<OutageGuard<'a>>,
+    handler_disconnects: u32,
+    probes_disconnects: bool,
+    isolated_disconnects: u32,
+}
+
+impl<'a> Retry<'a> {
+    pub(super) fn new(instance: &'a Instance) -> Self {
+        let conflict_delays = ExponentialBuilder::new()
+            .with_min_delay(Duration::from_millis(5))
+            .with_max_delay(Duration::from_millis(200))
+            .with_max_times(MAX_CONFLICT_RETRIES)
+            .with_jitter()
+            .build();
+        Self {
+            instance,
+            conflict_delays,
+            outage_delays: outage_backoff(),
+            outage: None,
+            handler_disconnects: 0,
+            probes_disconnects: false,
+            isolated_disconnects: 0,
+        }
+    }
+
+    /// Treats repeated disconnects as a rejection if other connections work. MariaDB responds to an oversized
+    /// statement by closing the connection, which otherwise resembles an outage.
+    pub(super) fn with_disconnect_probe(mut self) -> Self {
+        self.probes_disconnects = true;
+        self
+    }
+
+    /// Returns the delay before the next fast retry of a conflict, or `None` if these retries are used up.
+    pub(super) fn next_conflict_delay(&mut self) -> Option<Duration> {
+        self.conflict_delays.next()
+    }
+
+    /// Waits until a work item can be attempted again, or returns the error if the caller has to handle it.
+    pub(super) async fn on_attempt_error(
+        &mut self,
+        error: AttemptError,
+        is_transient: bool,
+        prior: &mut PriorAttempt,
+    ) -> Result<(), ProcessError> {
+        if is_transient && let Some(delay) = self.next_conflict_delay() {
+            return Ok(self.instance.sleep(delay).await?);
+        }
+        let error = match error {
+            AttemptError::Store(error) => error,
+            AttemptError::Disconnected(failed, error) => {
+                self.handler_disconnects += 1;
+                if self.handler_disconnects >= MAX_DISCONNECTS {
+                    return Err(ProcessError::Failed(failed));
+                }
+                error
+            }
+            // This does not end an outage: the handler may have failed because the disk is full.
+            AttemptError::Failed(failed) => return Err(ProcessError::Failed(failed)),
+            AttemptError::Contended(remaining) => {
+                self.outage = None;
+                let delay = remaining.clamp(Duration::from_millis(10), Duration::from_millis(250));
+                return Err(ProcessError::Contended(delay));
+            }
+            AttemptError::Halt(halt) => return Err(halt.into()),
+        };
+        // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
+        *prior = PriorAttempt::None;
+        self.back_off(error, is_transient).await?.map_err(ProcessError::Rejected)
+    }
+
+    /// Waits after a conflict or an outage. Returns a rejection as the inner error, without waiting.
+    async fn back_off(&mut self, error: StoreError, is_transient: bool) -> Result<Result<(), StoreError>, Halt> {
+        let instance = self.instance;
+        let should_probe = self.probes_disconnects && error.database_error().is_some_and(db::is_connection_lost);
+        let is_isolated = should_probe && instance.db.execute_unprepared(PROBE).await.is_ok();
+        self.isolated_disconnects = if is_isolated { self.isolated_disconnects + 1 } else { 0 };
+
+        let class = classify(&error, is_transient, self.isolated_disconnects);
+        // The new guard exists before the old one is dropped, so readiness does not flap between retries.
+        self.outage = (class == ErrorClass::Outage && !is_isolated).then(|| instance.status.outage_guard());
+        match class {
+            ErrorClass::PoolClosed => return Err(Halt::Fatal(ConsumeError::Closed(error))),
+            ErrorClass::Rejection => return Ok(Err(error)),
+            ErrorClass::Conflict | ErrorClass::Outage => {}
+        }
+        let cause = chain(&error);
+        tracing::error!(cause, "the database refuses the consumer's work: nothing is acknowledged until it takes it");
+        instance.sleep(self.outage_delays.next()).await.map(Ok)
+    }
+}
+
+/// Runs `operation`, retrying conflicts and outages. Returns a rejection as the inner error.
+pub(super) async fn try_with_retry<T, F>(
+    instance: &Instance,
+    operation: impl Fn() -> F,
 ) -> Result<Result<T, StoreError>, Halt>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    let (mut rerun_delays, mut outage_delays) = (reruns(), outage());
+    let mut retry = Retry::new(instance);
     loop {
-        let error = match work().await {
-            Ok(done) => return Ok(Ok(done)),
+        let error = match operation().await {
+            Ok(value) => return Ok(Ok(value)),
             Err(error) => error,
         };
-        let backend = db.get_database_backend();
-        let is_transient = error.database_error().is_some_and(|error| is_transient(backend, error));
-        if is_transient && let Some(delay) = rerun_delays.next() {
-            bell.pause(delay).await?;
-        } else if is_transient || error.database_error().is_some_and(is_outage) {
-            wait_out(bell, &mut outage_delays, error).await?;
-        } else {
-            return Ok(Err(error));
+        let backend = instance.db.get_database_backend();
+        let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
+        if is_transient && let Some(delay) = retry.next_conflict_delay() {
+            instance.sleep(delay).await?;
+        } else if let Err(rejection) = retry.back_off(error, is_transient).await? {
+            return Ok(Err(rejection));
         }
     }
 }
 
-/// The answer of a call, if it comes in time.
-pub(super) async fn in_time<T>(until: Instant, call: impl Future<Output = T>) -> Option<T> {
-    timeout_at(until, call).await.ok()
+/// Runs `operation`, retrying conflicts and outages. A rejection is fatal.
+pub(super) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -> F) -> Result<T, Halt>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumeError::Tables(error)))
 }
 
-impl<H: Dispatch> Deliver<H> {
-    /// Checks the schema version and the tables, and retries events that were parked for their newer version.
-    pub(super) async fn open(&self, bell: &Bell) -> Result<(), Halt> {
-        self.surely(bell, || check_inbox(&self.db)).await?;
-        self.surely(bell, || self.inbox.rebuild_lock.ensure_exists(&self.db)).await?;
-        if H::CALLS {
-            let effects = self.inbox.effects(Uuid::nil());
-            self.surely(bell, || effects.get(&self.db, (0, ""))).await?;
+/// Returns the state in which to park an event after the given attempt failed.
+pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config) -> ParkState {
+    let (reason, attempts, retry_after) = match failure {
+        // The event is not at fault, so the attempt does not count.
+        _ if failure.needs_upgrade() => {
+            (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(config.upgrade_retry_interval))
         }
-        self.surely(bell, || self.inbox.parked.reschedule_on_startup(&self.db)).await
-    }
-
-    /// Does work of the consumer's own, however long the database takes to come back.
-    pub(super) async fn surely<T, F>(&self, bell: &Bell, work: impl Fn() -> F) -> Result<T, Halt>
-    where
-        F: Future<Output = Result<T, StoreError>>,
-    {
-        answered(&self.db, bell, work).await?.map_err(|error| Halt::Broken(ConsumeError::Tables(error)))
-    }
-
-    /// Settles an event of the log. What would be parked as failed is given back instead, where the replay is strict.
-    pub(super) async fn settle_replayed(
-        &self,
-        matter: &Matter,
-        strict: Strictness,
-        bell: &Bell,
-    ) -> Result<Received, Halt> {
-        let (mut rerun_delays, mut outage_delays) = (reruns(), outage());
-        let (mut known, mut lost) = (Known::Nothing, 0);
-        loop {
-            let undone = match self.settle(matter, &mut known, bell).await {
-                Ok(settled) => {
-                    self.counter.count_replayed(&settled);
-                    return Ok(Received::of(settled, known));
-                }
-                Err(undone) => undone,
-            };
-            if undone.is_transient
-                && let Some(delay) = rerun_delays.next()
-            {
-                bell.pause(delay).await?;
-                continue;
-            }
-            match undone.cause.judged(&mut lost) {
-                Cause::Event(event) if event.failure.wants_upgrade() => known = Known::Failed(event),
-                Cause::Event(Failed { failure: Failure::Decode(error), .. }) if strict.undecodable => {
-                    return Ok(Received::Undecodable(error));
-                }
-                Cause::Event(Failed { failure: Failure::Handler(error), .. }) if strict.failed => {
-                    return Ok(Received::Failed(error));
-                }
-                Cause::Event(event) => known = Known::Failed(event),
-                Cause::Elsewhere(wait) => bell.pause(look_again(wait)).await?,
-                Cause::Calls(_) => {}
-                Cause::Halt(halt) => return Err(halt),
-                Cause::Store(error) | Cause::Lost(_, error) => {
-                    known = Known::Nothing;
-                    if !undone.is_transient && !error.is_closed() && !error.database_error().is_some_and(is_outage) {
-                        return Ok(Received::Refused(error));
-                    }
-                    wait_out(bell, &mut outage_delays, error).await?;
-                }
-            }
-        }
-    }
-
-    /// Settles, however long the database takes to come back. What it refuses while it takes others waits aside.
-    pub(super) async fn settle_surely(
-        &self,
-        matter: &Matter,
-        bell: &Bell,
-        slot: &mut Slot<'_>,
-    ) -> Result<Settled, Halt> {
-        let (mut rerun_delays, mut outage_delays, mut refusal_delays) = (reruns(), outage(), refusals());
-        let (mut known, mut lost, mut hung_up) = (Known::Nothing, 0, 0);
-        loop {
-            let undone = match self.settle(matter, &mut known, bell).await {
-                Ok(settled) => {
-                    self.counter.count(&settled);
-                    if matches!(settled, Settled::Parked { reason: ParkReason::Failing, .. }) {
-                        bell.parked();
-                    }
-                    return Ok(settled);
-                }
-                Err(undone) => undone,
-            };
-            if undone.is_transient
-                && let Some(delay) = rerun_delays.next()
-            {
-                bell.pause(delay).await?;
-                continue;
-            }
-            match undone.cause.judged(&mut lost) {
-                Cause::Event(event) => known = Known::Failed(event),
-                Cause::Elsewhere(wait) => slot.step_aside(bell, bell.pause(look_again(wait))).await?,
-                Cause::Calls(_) => {}
-                Cause::Halt(halt) => return Err(halt),
-                Cause::Store(error) | Cause::Lost(_, error) => {
-                    // If the attempt could not be written down, the outage may have been its reason: none is burnt.
-                    known = Known::Nothing;
-                    let is_away = error.database_error().is_some_and(is_outage);
-                    // One that hangs up and answers others at once does so because of this one: it may be too large for it.
-                    let is_connection_lost = error.database_error().is_some_and(is_connection_lost);
-                    hung_up = if is_connection_lost && self.answers().await { hung_up + 1 } else { 0 };
-                    if undone.is_transient || error.is_closed() || is_away && hung_up < LOSSES {
-                        wait_out(bell, &mut outage_delays, error).await?;
-                    } else {
-                        self.counter.refused(matter, &error);
-                        drop(error);
-                        slot.step_aside(bell, bell.pause(refusal_delays.next())).await?;
-                    }
-                }
-            }
-        }
-    }
-
-    async fn answers(&self) -> bool {
-        self.db.execute_unprepared(PROBE).await.is_ok()
-    }
-
-    /// Applies what is parked of the aggregate as far as it is due and in sequence. `Some`: there is more.
-    pub(super) async fn follow(&self, key: Key, bell: &Bell, slot: &mut Slot<'_>) -> Result<Option<Key>, Halt> {
-        let matter = Matter::Parked(key.clone());
-        // What is left at a stop is due in the table: the next run takes it up.
-        for _ in 0..IN_A_ROW {
-            if bell.is_stopped() || !self.settle_surely(&matter, bell, slot).await?.more() {
-                return Ok(None);
-            }
-        }
-        Ok(Some(key))
-    }
-
-    /// Waits until aggregates have a parked event whose time has come. `all_busy`: those found last time are in
-    /// work already, so there is no hurry. `in_work`: so many may be found that are in work. Ends with none once `end` says so,
-    /// after the statement under way: one that is cut off may leave its connection out of step, on `MariaDB`.
-    pub(super) async fn due(&self, bell: &Bell, end: &CancellationToken, all_busy: bool, in_work: usize) -> Vec<Key> {
-        let most = TAKE.saturating_add(u32::try_from(in_work).unwrap_or(u32::MAX));
-
-        let mut wait = if all_busy { POLL } else { Duration::ZERO };
-        // More may be due where something was. The time of the next costs a look at all that have one.
-        let mut is_likely = true;
-        loop {
-            let is_over = tokio::select! {
-                biased;
-                () = end.cancelled() => true,
-                () = sleep(wait) => false,
-                () = bell.parked.notified() => false,
-            };
-            if is_over {
-                return Vec::new();
-            }
-            let mut looking = pin!(self.look(BREATH, most, std::mem::take(&mut is_likely)));
-            let looked = if let Some(looked) = in_time(Instant::now() + HANGS, &mut looking).await {
-                looked
-            } else {
-                self.counter.cut_off(true);
-                tokio::select! {
-                    looked = looking => looked,
-                    () = end.cancelled() => return Vec::new(),
-                }
-            };
-            self.counter.cut_off(looked.is_err());
-            wait = match looked {
-                Ok(Look::Due(keys)) => return keys,
-                Ok(Look::Wait(wait)) => wait.min(POLL),
-                Err(error) => {
-                    let cause = chain(&error);
-                    tracing::warn!(cause, "parked events could not be read, trying again");
-                    drop(cause);
-                    POLL
-                }
-            };
-        }
-    }
-
-    async fn look(&self, least: Duration, most: u32, is_likely: bool) -> Result<Look, StoreError> {
-        if self.counter.is_kept_out() && self.inbox.rebuild_lock.requested_by(&self.db).await?.is_none() {
-            self.counter.kept_out(None);
-        }
-        if is_likely {
-            let keys = self.inbox.parked.due_aggregates(&self.db, most).await?;
-            if !keys.is_empty() {
-                return Ok(Look::Due(keys));
-            }
-        }
-        let wait = match self.inbox.parked.next_due(&self.db).await? {
-            Some(wait) if wait.is_zero() => Duration::ZERO,
-            Some(wait) => return Ok(Look::Wait(wait)),
-            None => return Ok(Look::Wait(POLL)),
-        };
-        let keys = self.inbox.parked.due_aggregates(&self.db, most).await?;
-        Ok(if keys.is_empty() { Look::Wait(wait.max(least)) } else { Look::Due(keys) })
-    }
+        // Decoding is deterministic, so a retry would fail too.
+        Failure::Decode(_) | Failure::Unreadable(_) => (ParkReason::Quarantined, attempt, None),
+        Failure::Handler(_) => match config.retries.delay_after(attempt) {
+            Some(delay) => (ParkReason::Failing, attempt, Some(delay)),
+            None => (ParkReason::Quarantined, attempt, None),
+        },
+    };
+    ParkState { reason, attempts, retry_after, error: Some(failure.message()) }
 }
 
-/// When to look whether another run has come to its end, which may take it so long.
-fn look_again(wait: Duration) -> Duration {
-    wait.clamp(Duration::from_millis(10), Duration::from_millis(250))
-}
+#[cfg(test)]
+mod tests {
+    use sea_orm::{ConnAcquireErr, DbErr, RuntimeErr};
 
-enum Look {
-    Due(Vec<Key>),
-    Wait(Duration),
-}
+    use super::*;
+    use crate::event::DecodeError;
 
-async fn wait_out(bell: &Bell, delays: &mut Backoff, error: StoreError) -> Result<(), Halt> {
-    if error.is_closed() {
-        return Err(Halt::Broken(ConsumeError::Closed(error)));
+    fn parked_as(failure: &Failure, attempt: u32) -> (ParkReason, u32, bool) {
+        let state = park_state_after(failure, attempt, &Config::default());
+        (state.reason, state.attempts, state.retry_after.is_some())
     }
-    let cause = chain(&error);
-    tracing::error!(cause, "the database refuses the consumer's work: nothing is acknowledged until it takes it");
-    drop(cause);
-    bell.pause(delays.next()).await
+
+    #[test]
+    fn closed_pool_is_not_an_outage() {
+        let error = StoreError::Db(DbErr::ConnectionAcquire(ConnAcquireErr::ConnectionClosed));
+        assert_eq!(classify(&error, false, 0), ErrorClass::PoolClosed);
+    }
+
+    #[test]
+    fn statement_error_is_a_rejection_unless_transient() {
+        let error = StoreError::Db(DbErr::Custom("failed".into()));
+        assert_eq!(classify(&error, false, 0), ErrorClass::Rejection);
+        assert_eq!(classify(&error, true, 0), ErrorClass::Conflict);
+    }
+
+    #[test]
+    fn repeated_isolated_disconnects_become_a_rejection() {
+        let error = StoreError::Db(DbErr::Conn(RuntimeErr::Internal("disconnected".into())));
+        assert_eq!(classify(&error, false, MAX_DISCONNECTS - 1), ErrorClass::Outage);
+        assert_eq!(classify(&error, false, MAX_DISCONNECTS), ErrorClass::Rejection);
+    }
+
+    #[test]
+    fn handler_failure_is_quarantined_after_last_attempt() {
+        let failure = Failure::Handler("failed".into());
+        assert_eq!(parked_as(&failure, 7), (ParkReason::Failing, 7, true));
+        assert_eq!(parked_as(&failure, 8), (ParkReason::Quarantined, 8, false));
+    }
+
+    #[test]
+    fn unreadable_event_is_quarantined_immediately() {
+        assert_eq!(parked_as(&Failure::Unreadable("not JSON".into()), 1), (ParkReason::Quarantined, 1, false));
+    }
+
+    #[test]
+    fn waiting_for_upgrade_uses_no_attempt() {
+        let failure = Failure::Decode(DecodeError::UnknownType { event_type: "order.split".into() });
+        assert_eq!(parked_as(&failure, 8), (ParkReason::NewerVersion, 7, true));
+    }
 }

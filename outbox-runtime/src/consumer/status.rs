@@ -1,159 +1,171 @@
-//! What a consumer has done so far, for tests, health checks and metrics.
+//! Status, metrics and log output of a consumer.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    mem,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
-use super::settled::{Matter, Settled, Subject};
+use super::types::{AttemptInfo, Outcome};
 use crate::{
     db::StoreError,
-    store::inbox::ParkReason,
+    store::inbox::{AggregateRef, ParkReason},
     telemetry::{Health, chain, metrics},
 };
 
-/// Counts of one [`Consumer`](crate::Consumer) since it was built. What is parked at the moment stands in the
-/// table `consumer_parked`.
+const REBUILD_WARNING_INTERVAL: Duration = Duration::from_mins(1);
+
+/// The state and counters of one consumer instance. See [`Consumer::status`](crate::Consumer::status).
 ///
-/// ```
-/// use outbox_runtime::{Consumer, ConsumerStatus};
-///
-/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut status = Consumer::builder(db, "billing").status();
-/// status.wait_for(|status| status.applied == 3).await?; // no polling
-/// # Ok(()) }
-/// ```
+/// Counters start at zero and never decrease. Use the [`admin`](crate::admin) API to list the events that are
+/// currently parked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct ConsumerStatus {
-    /// The run has found its tables and takes deliveries.
+    /// The instance has passed its startup checks and has not ended.
     pub running: bool,
-    /// The run is over, whatever has ended it.
+    /// The instance has stopped, failed or been cancelled.
     pub ended: bool,
-    /// The database does not answer, or refuses to read the consumer's tables.
-    pub cut_off: bool,
-    /// The source is unavailable: the broker does not answer.
+    /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
+    /// read-only or full. An idle consumer only reads, so it detects the last two with its next event.
+    pub database_unavailable: bool,
+    /// The source cannot reach its broker.
     pub source_unavailable: bool,
-    /// The rebuild for which events are parked instead of applied. If it does not run any more, nothing goes on until it is
-    /// resumed or another takes its place: see [`Replay::rebuild`](crate::replay::Replay::rebuild).
+    /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
+    /// it is resumed or replaced. See [`Replay::rebuild`](crate::replay::Replay::rebuild).
     pub blocked_by_rebuild: Option<Uuid>,
-    /// Events whose handlers ran and were committed.
+    /// Events that were handled and committed.
     pub applied: u64,
-    /// Of these, events that were applied although one before them was missing or one after them had been applied: by
-    /// [`OrderPolicy::Reconcile`](crate::OrderPolicy::Reconcile) and [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore).
-    pub out_of_turn: u64,
-    /// Deliveries of an event that was applied or parked before.
+    /// Applied events that were not next in sequence, which
+    /// [`OrderPolicy::Reconcile`](crate::OrderPolicy::Reconcile) and
+    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore) allow.
+    pub out_of_order: u64,
+    /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
-    /// Events that no handler's set knows; order goes on without them.
+    /// Events that were skipped because no handler accepts their type.
     pub ignored: u64,
-    /// Events put aside with their whole envelope, for whatever reason.
+    /// Events that were parked, for any reason.
     pub parked: u64,
-    /// Events parked until a newer program of this name runs: of a newer version, or of an unknown type that is held
-    /// ([`Consumer::unknown_types`](crate::Consumer::unknown_types)).
-    pub newer: u64,
-    /// Attempts of handlers that failed and were counted.
+    /// Events that were parked for their newer schema version or [unknown type](crate::UnknownTypes::Park).
+    pub parked_for_upgrade: u64,
+    /// Failed attempts that counted towards an event's retry limit.
     pub failures: u64,
-    /// Events that wait for a repair: tried often enough, or unreadable.
+    /// Events that were quarantined and need a repair.
     pub quarantined: u64,
-    /// Events at or below the mark that were never seen: a producer was restored from an older state.
+    /// Unknown events whose sequence was already taken, typically after a producer was restored from a backup.
     pub conflicts: u64,
-    /// Tries to store an event, or what became of it, that the database refused although it takes others. The event
-    /// is not acknowledged; it is tried again later, its aggregate waits, others go on. See the error in the log.
-    pub refused: u64,
-    /// Inbox rows that this run has deleted because of their age.
+    /// Writes for an event that the database rejected although it was available. The consumer logs each error and
+    /// retries without acknowledging the event. Only that event's aggregate is blocked.
+    pub write_errors: u64,
+    /// Expired inbox rows that this instance deleted.
     pub cleaned: u64,
-    /// Gaps that were not filled in the time given by [`Consumer::gap_alarm`](crate::Consumer::gap_alarm), and those that
-    /// [`OrderPolicy::Reject`](crate::OrderPolicy::Reject) does not wait for.
+    /// Gaps that outlasted [`Consumer::gap_alert_after`](crate::Consumer::gap_alert_after) or quarantined an event.
     pub overdue_gaps: u64,
 }
 
 impl ConsumerStatus {
-    /// What to tell a probe. A consumer is live until its run ends, and ready while it takes deliveries: not before it has found
-    /// its tables, not while the database or the source does not answer, and not while a rebuild keeps events out.
+    /// Returns the result for liveness and readiness probes.
+    ///
+    /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
+    /// rebuild blocks it.
     ///
     /// ```
-    /// use outbox_runtime::{Consumer, prelude::*};
-    ///
     /// # fn run(db: sea_orm::DatabaseConnection) {
-    /// let consumer = Consumer::builder(db, "billing");
-    /// let status = consumer.status(); // before `run` takes the consumer: goes into the web server's state
+    /// let consumer = outbox_runtime::Consumer::builder(db, "billing");
+    /// let status = consumer.status(); // Subscribe first, because `run` takes ownership.
     /// let is_ready = move || status.borrow().health().ready;
-    /// assert!(!is_ready(), "it does not run yet");
+    /// assert!(!is_ready());
     /// # }
     /// ```
     pub fn health(&self) -> Health {
         if self.ended {
-            Health::ended("the consumer's run has ended", None)
+            Health::terminated("the consumer's run has ended", None)
         } else if !self.running {
-            Health::waiting("the consumer has not found its tables yet", None)
-        } else if self.cut_off {
-            Health::waiting("the database does not answer", None)
+            Health::not_ready("the consumer has not found its tables yet", None)
+        } else if self.database_unavailable {
+            Health::not_ready("the database does not answer", None)
         } else if self.source_unavailable {
-            Health::waiting("the source is unavailable", None)
+            Health::not_ready("the source is unavailable", None)
         } else if let Some(rebuild) = self.blocked_by_rebuild {
-            Health::waiting("events are parked until this rebuild is done", Some(&rebuild.to_string()))
+            Health::not_ready("events are parked until this rebuild is done", Some(&rebuild.to_string()))
         } else {
-            Health::good()
+            Health::healthy()
         }
     }
 }
 
-/// Counts, and says aloud what somebody should look at.
+/// Publishes a consumer's status and emits the corresponding metrics and log events.
 #[derive(Clone, Debug)]
-pub(super) struct Counter {
+pub(super) struct StatusReporter {
     consumer: Arc<str>,
     status: watch::Sender<ConsumerStatus>,
-    /// When somebody was told last that a rebuild keeps events out.
-    told: watch::Sender<Option<Instant>>,
+    /// The number of [`OutageGuard`]s. Changed only under the lock of `status`, so that it agrees with the flag.
+    outages: Arc<AtomicUsize>,
+    last_rebuild_warning: Arc<Mutex<Option<Instant>>>,
 }
 
-impl Counter {
+impl StatusReporter {
     pub(super) fn new(consumer: Arc<str>) -> Self {
-        Self { consumer, status: watch::Sender::new(ConsumerStatus::default()), told: watch::Sender::new(None) }
+        let status = watch::Sender::new(ConsumerStatus::default());
+        Self { consumer, status, outages: Arc::default(), last_rebuild_warning: Arc::default() }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
         self.status.subscribe()
     }
 
-    pub(super) fn running(&self, running: bool) {
+    /// Reports the consumer as running until the guard is dropped.
+    pub(super) fn running_guard(&self) -> RunningGuard<'_> {
+        self.set_running(true);
+        RunningGuard(self)
+    }
+
+    fn set_running(&self, running: bool) {
         self.status.send_modify(|status| status.running = running);
         tracing::info!(consumer = &*self.consumer, running, "consumer");
     }
 
-    pub(super) fn ended(&self) {
-        self.status.send_modify(|status| status.ended = true);
+    /// Reports the consumer as ended when the guard is dropped.
+    pub(super) fn end_guard(&self) -> EndGuard {
+        EndGuard(self.status.clone())
     }
 
-    /// A rebuild was seen to keep events out, and nobody has seen its end.
-    pub(super) fn is_kept_out(&self) -> bool {
+    /// Reports the database as unavailable until all such guards are dropped.
+    ///
+    /// Each failing operation holds its own guard, because a successful read does not show that writes work again.
+    pub(super) fn outage_guard(&self) -> OutageGuard<'_> {
+        self.status.send_if_modified(|status| {
+            status.database_unavailable = true;
+            self.outages.fetch_add(1, Ordering::Relaxed) == 0
+        });
+        OutageGuard(self)
+    }
+
+    pub(super) fn set_source_unavailable(&self, unavailable: bool) {
+        self.status.send_if_modified(|status| mem::replace(&mut status.source_unavailable, unavailable) != unavailable);
+    }
+
+    pub(super) fn is_blocked_by_rebuild(&self) -> bool {
         self.status.borrow().blocked_by_rebuild.is_some()
     }
 
-    pub(super) fn cut_off(&self, cut_off: bool) {
-        self.status.send_if_modified(|status| std::mem::replace(&mut status.cut_off, cut_off) != cut_off);
-    }
-
-    pub(super) fn source_unavailable(&self, away: bool) {
-        self.status.send_if_modified(|status| std::mem::replace(&mut status.source_unavailable, away) != away);
-    }
-
-    /// Tells it once a minute: whoever looks after the consumer may have forgotten a rebuild that failed.
-    pub(super) fn kept_out(&self, rebuild: Option<&str>) {
-        let by = rebuild.and_then(|id| id.parse().ok());
-        if self.status.borrow().blocked_by_rebuild != by {
-            self.status.send_modify(|status| status.blocked_by_rebuild = by);
+    /// Sets the blocking rebuild. Warns periodically, because an abandoned rebuild blocks the consumer indefinitely.
+    pub(super) fn set_blocked_by_rebuild(&self, rebuild: Option<&str>) {
+        let id: Option<Uuid> = rebuild.and_then(|id| id.parse().ok());
+        if self.status.borrow().blocked_by_rebuild != id {
+            self.status.send_modify(|status| status.blocked_by_rebuild = id);
         }
         let Some(rebuild) = rebuild else { return };
-        let is_time = self.told.send_if_modified(|told| {
-            let is_time = told.is_none_or(|at| at.elapsed() >= Duration::from_mins(1));
-            if is_time {
-                *told = Some(Instant::now());
-            }
-            is_time
-        });
-        if is_time {
+        let mut last_warning = self.last_rebuild_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_none_or(|at| at.elapsed() >= REBUILD_WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
             tracing::warn!(
                 consumer = &*self.consumer,
                 rebuild,
@@ -162,96 +174,102 @@ impl Counter {
         }
     }
 
-    pub(super) fn count(&self, settled: &Settled) {
-        if let Settled::Applied { subject, .. } = settled
-            && let Some(occurred_at) = subject.occurred_at
+    pub(super) fn record(&self, outcome: &Outcome) {
+        if let Outcome::Applied { info, .. } = outcome
+            && let Some(occurred_at) = info.occurred_at
         {
-            let lag = metrics::since(occurred_at);
-            metrics::took_of(metrics::CONSUMER_LAG_SECONDS, lag, "consumer", &self.consumer);
+            let lag = metrics::elapsed_since(occurred_at);
+            metrics::record_duration_labeled(metrics::CONSUMER_LAG_SECONDS, lag, "consumer", &self.consumer);
         }
-        self.count_replayed(settled);
+        self.record_without_lag(outcome);
     }
 
-    /// How old it is says nothing of the consumer.
-    pub(super) fn count_replayed(&self, settled: &Settled) {
-        self.status.send_modify(|status| match settled {
-            Settled::Applied { in_turn, .. } => {
+    /// Records the outcome of a replayed event, whose age does not indicate consumer lag.
+    pub(super) fn record_without_lag(&self, outcome: &Outcome) {
+        self.status.send_modify(|status| match outcome {
+            Outcome::Applied { in_order, .. } => {
                 status.applied += 1;
-                status.out_of_turn += u64::from(!in_turn);
+                status.out_of_order += u64::from(!in_order);
             }
-            Settled::Ignored { .. } => status.ignored += 1,
-            Settled::Duplicate { .. } => status.duplicates += 1,
-            Settled::Parked { reason, is_new, is_failure, .. } => {
+            Outcome::Ignored { .. } => status.ignored += 1,
+            Outcome::Duplicate { .. } => status.duplicates += 1,
+            Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
-                status.newer += u64::from(*reason == ParkReason::NewerVersion);
+                status.parked_for_upgrade += u64::from(*reason == ParkReason::NewerVersion);
                 status.failures += u64::from(*is_failure);
                 status.quarantined += u64::from(*reason == ParkReason::Quarantined);
                 status.conflicts += u64::from(*reason == ParkReason::SequenceConflict);
             }
-            Settled::Rejected { is_new, .. } => {
+            Outcome::GapQuarantined { is_new, .. } => {
                 status.parked += u64::from(*is_new);
                 status.quarantined += 1;
                 status.overdue_gaps += 1;
             }
-            Settled::Overdue(_) => status.overdue_gaps += 1,
-            Settled::Stays | Settled::Passed | Settled::Hole(_) | Settled::TakenOver => {}
+            Outcome::GapOverdue(_) => status.overdue_gaps += 1,
+            Outcome::Unchanged | Outcome::Stale | Outcome::MissingPredecessor(_) | Outcome::Superseded => {}
         });
-        self.measure(settled);
-        match settled {
-            Settled::Parked { reason, subject, error, .. } => self.tell(*reason, subject, error.as_deref()),
-            Settled::Rejected { subject, error, .. } => self.tell(ParkReason::Quarantined, subject, error.as_deref()),
-            Settled::Ignored { subject: Subject { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
+        self.emit_metrics(outcome);
+        self.log(outcome);
+    }
+
+    fn log(&self, outcome: &Outcome) {
+        match outcome {
+            Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
+            Outcome::GapQuarantined { info, error, .. } => {
+                self.log_parked(ParkReason::Quarantined, info, error.as_deref())
+            }
+            Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "no handler knows this type of event: it is skipped"
                 );
             }
-            Settled::Overdue(Subject { event_id, aggregate_type, aggregate_id, sequence, .. }) => tracing::error!(
-                consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                "the event before this one is still missing: look for it at the producer's side"
-            ),
+            Outcome::GapOverdue(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
+                tracing::error!(
+                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                    "the event before this one is still missing: look for it at the producer's side"
+                )
+            }
             _ => {}
         }
     }
 
-    fn measure(&self, settled: &Settled) {
-        let count = |metric| metrics::count_of(metric, "consumer", &self.consumer);
-        match settled {
-            Settled::Applied { .. } => count(metrics::CONSUMER_APPLIED),
-            Settled::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
-            Settled::Duplicate { .. } => count(metrics::CONSUMER_DUPLICATES),
-            Settled::Parked { reason, is_failure, .. } => {
+    fn emit_metrics(&self, outcome: &Outcome) {
+        let count = |metric| metrics::count_labeled(metric, "consumer", &self.consumer);
+        match outcome {
+            Outcome::Applied { .. } => count(metrics::CONSUMER_APPLIED),
+            Outcome::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
+            Outcome::Duplicate { .. } => count(metrics::CONSUMER_DUPLICATES),
+            Outcome::Parked { reason, is_failure, .. } => {
                 if *is_failure {
                     count(metrics::CONSUMER_FAILURES);
                 }
                 match reason {
-                    ParkReason::NewerVersion => count(metrics::CONSUMER_NEWER),
+                    ParkReason::NewerVersion => count(metrics::CONSUMER_NEWER_VERSION),
                     ParkReason::Quarantined => count(metrics::CONSUMER_QUARANTINED),
                     ParkReason::SequenceConflict => count(metrics::CONSUMER_CONFLICTS),
                     ParkReason::Gap | ParkReason::Failing | ParkReason::BehindParked => {}
                 }
             }
-            Settled::Rejected { .. } => {
+            Outcome::GapQuarantined { .. } => {
                 count(metrics::CONSUMER_QUARANTINED);
                 count(metrics::CONSUMER_GAPS);
             }
-            Settled::Overdue(_) => count(metrics::CONSUMER_GAPS),
-            Settled::Stays | Settled::Passed | Settled::Hole(_) | Settled::TakenOver => {}
+            Outcome::GapOverdue(_) => count(metrics::CONSUMER_GAPS),
+            Outcome::Unchanged | Outcome::Stale | Outcome::MissingPredecessor(_) | Outcome::Superseded => {}
         }
     }
 
-    pub(super) fn cleaned(&self, rows: u64) {
+    pub(super) fn record_cleanup(&self, rows: u64) {
         if rows > 0 {
             metrics::count(metrics::CLEANED_INBOX, rows);
             self.status.send_modify(|status| status.cleaned += rows);
         }
     }
 
-    /// The database takes others, and not this.
-    pub(super) fn refused(&self, matter: &Matter, error: &StoreError) {
-        self.status.send_modify(|status| status.refused += 1);
-        metrics::count_of(metrics::CONSUMER_REFUSED, "consumer", &self.consumer);
-        let (aggregate_type, aggregate_id) = matter.aggregate();
+    pub(super) fn record_write_error(&self, (aggregate_type, aggregate_id): AggregateRef<'_>, error: &StoreError) {
+        self.status.send_modify(|status| status.write_errors += 1);
+        metrics::count_labeled(metrics::CONSUMER_WRITE_ERRORS, "consumer", &self.consumer);
         let cause = chain(error);
         tracing::error!(
             consumer = &*self.consumer,
@@ -262,9 +280,9 @@ impl Counter {
         );
     }
 
-    fn tell(&self, reason: ParkReason, subject: &Subject, error: Option<&str>) {
+    fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&str>) {
         let consumer = &*self.consumer;
-        let Subject { event_id, aggregate_type, aggregate_id, sequence, attempt, .. } = subject;
+        let AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
         let error = error.unwrap_or_default();
         match reason {
             ParkReason::Quarantined => tracing::error!(
@@ -291,5 +309,53 @@ impl Counter {
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, "event parked behind a parked one"
             ),
         }
+    }
+}
+
+#[must_use]
+pub(super) struct RunningGuard<'a>(&'a StatusReporter);
+
+impl Drop for RunningGuard<'_> {
+    fn drop(&mut self) {
+        self.0.set_running(false);
+    }
+}
+
+#[must_use]
+pub(super) struct EndGuard(watch::Sender<ConsumerStatus>);
+
+impl Drop for EndGuard {
+    fn drop(&mut self) {
+        self.0.send_modify(|status| status.ended = true);
+    }
+}
+
+#[must_use]
+pub(super) struct OutageGuard<'a>(&'a StatusReporter);
+
+impl Drop for OutageGuard<'_> {
+    fn drop(&mut self) {
+        self.0.status.send_if_modified(|status| {
+            let is_last = self.0.outages.fetch_sub(1, Ordering::Relaxed) == 1;
+            status.database_unavailable = !is_last;
+            is_last
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_is_unavailable_until_every_operation_recovers() {
+        let reporter = StatusReporter::new("billing".into());
+        let status = reporter.subscribe();
+        let _running = reporter.running_guard();
+        let (read, write) = (reporter.outage_guard(), reporter.outage_guard());
+        drop(read);
+        assert!(!status.borrow().health().ready);
+        drop(write);
+        assert!(status.borrow().health().ready);
     }
 }

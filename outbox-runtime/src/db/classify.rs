@@ -104,17 +104,21 @@ pub(crate) fn is_outage(error: &DbErr) -> bool {
             | SqlxError::WorkerCrashed,
         ) => true,
         Some(_) => match mysql_number(error) {
-            // A read-only server (1290, 1836) has no specific SQLSTATE.
-            Some(1290 | 1836 | MYSQL_IDLE_DISCONNECT) => true,
+            // A full disk or table (1021, 1114) and a read-only server (1290, 1836) have no specific SQLSTATE.
+            Some(1021 | 1114 | 1290 | 1836 | MYSQL_IDLE_DISCONNECT) => true,
             // An oversized packet has the SQLSTATE of a lost connection.
             Some(1153) => false,
-            _ => code(error).is_some_and(|code| is_outage_sqlstate(&code)),
+            _ => code(error).is_some_and(|code| is_outage_code(&code)),
         },
         None => matches!(error, DbErr::ConnectionAcquire(_) | DbErr::Conn(RuntimeErr::Internal(_))),
     }
 }
 
-/// Matches connection exceptions, insufficient resources, operator intervention and writes to a standby.
-fn is_outage_sqlstate(code: &str) -> bool {
-    code.len() == 5 && ["08", "53", "57P", "25006"].iter().any(|class| code.starts_with(class))
+fn is_outage_code(code: &str) -> bool {
+    match code.parse::<i32>() {
+        // `SQLITE_READONLY`, `SQLITE_FULL`.
+        Ok(result) if code.len() < 5 => matches!(result & 0xff, 8 | 13),
+        // Connection exception, insufficient resources, operator intervention, read-only transaction.
+        _ => ["08", "53", "57P", "25006"].iter().any(|class| code.starts_with(class)),
+    }
 }

@@ -1,4 +1,4 @@
-//! How an event travels through a broker: as a `CloudEvent` 1.0, its attributes beside the payload or around it.
+//! Encoding and decoding of events as CloudEvents 1.0 messages.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
@@ -6,13 +6,12 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use serde::de::Error as _;
 use serde_json::{Map, Value, json};
 
-use super::{Envelope, EventContext};
+use super::envelope::{Envelope, EventContext};
 
-/// What stands around the payload in structured mode.
-const STRUCTURED: &str = "application/cloudevents+json";
-const JSON: &str = "application/json";
-/// Attributes that are no headers of the event.
-const OWN: [&str; 13] = [
+const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
+const JSON_CONTENT_TYPE: &str = "application/json";
+/// Attribute names that never map to an event header of the same name.
+const RESERVED_ATTRIBUTES: [&str; 13] = [
     "specversion",
     "id",
     "source",
@@ -28,19 +27,22 @@ const OWN: [&str; 13] = [
     "headers",
 ];
 
-/// The form of messages: [CloudEvents 1.0](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/spec.md), which
-/// clients in all languages can read.
+/// Encodes and decodes [CloudEvents 1.0](https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/spec.md) messages.
 ///
-/// | attribute | is |
+/// Defaults to binary mode, in which the body is the payload and the attributes are sent as broker headers.
+///
+/// | Attribute | Value |
 /// | --- | --- |
-/// | `id` | the event's id; the same for every copy |
-/// | `source` | what [`source`](Self::source) says; `urn:outbox:` and the aggregate's type unless told |
-/// | `type` | the event's type |
-/// | `subject` | the aggregate's id |
-/// | `time` | when it was emitted, by the emitting program's clock |
-/// | `aggregatetype`, `sequence`, `schemaversion` | extensions: the aggregate's type, the event's number in it, the version of its payload |
-/// | `traceparent` and the like | headers of the event whose names consist of `a` to `z` and digits |
-/// | `headers` | all other headers, as a JSON object |
+/// | `id` | The event ID, which is the same for every delivery |
+/// | `source` | See [`source`](Self::source) |
+/// | `type` | The event type |
+/// | `subject` | The aggregate ID |
+/// | `time` | The time the event was emitted, by the producer's clock |
+/// | `aggregatetype` | The aggregate type |
+/// | `sequence` | The event's sequence number within its aggregate |
+/// | `schemaversion` | The payload's schema version |
+/// | `traceparent` etc. | Event headers with unreserved names that consist of lowercase ASCII letters and digits |
+/// | `headers` | All other event headers, as a JSON object |
 ///
 /// ```
 /// use outbox_runtime::{CloudEvents, Envelope, RawEvent};
@@ -57,84 +59,74 @@ pub struct CloudEvents {
     is_structured: bool,
 }
 
-/// One event, ready for any broker.
-///
-/// ```
-/// # let event: outbox_runtime::Envelope = outbox_runtime::RawEvent::new("order.paid", 1, serde_json::json!({})).into();
-/// let message = outbox_runtime::CloudEvents::default().structured().encode(&event);
-/// assert!(message.attributes.is_empty() && message.content_type == "application/cloudevents+json");
-/// ```
+/// A broker-independent message returned by [`CloudEvents::encode`].
 #[derive(Clone, derive_more::Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CloudEventMessage {
-    /// Names without the prefix that the broker's binding asks for, and values. Empty in structured mode.
+    /// Attribute names and values, without the protocol binding's prefix. Empty in structured mode.
     pub attributes: Vec<(Cow<'static, str>, String)>,
     /// The media type of the body.
     pub content_type: Cow<'static, str>,
-    /// The payload as JSON, or the whole event. Never empty: a payload of `null` is the text `null`.
+    /// The JSON payload, or the whole event in structured mode. Never empty: a null payload is encoded as `null`.
     #[debug("{} bytes", body.len())]
     pub body: Vec<u8>,
 }
 
-/// Why a message is no event of an outbox.
-///
-/// ```
-/// use outbox_runtime::{CloudEventError, CloudEvents};
-///
-/// let nothing: [(&str, &str); 0] = [];
-/// let error = CloudEvents::decode(nothing, "application/json", b"{}");
-/// assert!(matches!(error, Err(CloudEventError::Attribute { name: "id", .. })));
-/// ```
+/// An error returned by [`CloudEvents::decode`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CloudEventError {
-    /// An attribute is missing or not of its kind.
+    /// An attribute is missing or malformed.
     #[error("the attribute `{name}` is {problem}: was this message published by an outbox?")]
     Attribute {
-        /// Its name, without a prefix.
+        /// The attribute name, without the protocol binding's prefix.
         name: &'static str,
-        /// Missing, or what it should be.
+        /// A description of the problem, such as `missing` or `not a UUID`.
         problem: &'static str,
     },
-    /// The body is no JSON.
+    /// The body is not valid JSON or, in structured mode, not a JSON object.
     #[error("the body is no JSON")]
     Body {
-        /// What is wrong.
+        /// The parse error.
         #[source]
         source: serde_json::Error,
     },
 }
 
 impl CloudEvents {
-    /// The `source` of all events: a URI that names the emitting service, as `https://shop.example/orders`.
+    /// Sets the `source` attribute, a URI that identifies the producer, such as `https://shop.example/orders`.
+    ///
+    /// Defaults to `urn:outbox:<aggregate type>`.
     pub fn source(mut self, source: impl Into<Arc<str>>) -> Self {
         self.source = Some(source.into());
         self
     }
 
-    /// The whole event as one JSON document, for brokers and gateways that lose headers.
+    /// Enables structured mode, which encodes the attributes and the payload as one JSON document.
+    ///
+    /// Use this with brokers or gateways that drop headers.
     pub fn structured(mut self) -> Self {
         self.is_structured = true;
         self
     }
 
-    /// The event as a message.
+    /// Encodes an event as a message.
     pub fn encode(&self, event: &Envelope) -> CloudEventMessage {
         let mut attributes = self.attributes(event);
         if !self.is_structured {
             return CloudEventMessage {
                 attributes,
-                content_type: JSON.into(),
+                content_type: JSON_CONTENT_TYPE.into(),
                 body: event.payload.to_string().into_bytes(),
             };
         }
-        attributes.push(("datacontenttype".into(), JSON.into()));
+        attributes.push(("datacontenttype".into(), JSON_CONTENT_TYPE.into()));
         let mut document: Map<String, Value> =
             attributes.into_iter().map(|(name, value)| (name.into_owned(), value.into())).collect();
         document.insert("schemaversion".into(), event.schema_version.into());
         document.insert("data".into(), event.payload.clone());
         let body = Value::Object(document).to_string().into_bytes();
-        CloudEventMessage { attributes: Vec::new(), content_type: STRUCTURED.into(), body }
+        CloudEventMessage { attributes: Vec::new(), content_type: STRUCTURED_CONTENT_TYPE.into(), body }
     }
 
     fn attributes(&self, event: &Envelope) -> Vec<(Cow<'static, str>, String)> {
@@ -154,66 +146,68 @@ impl CloudEvents {
             ("sequence".into(), context.aggregate_sequence.to_string()),
             ("schemaversion".into(), event.schema_version.to_string()),
         ];
-        let mut others = Map::new();
+        let mut extra_headers = Map::new();
         for (name, value) in &context.headers {
             let is_extension = !name.is_empty()
                 && name.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
-                && !OWN.contains(&&**name);
+                && !RESERVED_ATTRIBUTES.contains(&&**name);
             if is_extension {
                 attributes.push((name.clone().into(), value.clone()));
             } else {
-                others.insert(name.clone(), value.clone().into());
+                extra_headers.insert(name.clone(), value.clone().into());
             }
         }
-        if !others.is_empty() {
-            attributes.push(("headers".into(), Value::Object(others).to_string()));
+        if !extra_headers.is_empty() {
+            attributes.push(("headers".into(), Value::Object(extra_headers).to_string()));
         }
         attributes
     }
 
-    /// Reads a message in either mode. Of the attributes only those of CloudEvents are given, without their prefix.
+    /// Decodes a message in binary or structured mode, depending on `content_type`.
+    ///
+    /// `attributes` must contain only CloudEvents attributes, with the protocol binding's prefix removed.
     ///
     /// # Errors
-    /// [`CloudEventError`] if it was not published by an outbox.
+    /// Returns [`CloudEventError`] if the body or a required attribute is missing or malformed.
     pub fn decode<N: AsRef<str>, V: AsRef<str>>(
         attributes: impl IntoIterator<Item = (N, V)>,
         content_type: &str,
         body: &[u8],
     ) -> Result<Envelope, CloudEventError> {
-        let broken = |source| CloudEventError::Body { source };
-        if !content_type.starts_with(STRUCTURED) {
+        let invalid_body = |source| CloudEventError::Body { source };
+        if !content_type.starts_with(STRUCTURED_CONTENT_TYPE) {
             let attributes = attributes.into_iter();
             let attributes =
                 attributes.map(|(name, value)| (name.as_ref().to_ascii_lowercase(), value.as_ref().to_owned()));
-            return envelope(attributes.collect(), serde_json::from_slice(body).map_err(broken)?);
+            return build_envelope(attributes.collect(), serde_json::from_slice(body).map_err(invalid_body)?);
         }
-        // Read as a map at once, serde would quote what it found instead.
-        let Value::Object(mut document) = serde_json::from_slice(body).map_err(broken)? else {
-            return Err(broken(serde_json::Error::custom("it is no object")));
+        // Deserializing directly into a map would quote the body in the error, which could leak sensitive data.
+        let Value::Object(mut document) = serde_json::from_slice(body).map_err(invalid_body)? else {
+            return Err(invalid_body(serde_json::Error::custom("it is no object")));
         };
         let payload = document.remove("data").unwrap_or(Value::Null);
-        let text = |value| match value {
+        let into_string = |value| match value {
             Value::String(text) => text,
             other => other.to_string(),
         };
-        envelope(document.into_iter().map(|(name, value)| (name, text(value))).collect(), payload)
+        build_envelope(document.into_iter().map(|(name, value)| (name, into_string(value))).collect(), payload)
     }
 }
 
-fn envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> Result<Envelope, CloudEventError> {
+fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> Result<Envelope, CloudEventError> {
     let mut take = |name| attributes.remove(name).ok_or(CloudEventError::Attribute { name, problem: "missing" });
-    let wrong = |name, problem| CloudEventError::Attribute { name, problem };
-    let event_id = take("id")?.parse().map_err(|_| wrong("id", "not a UUID"))?;
+    let invalid = |name, problem| CloudEventError::Attribute { name, problem };
+    let event_id = take("id")?.parse().map_err(|_| invalid("id", "not a UUID"))?;
     let event_type = take("type")?;
     let aggregate_id = take("subject")?;
     let aggregate_type = take("aggregatetype")?;
-    let aggregate_sequence = take("sequence")?.parse().map_err(|_| wrong("sequence", "not a whole number"))?;
-    let schema_version = take("schemaversion")?.parse().map_err(|_| wrong("schemaversion", "not a version"))?;
-    let occurred_at = DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| wrong("time", "not a time"))?;
-    let others = attributes.remove("headers").unwrap_or_else(|| json!({}).to_string());
+    let aggregate_sequence = take("sequence")?.parse().map_err(|_| invalid("sequence", "not a whole number"))?;
+    let schema_version = take("schemaversion")?.parse().map_err(|_| invalid("schemaversion", "not a version"))?;
+    let occurred_at = DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| invalid("time", "not a time"))?;
+    let extra_headers = attributes.remove("headers").unwrap_or_else(|| json!({}).to_string());
     let mut headers: BTreeMap<String, String> =
-        serde_json::from_str(&others).map_err(|_| wrong("headers", "not a JSON object of texts"))?;
-    headers.extend(attributes.into_iter().filter(|(name, _)| !OWN.contains(&&**name)));
+        serde_json::from_str(&extra_headers).map_err(|_| invalid("headers", "not a JSON object of texts"))?;
+    headers.extend(attributes.into_iter().filter(|(name, _)| !RESERVED_ATTRIBUTES.contains(&&**name)));
     let context = EventContext {
         event_id,
         aggregate_type,
@@ -255,11 +249,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_is_what_is_decoded_in_both_modes() {
+    fn round_trips_in_binary_and_structured_mode() {
         for payload in [json!({ "a": [1, 0.1, "ä"] }), Value::Null, json!("text")] {
             let event = event(payload);
-            for form in [CloudEvents::default(), CloudEvents::default().source("/shop").structured()] {
-                let message = form.encode(&event);
+            for codec in [CloudEvents::default(), CloudEvents::default().source("/shop").structured()] {
+                let message = codec.encode(&event);
                 assert!(!message.body.is_empty(), "an empty body would delete a key in some brokers");
                 let decoded = CloudEvents::decode(message.attributes, &message.content_type, &message.body);
                 assert!(decoded.as_ref().is_ok_and(|decoded| *decoded == event), "{decoded:?}");
@@ -268,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn attributes_have_the_names_that_others_know() {
+    fn uses_standard_attribute_names() {
         let message = CloudEvents::default().encode(&event(Value::Null));
         let find = |name| message.attributes.iter().find(|(found, _)| found == name).map(|(_, value)| &**value);
         assert_eq!(find("specversion"), Some("1.0"));
@@ -276,18 +270,21 @@ mod tests {
         assert_eq!(find("type"), Some("order.placed"));
         assert_eq!(find("time"), Some("2026-01-02T03:04:05.000001Z"));
         assert!(find("traceparent").is_some_and(|trace| trace.starts_with("00-")));
-        assert!(find("headers").is_some_and(|others| others.contains("outbox-replay")));
+        assert!(find("headers").is_some_and(|extra_headers| extra_headers.contains("outbox-replay")));
     }
 
     #[test]
-    fn a_message_of_somebody_else_says_what_is_missing() {
+    fn reports_invalid_attributes_and_body() {
         let mut message = CloudEvents::default().encode(&event(Value::Null));
         message.attributes.retain(|(name, _)| name != "sequence");
-        let decoded = CloudEvents::decode(message.attributes.clone(), JSON, b"null");
+        let decoded = CloudEvents::decode(message.attributes.clone(), JSON_CONTENT_TYPE, b"null");
         assert!(matches!(decoded, Err(CloudEventError::Attribute { name: "sequence", problem: "missing" })));
         message.attributes.push(("sequence".into(), "first".into()));
-        let decoded = CloudEvents::decode(message.attributes.clone(), JSON, b"null");
+        let decoded = CloudEvents::decode(message.attributes.clone(), JSON_CONTENT_TYPE, b"null");
         assert!(matches!(decoded, Err(CloudEventError::Attribute { name: "sequence", .. })));
-        assert!(matches!(CloudEvents::decode(message.attributes, JSON, b""), Err(CloudEventError::Body { .. })));
+        assert!(matches!(
+            CloudEvents::decode(message.attributes, JSON_CONTENT_TYPE, b""),
+            Err(CloudEventError::Body { .. })
+        ));
     }
 }

@@ -1,4 +1,4 @@
-//! What tools know about the events linked into a program.
+//! The registry of event types linked into the program.
 
 use std::fmt;
 
@@ -8,9 +8,11 @@ use schemars::{
     generate::{Contract, SchemaSettings},
 };
 
-use super::{DecodeError, RawEvent, Redaction};
+use super::{envelope::RawEvent, error::DecodeError};
 
-/// One event type linked into this program. Consumers never depend on this list: it serves tools only.
+/// Metadata about an event type, registered by `#[derive(DomainEvent)]`.
+///
+/// The registry is used for redaction, repairs and schema locking. Consumers dispatch events without it.
 ///
 /// ```
 /// use outbox_runtime::{EventDescriptor, prelude::*};
@@ -21,29 +23,29 @@ use super::{DecodeError, RawEvent, Redaction};
 ///     pieces: u32,
 /// }
 /// let found = EventDescriptor::all().find(|event| event.event_type == "stock.counted");
-/// assert!(found.is_some_and(|event| event.newest == 1 && !event.retired));
+/// assert!(found.is_some_and(|event| event.latest_version == 1 && !event.retired));
 /// ```
 pub struct EventDescriptor {
-    /// The wire name.
+    /// The event type, such as `order.placed`.
     pub event_type: &'static str,
-    /// Wire names that it had before.
+    /// Former names of the event type.
     pub formerly: &'static [&'static str],
-    /// The oldest version that the program still knows as a struct.
-    pub oldest: u16,
-    /// The newest version.
-    pub newest: u16,
-    /// Path of the Rust type, for messages.
+    /// The oldest schema version for which this declaration provides a struct.
+    pub oldest_version: u16,
+    /// The schema version of the declared struct.
+    pub latest_version: u16,
+    /// The path of the Rust type, for diagnostics.
     pub rust_path: &'static str,
-    /// May be read but no longer emitted.
+    /// Whether the event is retired: it can be decoded but not emitted.
     pub retired: bool,
-    /// What is hidden from people in each version, the oldest first; empty if no field is. See [`redaction`](Self::redaction).
+    /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     #[doc(hidden)]
-    pub redacted: &'static [Redaction],
-    // Each pointer makes the compiler write code for all versions, which only the lock of schemas needs.
+    pub redactions: &'static [Redaction],
+    // These function pointers force code generation for every version, which only the schema lock needs.
     #[cfg(feature = "testing")]
     #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
-    /// Reads an event of this type and drops what it read.
+    /// Decodes an event and discards the result.
     #[cfg(feature = "testing")]
     #[doc(hidden)]
     pub check: fn(&RawEvent) -> Result<(), DecodeError>,
@@ -51,57 +53,37 @@ pub struct EventDescriptor {
 
 inventory::collect!(EventDescriptor);
 
-/// One set of events linked into this program.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct EventSetDescriptor {
-    /// Reads an event and drops what it read.
-    pub check: fn(&RawEvent) -> Result<(), DecodeError>,
-}
-
-inventory::collect!(EventSetDescriptor);
-
-/// Whether some set of this program reads the event: in its version's shape, and through all conversions.
-pub(crate) fn check(event: &RawEvent) -> Result<(), DecodeError> {
-    let mut refused = Err(DecodeError::UnknownType { ty: event.ty.clone() });
-    for set in inventory::iter::<EventSetDescriptor> {
-        match (set.check)(event) {
-            Err(DecodeError::UnknownType { .. }) => {}
-            Ok(()) => return Ok(()),
-            Err(error) => refused = Err(error),
-        }
-    }
-    refused
-}
-
 impl EventDescriptor {
-    /// Whether what is stored under this name is read as this type.
-    pub fn reads(&self, event_type: &str) -> bool {
+    /// Returns whether `event_type` is the current or a former name of this event type.
+    pub fn matches_type(&self, event_type: &str) -> bool {
         self.event_type == event_type || self.formerly.contains(&event_type)
     }
 
-    /// The one that reads what is stored under this name: of several structs of one type the newest.
+    /// Finds a descriptor by its current or former type name. If several match, returns the one with the highest
+    /// version.
     pub fn find(event_type: &str) -> Option<&'static Self> {
-        Self::all().filter(|known| known.reads(event_type)).max_by_key(|known| known.newest)
+        Self::all()
+            .filter(|descriptor| descriptor.matches_type(event_type))
+            .max_by_key(|descriptor| descriptor.latest_version)
     }
 
-    /// What is hidden from people in payloads of this version; `None` if no struct knows it. [`redacted`](crate::redacted) also
-    /// hides there what the newest version hides.
+    /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.
+    ///
+    /// [`redacted`](crate::redacted) additionally applies the rule of the latest version.
     pub fn redaction(&self, version: u16) -> Option<Redaction> {
-        let nth = version.checked_sub(self.oldest).filter(|_| version <= self.newest)?;
-        Some(self.redacted.get(usize::from(nth)).copied().unwrap_or(Redaction::NOTHING))
+        let index = version.checked_sub(self.oldest_version).filter(|_| version <= self.latest_version)?;
+        Some(self.redactions.get(usize::from(index)).copied().unwrap_or(Redaction::NONE))
     }
 
-    /// Every event type linked into this program, in no order.
+    /// Returns all registered descriptors in unspecified order.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         inventory::iter::<Self>.into_iter()
     }
 
-    /// The version and JSON Schema (of what is *written*, the serialize contract) of each known version, oldest first.
-    /// With the feature `testing`.
+    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires the `testing` feature.
     #[cfg(feature = "testing")]
     pub fn schemas(&self) -> impl Iterator<Item = (u16, Schema)> {
-        (self.oldest..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))
+        (self.oldest_version..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))
     }
 }
 
@@ -109,15 +91,66 @@ impl fmt::Debug for EventDescriptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EventDescriptor")
             .field("event_type", &self.event_type)
-            .field("versions", &(self.oldest..=self.newest))
+            .field("versions", &(self.oldest_version..=self.latest_version))
             .field("rust_path", &self.rust_path)
             .finish_non_exhaustive()
     }
 }
 
+/// The fields to redact in one version of a payload, identified by their JSON names.
+///
+/// ```
+/// use outbox_runtime::{EventDescriptor, Redaction, prelude::*};
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "guest.arrived", version = 1, redact(passport))]
+/// struct GuestArrived {
+///     #[serde(rename = "passportNumber")]
+///     passport: String,
+/// }
+/// let found = EventDescriptor::find("guest.arrived").and_then(|event| event.redaction(1));
+/// assert_eq!(found, Some(Redaction::Fields(&["passportNumber"])));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Redaction {
+    /// Redacts the listed fields.
+    Fields(&'static [&'static str]),
+    /// Redacts all fields except those listed. Used when the names to redact are unknown, as with a flattened field.
+    AllExcept(&'static [&'static str]),
+}
+
+impl Redaction {
+    pub(super) const NONE: Self = Self::Fields(&[]);
+}
+
+/// The registry entry of an event set.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct EventSetDescriptor {
+    /// Decodes an event and discards the result.
+    pub check: fn(&RawEvent) -> Result<(), DecodeError>,
+}
+
+inventory::collect!(EventSetDescriptor);
+
+/// Checks that at least one registered event set can decode and upcast `event`.
+pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
+    let mut result = Err(DecodeError::UnknownType { event_type: event.event_type.clone() });
+    for set in inventory::iter::<EventSetDescriptor> {
+        match (set.check)(event) {
+            Err(DecodeError::UnknownType { .. }) => {}
+            Ok(()) => return Ok(()),
+            Err(error) => result = Err(error),
+        }
+    }
+    result
+}
+
+/// Generates the JSON Schema of `T` with subschemas inlined.
+///
+/// The serialize contract reflects `skip_serializing_if`; the deserialize contract reflects `default`.
 #[cfg(feature = "testing")]
-/// The schema of what is written or of what is read, with every type in its place. The first shows `skip_serializing_if`,
-/// which changes the wire; the second `default`.
 pub fn schema_of<T: JsonSchema>(contract: Contract) -> Schema {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.contract = contract;

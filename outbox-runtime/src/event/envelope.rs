@@ -1,4 +1,4 @@
-//! The envelope: a payload with everything that must travel beside it.
+//! Undecoded events and their metadata.
 
 use std::collections::BTreeMap;
 
@@ -6,66 +6,76 @@ use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::redacted;
+/// The event type of the marker that is published in place of a skipped event.
+///
+/// The marker has the skipped event's ID and sequence number. Its payload contains the original event type, the schema
+/// version and the reason. Consumers advance their position without calling a handler.
+pub const SKIPPED_EVENT: &str = "outbox.skipped";
 
-/// Text headers that travel with an event, such as `traceparent`.
+/// The event type that a source assigns to a message it cannot decode.
+///
+/// Consumers quarantine these events. The payload describes the message and its location in the broker.
+pub const UNREADABLE_EVENT: &str = "outbox.unreadable";
+
+/// The maximum length of an aggregate type, in characters.
+pub const MAX_AGGREGATE_TYPE: usize = 64;
+/// The maximum length of an event type, in characters.
+pub const MAX_EVENT_TYPE: usize = 128;
+/// The maximum length of an aggregate ID (the encoded primary key), in characters.
+pub const MAX_AGGREGATE_ID: usize = 255;
+
+/// The header that carries the replay ID on replayed events.
+pub const REPLAY_HEADER: &str = "outbox-replay";
+
+/// String headers attached to an event, such as `traceparent`.
 pub type Headers = BTreeMap<String, String>;
 
-/// Who and when, beside the payload: given to upcasters, and part of every [`RawEvent`].
-///
-/// ```
-/// let context = outbox_runtime::EventContext::default();
-/// assert_eq!(context.aggregate_sequence, 0);
-/// ```
+/// The metadata of an event. Part of every [`Envelope`] and [`RawEvent`], and passed to upcasters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EventContext {
-    /// Fixed at `emit`, the same for every delivery of this event.
+    /// The event ID. It is assigned by `emit` and is the same for every delivery.
     pub event_id: Uuid,
-    /// The aggregate's `name`.
+    /// The aggregate type, as set by `#[aggregate(name = "…")]`.
     pub aggregate_type: String,
     /// The encoded primary key of the aggregate's row.
     pub aggregate_id: String,
-    /// Position among the events of this aggregate, counted from 1 without holes.
+    /// The event's sequence number within its aggregate. Sequences start at 1 and have no gaps.
     pub aggregate_sequence: i64,
-    /// The emitting program's clock at `emit`, in whole microseconds.
+    /// The time the event was emitted, by the producer's clock, with microsecond precision.
     pub occurred_at: DateTime<Utc>,
-    /// Text headers stored with the event.
+    /// The headers stored with the event.
     #[serde(default)]
     pub headers: Headers,
 }
 
-/// An event as stored: type, version and JSON payload, not decoded yet. `Debug` shows the payload as
-/// [`redacted`](crate::redacted) does.
+/// A stored event whose payload has not been decoded.
 ///
-/// ```
-/// let raw = outbox_runtime::RawEvent::new("order.paid", 1, serde_json::json!({"payment": 7}));
-/// assert_eq!(raw.version, 1);
-/// ```
-#[derive(Clone, derive_more::Debug, PartialEq)]
+/// The `Debug` output masks the payload with [`redacted`](crate::redacted).
+#[derive(Clone, PartialEq)]
 #[non_exhaustive]
 pub struct RawEvent {
-    /// The wire name.
-    pub ty: String,
-    /// The schema version that the payload was written in.
+    /// The event type, such as `order.placed`.
+    pub event_type: String,
+    /// The schema version of the payload.
     pub version: u16,
-    /// The payload as stored.
-    #[debug("{}", redacted(ty, *version, payload))]
+    /// The JSON payload.
     pub payload: serde_json::Value,
-    /// Who and when.
+    /// The event's metadata.
     pub context: EventContext,
 }
 
 impl RawEvent {
-    /// An event with an empty context, as tests of upcasters and event sets need it.
-    pub fn new(ty: impl Into<String>, version: u16, payload: serde_json::Value) -> Self {
-        Self { ty: ty.into(), version, payload, context: EventContext::default() }
+    /// Creates an event with a default context. Useful for testing upcasters and event sets.
+    pub fn new(event_type: impl Into<String>, version: u16, payload: serde_json::Value) -> Self {
+        Self { event_type: event_type.into(), version, payload, context: EventContext::default() }
     }
 }
 
-/// What a publisher sends and a consumer receives. `Debug` shows the payload as [`redacted`](crate::redacted) does.
+/// An event as sent by a publisher and received by a consumer.
 ///
-/// A duplicate carries the same `event_id` and `aggregate_sequence` as the first copy.
+/// Duplicates have the same `event_id` and `aggregate_sequence` as the original. The `Debug` output masks the payload
+/// with [`redacted`](crate::redacted).
 ///
 /// ```
 /// use outbox_runtime::Envelope;
@@ -80,39 +90,25 @@ impl RawEvent {
 /// assert_eq!(envelope.context.aggregate_id, "42");
 /// # Ok::<(), serde_json::Error>(())
 /// ```
-#[derive(Clone, derive_more::Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Envelope {
-    /// Who and when.
+    /// The event's metadata.
     #[serde(flatten)]
     pub context: EventContext,
-    /// The wire name of the event.
+    /// The event type, such as `order.placed`.
     pub event_type: String,
     /// The schema version of the payload.
     pub schema_version: u16,
-    /// The payload as stored.
-    #[debug("{}", redacted(event_type, *schema_version, payload))]
+    /// The JSON payload.
     pub payload: serde_json::Value,
 }
 
-/// The header that an event bears in a replay: the replay's id.
-pub const REPLAY_HEADER: &str = "outbox-replay";
-
 impl Envelope {
-    /// By what a broker should know duplicates: the event's id, and in a replay the replay's id beside it, so that the
-    /// broker does not take the event for the one that it had before.
+    /// Returns the ID to use for broker-side deduplication.
     ///
-    /// ```
-    /// # let json = serde_json::json!({
-    /// #     "event_id": "0193d7f0-0000-7000-8000-000000000000",
-    /// #     "aggregate_type": "order", "aggregate_id": "42", "aggregate_sequence": 1,
-    /// #     "occurred_at": "2026-01-01T00:00:00Z",
-    /// #     "event_type": "order.paid", "schema_version": 1, "payload": {"payment": 7},
-    /// # });
-    /// let event: outbox_runtime::Envelope = serde_json::from_value(json)?;
-    /// assert_eq!(event.deduplication_id(), "0193d7f0-0000-7000-8000-000000000000");
-    /// # Ok::<(), serde_json::Error>(())
-    /// ```
+    /// This is the event ID, or `<event ID>:<replay ID>` for a replayed event, so that the broker does not discard the
+    /// replay as a duplicate of the original.
     pub fn deduplication_id(&self) -> String {
         let id = self.context.event_id;
         match self.context.headers.get(REPLAY_HEADER) {
@@ -121,8 +117,8 @@ impl Envelope {
         }
     }
 
-    /// The marker that is published in this event's place: same id, sequence and aggregate.
-    pub(crate) fn skipped(&self, reason: &str) -> serde_json::Value {
+    /// Returns the payload of the [`SKIPPED_EVENT`] marker that replaces this event.
+    pub(crate) fn skip_marker_payload(&self, reason: &str) -> serde_json::Value {
         serde_json::json!({
             "event_type": self.event_type,
             "schema_version": self.schema_version,
@@ -130,14 +126,19 @@ impl Envelope {
         })
     }
 
-    /// The event without its delivery: what decoding works on.
+    /// Converts the envelope into a [`RawEvent`] for decoding.
     pub fn into_raw(self) -> RawEvent {
-        RawEvent { ty: self.event_type, version: self.schema_version, payload: self.payload, context: self.context }
+        RawEvent {
+            event_type: self.event_type,
+            version: self.schema_version,
+            payload: self.payload,
+            context: self.context,
+        }
     }
 }
 
 impl From<RawEvent> for Envelope {
     fn from(raw: RawEvent) -> Self {
-        Self { context: raw.context, event_type: raw.ty, schema_version: raw.version, payload: raw.payload }
+        Self { context: raw.context, event_type: raw.event_type, schema_version: raw.version, payload: raw.payload }
     }
 }

@@ -1,13 +1,16 @@
-//! The traits that an event's payload implements, mostly by derive.
+//! Traits for event payloads and event sets.
 
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use super::{BoxError, DecodeError, EventContext, RawEvent};
+use super::{
+    envelope::{EventContext, RawEvent},
+    error::{BoxError, DecodeError},
+};
 
-/// One exact version of one payload.
+/// A specific schema version of an event payload.
 ///
-/// Derived together with [`DomainEvent`]; also implemented by the generated older versions of a payload.
+/// `#[derive(DomainEvent)]` implements this trait for the struct and for each older version that it generates.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -23,25 +26,26 @@ use super::{BoxError, DecodeError, EventContext, RawEvent};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event payload",
     label = "not an event payload",
-    note = "add `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]` and `#[event(type = \"…\", version = 1)]` to `{Self}`"
+    note = "add `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]` and \
+            `#[event(type = \"…\", version = 1)]` to `{Self}`"
 )]
 pub trait Payload: Sized {
-    /// The wire name, for example `order.placed`. One that is given up goes into [`FORMERLY`](Self::FORMERLY).
+    /// The event type, such as `order.placed`. When renaming it, add the old name to [`FORMERLY`](Self::FORMERLY).
     const TYPE: &'static str;
-    /// The schema version, counted from 1.
+    /// The schema version, starting at 1.
     const VERSION: u16;
-    /// Wire names that it had before [`TYPE`](Self::TYPE); what is stored under them is still read.
+    /// Former values of [`TYPE`](Self::TYPE). Events stored under these names can still be decoded.
     const FORMERLY: &'static [&'static str] = &[];
 
-    /// Reads a stored event as this version. The event is borrowed, so a failure loses nothing.
+    /// Decodes a stored event, upcasting it if it has an older version.
     ///
     /// # Errors
-    /// [`DecodeError::NewerVersion`] if the event was written by a newer program, and the other variants
-    /// if it cannot be read as this type.
+    /// Returns [`DecodeError::NewerVersion`] if the event's version exceeds [`VERSION`](Self::VERSION), or another
+    /// [`DecodeError`] if its type or payload does not match or an upcaster fails.
     fn load(raw: &RawEvent) -> Result<Self, DecodeError>;
 }
 
-/// A large event may stand in a box, as in a variant of an [`EventSet`].
+/// Allows large events to be boxed in the variants of an [`EventSet`].
 ///
 /// ```
 /// use outbox_runtime::{RawEvent, prelude::*};
@@ -70,10 +74,10 @@ impl<P: Payload> Payload for Box<P> {
     }
 }
 
-/// A payload that can be made of an older one. Implemented by the changelog (`#[changed(…)]`), or by hand.
+/// Conversion from the previous version of a payload.
 ///
-/// By hand it needs no changelog of fields: the older struct is an event of its own, `retired`, of the same type and of the
-/// version before, and the newer one names it.
+/// `#[changed(…)]` normally generates the implementation. To write it manually, declare the previous version as a
+/// `retired` event of the same type and reference it with `from`:
 ///
 /// ```
 /// use outbox_runtime::{BoxError, EventContext, RawEvent, UpcastFrom, prelude::*};
@@ -107,34 +111,28 @@ impl<P: Payload> Payload for Box<P> {
     note = "name a function in the `#[changed(…)]` line, `with = path`, or implement `UpcastFrom<{Old}>` for `{Self}`"
 )]
 pub trait UpcastFrom<Old>: Sized {
-    /// Makes the newer payload. The same old payload gives the same new one, always: it is read again and again.
+    /// Converts `old` to this version. Must be deterministic, because it runs every time the event is decoded.
     ///
     /// # Errors
-    /// Any: the event is quarantined with [`DecodeError::Upcast`].
+    /// Any error is wrapped in [`DecodeError::Upcast`] and causes the consumer to quarantine the event.
     fn upcast_from(old: Old, context: &EventContext) -> Result<Self, BoxError>;
 }
 
-/// A payload that may be emitted. Not implemented for events marked `retired` nor for older versions.
+/// A payload that can be emitted.
 ///
-/// ```
-/// use outbox_runtime::prelude::*;
-///
-/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-/// #[event(type = "invoice.sent", version = 1)]
-/// struct InvoiceSent {
-///     total_cents: i64,
-/// }
-/// fn may_be_emitted<E: outbox_runtime::DomainEvent>() {}
-/// may_be_emitted::<InvoiceSent>();
-/// ```
+/// Implement it with [`#[derive(DomainEvent)]`](macro@crate::DomainEvent). Retired events and generated older versions
+/// implement [`Payload`] but not this trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be emitted",
     label = "not an event that may still be emitted",
-    note = "derive it: `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]`; an event marked `retired` can be read but not emitted"
+    note = "derive it: `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]`; \
+            an event marked `retired` can be read but not emitted"
 )]
 pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static {}
 
-/// An event that the aggregate root `Root` may emit. Implemented by `#[aggregate(events(…))]`.
+/// An event that the aggregate root `Root` can emit.
+///
+/// Implemented for each event in `#[aggregate(events(…))]`. Emitting any other event is a compile error:
 ///
 /// ```compile_fail
 /// use outbox_runtime::prelude::*;
@@ -153,9 +151,9 @@ pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static 
 )]
 pub trait EventOf<Root>: DomainEvent {}
 
-/// A closed set of events: what one aggregate emits, or what one consumer reads.
+/// A closed set of events, such as those that an aggregate emits or a consumer handles.
 ///
-/// `#[aggregate]` generates one per root; derive it on an enum of one's own otherwise.
+/// `#[aggregate]` generates one set per root. Derive this trait on an enum to define your own.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -180,9 +178,9 @@ pub trait EventOf<Root>: DomainEvent {}
     note = "use the `…Event` enum that `#[aggregate]` generates, or `#[derive(EventSet)]` on an enum of your own"
 )]
 pub trait EventSet: Sized {
-    /// Reads one stored event. One event may stand for none, one or several of this set.
+    /// Decodes a stored event. An event declared with `split` can yield zero or more values.
     ///
     /// # Errors
-    /// [`DecodeError::UnknownType`] if the set has no such event; otherwise as [`Payload::load`].
+    /// Returns [`DecodeError::UnknownType`] if the event is not in this set. Otherwise fails like [`Payload::load`].
     fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError>;
 }

@@ -1,44 +1,21 @@
-//! What people may see of a payload: in `Debug`, errors, logs and on the command line.
+//! Masking of sensitive payload fields in `Debug` output, errors, logs and the CLI.
+
+use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::{EventDescriptor, SKIPPED_EVENT, UNREADABLE_EVENT};
+use super::{
+    descriptor::{EventDescriptor, Redaction},
+    envelope::{Envelope, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT},
+};
 
-/// What stands in the place of a value that is hidden.
-pub(crate) const HIDDEN: &str = "[redacted]";
+/// The placeholder that replaces a redacted value.
+pub(crate) const REDACTED: &str = "[redacted]";
 
-/// What is hidden in one version of a payload, by the names that its fields have in JSON.
+/// Returns a copy of `payload` in which each field listed in `#[event(redact(…))]` is replaced by `"[redacted]"`.
 ///
-/// ```
-/// use outbox_runtime::{EventDescriptor, Redaction, prelude::*};
-///
-/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-/// #[event(type = "guest.arrived", version = 1, redact(passport))]
-/// struct GuestArrived {
-///     #[serde(rename = "passportNumber")]
-///     passport: String,
-/// }
-/// let found = EventDescriptor::find("guest.arrived").and_then(|event| event.redaction(1));
-/// assert_eq!(found, Some(Redaction::Fields(&["passportNumber"])));
-/// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Redaction {
-    /// These fields.
-    Fields(&'static [&'static str]),
-    /// All fields but these: one that is flattened is hidden, and which names are in it only its type knows.
-    AllBut(&'static [&'static str]),
-}
-
-impl Redaction {
-    /// Of an event that names no field.
-    pub(super) const NOTHING: Self = Self::Fields(&[]);
-}
-
-/// The payload as people may see it: the value of each field in `#[event(redact(…))]` is `"[redacted]"`.
-///
-/// A field that is redacted in the newest version is hidden in older ones too, where it has the same name. Of a type or a version
-/// that is not linked into this program nobody knows what is secret: the names of the fields remain, and all values are hidden.
+/// Fields redacted in the latest version are also redacted in older versions that use the same name. If the event type
+/// or version is not linked into this program, all values are redacted and only the field names remain.
 ///
 /// ```
 /// use outbox_runtime::{prelude::*, redacted};
@@ -55,106 +32,133 @@ impl Redaction {
 /// assert_eq!(redacted("card.charged", 2, &payload), json!({ "card": "[redacted]", "cents": "[redacted]" }));
 /// ```
 pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
-    Secrets::of(event_type, version).hide(payload)
+    Redactor::new(event_type, version).redact(payload)
 }
 
-/// The field that was copied from where it is hidden: its value is the mark, and it is one that is redacted. Of another field the same
-/// text may be meant.
-pub(crate) fn copied(event_type: &str, version: u16, payload: &Value) -> Option<String> {
-    let secrets = Secrets::of(event_type, version);
-    if payload == HIDDEN {
-        return secrets.place(".").map(|_| HIDDEN.to_owned());
+// These impls are here because redaction depends on the event registry, which depends on `RawEvent`.
+impl fmt::Debug for RawEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { event_type, version, payload, context } = self;
+        f.debug_struct("RawEvent")
+            .field("event_type", event_type)
+            .field("version", version)
+            .field("payload", &format_args!("{}", redacted(event_type, *version, payload)))
+            .field("context", context)
+            .finish()
+    }
+}
+
+impl fmt::Debug for Envelope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { context, event_type, schema_version, payload } = self;
+        f.debug_struct("Envelope")
+            .field("context", context)
+            .field("event_type", event_type)
+            .field("schema_version", schema_version)
+            .field("payload", &format_args!("{}", redacted(event_type, *schema_version, payload)))
+            .finish()
+    }
+}
+
+/// Returns the name of a redacted field whose value is the placeholder, which indicates that the payload was copied
+/// from redacted output. Other fields may legitimately contain the same text.
+pub(crate) fn find_redaction_placeholder(event_type: &str, version: u16, payload: &Value) -> Option<String> {
+    let redactor = Redactor::new(event_type, version);
+    if payload == REDACTED {
+        return redactor.redact_path(".").map(|_| REDACTED.to_owned());
     }
     let mut fields = payload.as_object().into_iter().flatten();
-    let copied = fields.find(|(name, value)| **value == HIDDEN && (*name == HIDDEN || secrets.place(name).is_some()));
-    copied.map(|(name, _)| name.clone())
+    let found =
+        fields.find(|(name, value)| **value == REDACTED && (*name == REDACTED || redactor.redact_path(name).is_some()));
+    found.map(|(name, _)| name.clone())
 }
 
-/// What is hidden in the payloads of one type and version.
-pub(crate) enum Secrets {
-    /// By the version's own words, and by those of the newest.
+/// Redacts the payloads and error paths of one event type and version.
+pub(super) enum Redactor {
+    /// The rules of the requested version and of the latest version.
     Known(Vec<Redaction>),
-    /// No struct in this program says it.
+    /// The type or version is not registered, so every value is treated as sensitive.
     Unknown,
 }
 
-impl Secrets {
-    pub(crate) fn of(event_type: &str, version: u16) -> Self {
+impl Redactor {
+    pub(super) fn new(event_type: &str, version: u16) -> Self {
         match event_type {
             SKIPPED_EVENT => return Self::Known(Vec::new()),
-            // The body may be anybody's.
+            // The body comes from an unknown producer and may contain anything.
             UNREADABLE_EVENT => return Self::Known(vec![Redaction::Fields(&["body"])]),
             _ => {}
         }
-        let Some(newest) = EventDescriptor::find(event_type) else { return Self::Unknown };
-        // An older struct that was written by hand need not know under which names the type was stored.
-        let of_type = || EventDescriptor::all().filter(|event| event.event_type == newest.event_type);
-        let mut known: Vec<Redaction> = of_type().filter_map(|event| event.redaction(version)).collect();
-        if known.is_empty() {
+        let Some(latest) = EventDescriptor::find(event_type) else { return Self::Unknown };
+        // Match on the current name, because a handwritten older struct may not list the former names.
+        let descriptors = || EventDescriptor::all().filter(|event| event.event_type == latest.event_type);
+        let mut rules: Vec<Redaction> = descriptors().filter_map(|event| event.redaction(version)).collect();
+        if rules.is_empty() {
             return Self::Unknown;
         }
-        known.extend(of_type().filter_map(|event| event.redaction(newest.newest)));
-        known.retain(|redaction| *redaction != Redaction::NOTHING);
-        Self::Known(known)
+        rules.extend(descriptors().filter_map(|event| event.redaction(latest.latest_version)));
+        rules.retain(|redaction| *redaction != Redaction::NONE);
+        Self::Known(rules)
     }
 
-    fn hide(&self, payload: &Value) -> Value {
+    fn redact(&self, payload: &Value) -> Value {
         match (self, payload) {
-            (Self::Known(known), _) if known.is_empty() => payload.clone(),
+            (Self::Known(rules), _) if rules.is_empty() => payload.clone(),
             (Self::Unknown, Value::Object(fields)) => {
-                fields.keys().map(|name| (name.clone(), HIDDEN.into())).collect::<Map<_, _>>().into()
+                fields.keys().map(|name| (name.clone(), REDACTED.into())).collect::<Map<_, _>>().into()
             }
-            (Self::Known(known), Value::Object(fields)) => {
-                let mut shown = Map::new();
+            (Self::Known(rules), Value::Object(fields)) => {
+                let mut output = Map::new();
                 for (name, value) in fields {
-                    match fate(known, name) {
-                        Fate::Shown => shown.insert(name.clone(), value.clone()),
-                        Fate::Hidden => shown.insert(name.clone(), HIDDEN.into()),
-                        // A flattened map has its keys here, which are hidden like its values.
-                        Fate::Within => shown.insert(HIDDEN.into(), HIDDEN.into()),
+                    match field_action(rules, name) {
+                        FieldAction::Keep => output.insert(name.clone(), value.clone()),
+                        FieldAction::MaskValue => output.insert(name.clone(), REDACTED.into()),
+                        // The keys of a flattened map are data too.
+                        FieldAction::MaskKeyAndValue => output.insert(REDACTED.into(), REDACTED.into()),
                     };
                 }
-                shown.into()
+                output.into()
             }
-            _ => HIDDEN.into(),
+            _ => REDACTED.into(),
         }
     }
 
-    /// What may be said of a place in the payload, if something there is hidden: an error may quote the value, and the path may go on
-    /// with keys of a map.
-    pub(crate) fn place(&self, path: &str) -> Option<String> {
-        let is_in = |name: &&str| {
+    /// Returns the part of `path` that is safe to show, or `None` if no redaction applies to it.
+    ///
+    /// The rest of the path may contain map keys. On `Some`, callers must also drop messages that may quote the value.
+    pub(super) fn redact_path(&self, path: &str) -> Option<String> {
+        let contains_path = |name: &&str| {
             let rest = path.strip_prefix(*name);
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
         };
         match self {
-            Self::Known(known) if known.is_empty() => None,
-            // Serde reads a struct from a list too, which has no names.
+            Self::Known(rules) if rules.is_empty() => None,
+            // The path names no field: it is the root, or serde is deserializing the struct from an array.
             _ if path.starts_with(['.', '[']) => Some(".".to_owned()),
             Self::Unknown => path.split(['.', '[']).next().map(str::to_owned),
-            Self::Known(known) => known.iter().find_map(|redaction| match redaction {
-                Redaction::Fields(names) => names.iter().copied().find(is_in).map(str::to_owned),
-                Redaction::AllBut(names) => (!names.iter().any(is_in)).then(|| ".".to_owned()),
+            Self::Known(rules) => rules.iter().find_map(|redaction| match redaction {
+                Redaction::Fields(names) => names.iter().copied().find(contains_path).map(str::to_owned),
+                Redaction::AllExcept(names) => (!names.iter().any(contains_path)).then(|| ".".to_owned()),
             }),
         }
     }
 }
 
-enum Fate {
-    Shown,
-    Hidden,
-    /// It belongs to a field that is hidden, and so does its name.
-    Within,
+enum FieldAction {
+    Keep,
+    MaskValue,
+    /// The entry may belong to a redacted flattened field.
+    MaskKeyAndValue,
 }
 
-fn fate(known: &[Redaction], name: &str) -> Fate {
-    let is_named = |redaction: &Redaction| matches!(redaction, Redaction::Fields(names) if names.contains(&name));
-    let is_within = |redaction: &Redaction| matches!(redaction, Redaction::AllBut(names) if !names.contains(&name));
-    if known.iter().any(is_named) {
-        Fate::Hidden
-    } else if known.iter().any(is_within) {
-        Fate::Within
+fn field_action(rules: &[Redaction], name: &str) -> FieldAction {
+    let masks_value = |redaction: &Redaction| matches!(redaction, Redaction::Fields(names) if names.contains(&name));
+    let masks_key = |redaction: &Redaction| matches!(redaction, Redaction::AllExcept(names) if !names.contains(&name));
+    if rules.iter().any(masks_value) {
+        FieldAction::MaskValue
+    } else if rules.iter().any(masks_key) {
+        FieldAction::MaskKeyAndValue
     } else {
-        Fate::Shown
+        FieldAction::Keep
     }
 }

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::types::BufferedEvent;
 use crate::{
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
     store::outbox::{holds::OrderingKey, pending::PrefetchQuery},
 };
 
@@ -136,7 +136,7 @@ impl Buffer {
         let queue = self.queues.entry(key.clone()).or_default();
         let predecessor = queue.events.iter().rposition(|queued| queued.sequence() <= event.sequence());
         queue.events.insert(predecessor.map_or(0, |index| index + 1), event);
-        if is_broken(Breakage::OrderByTime) {
+        if is_mutated(Mutation::OrderByTime) {
             queue.events.make_contiguous().sort_by_key(|event| event.envelope.context.occurred_at);
         }
         queue.list(key, &mut self.ready);

@@ -146,7 +146,7 @@ impl Executor {
     async fn complete(&self, events: &[LeasedEvent]) -> Result<Vec<i16>, StoreError> {
         let options = Retention::completion_options(self.config.retention, self.config.audit_publications);
         let owned = completion::complete(&self.db, &self.relay_id, events, options).await?;
-        reach(FaultPoint::AfterMark).await?;
+        reach(FaultPoint::AfterCompletion).await?;
         signal::published(events.iter().map(|event| event.event_id));
         Ok(owned)
     }
@@ -170,7 +170,7 @@ impl Executor {
 
     pub(super) fn report_quarantine(&self, event: &Quarantined) {
         let Quarantined { event_id, event_type, attempts, error, .. } = event;
-        metrics::count_of(metrics::QUARANTINED, "event_type", event_type);
+        metrics::count_labeled(metrics::QUARANTINED, "event_type", event_type);
         tracing::error!(
             relay = %self.relay_id, %event_id, %event_type, attempts, %error,
             "event quarantined; its aggregate is blocked until it is repaired"
@@ -207,9 +207,12 @@ pub(super) async fn publish(publisher: &impl Publisher, batch: Batch, timeout: D
         Err(error) => (0, Err(PublishError::unavailable(error))),
     };
     drop(spans);
-    metrics::took(metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
+    metrics::record_duration(metrics::PUBLISH_SECONDS, batch.started_at.elapsed());
     for event in batch.events.iter().take(acknowledged) {
-        metrics::took(metrics::PUBLISH_LAG_SECONDS, metrics::since(event.envelope.context.occurred_at));
+        metrics::record_duration(
+            metrics::PUBLISH_LAG_SECONDS,
+            metrics::elapsed_since(event.envelope.context.occurred_at),
+        );
     }
     if acknowledged > 0
         && let Err(error) = reach(FaultPoint::AfterAcknowledgement).await

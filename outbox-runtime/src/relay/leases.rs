@@ -9,7 +9,7 @@ use super::{
     types::{LeaseRenewal, Operation},
 };
 use crate::{
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
     store::outbox::lanes::Lease,
 };
 
@@ -88,7 +88,7 @@ impl Leases {
     pub(super) fn may_publish(&self, lane: i16, now: Instant) -> bool {
         self.owned
             .get(&lane)
-            .is_some_and(|owned| !owned.is_draining && (now < owned.publish_until || is_broken(Breakage::NoFence)))
+            .is_some_and(|owned| !owned.is_draining && (now < owned.publish_until || is_mutated(Mutation::NoFence)))
     }
 
     pub(super) fn is_in_flight(&self) -> bool {
@@ -107,7 +107,7 @@ impl Leases {
     /// publish could put its outdated payload back among the events read under the new lease.
     pub(super) fn next_claim(&mut self, publishing: impl Iterator<Item = i16>, now: Instant) -> Option<Operation> {
         (self.phase == Phase::ClaimNext).then(|| {
-            let publishing = publishing.filter(|_| !is_broken(Breakage::ClaimWhilePublishing));
+            let publishing = publishing.filter(|_| !is_mutated(Mutation::ClaimWhilePublishing));
             let except = self.owned.keys().copied().chain(publishing).collect();
             self.start(Operation::Claim { limit: self.share.saturating_sub(self.len()), except }, now)
         })

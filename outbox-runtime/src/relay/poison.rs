@@ -19,7 +19,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PoisonPolicy {
-    /// Keeps the event until an operator retries, replaces or skips it through [`admin`](crate::admin).
+    /// Keeps the event until an operator retries, replaces or skips it through [`admin::repair`](crate::admin::repair).
     #[default]
     Quarantine,
     /// Retries indefinitely, with the backoff of the relay's [`RetryPolicy`].
@@ -51,7 +51,10 @@ impl PoisonPolicy {
             let requested = requested.map(|delay| delay.clamp(Duration::from_millis(1), MAX_RETRY_AFTER));
             HoldDecision::retry(attempt, requested.unwrap_or(delay))
         } else if self == Self::Skip && envelope.event_type != SKIPPED_EVENT {
-            HoldDecision { skip_marker: Some(envelope.skipped(reason)), ..HoldDecision::retry(0, Duration::ZERO) }
+            HoldDecision {
+                skip_marker: Some(envelope.skip_marker_payload(reason)),
+                ..HoldDecision::retry(0, Duration::ZERO)
+            }
         } else {
             // This includes a rejected marker, which would otherwise be skipped in an endless loop.
             HoldDecision { state: HoldState::Quarantined, attempts: attempt, retry_after: None, skip_marker: None }

@@ -20,7 +20,7 @@ use crate::{
     backoff::{Backoff, FailureBackoff},
     db::Dialect,
     event::EventContext,
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
     store::outbox::{
         holds::OrderingKey,
         pending::{LaneRange, PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
@@ -380,7 +380,7 @@ struct PollSchedule {
 
 impl PollSchedule {
     fn new(config: &RelayConfig, now: Instant) -> Self {
-        let [min, max] = if is_broken(Breakage::NoPolling) {
+        let [min, max] = if is_mutated(Mutation::NoPolling) {
             [Duration::from_hours(24); 2]
         } else {
             [config.poll_min, config.poll_max]

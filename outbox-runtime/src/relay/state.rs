@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     db::StoreError,
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
     store::outbox::{
         completion::LeasedEvent,
         holds::{DueHold, Head, HoldState, NewHold, OrderingKey, ReleaseProgress, WriteResult},
@@ -170,7 +170,7 @@ impl RelayState {
     /// The relay may have claimed the lane again and read the same events, which the old result must not affect. Reads
     /// are covered by their generation, which also changes when a lane is lost.
     fn discard_stale(&self, input: &mut Input) {
-        if is_broken(Breakage::AcceptStaleResults) {
+        if is_mutated(Mutation::AcceptStaleResults) {
             return;
         }
         match input {
@@ -328,7 +328,7 @@ impl RelayState {
 
     /// Returns whether the database reported the lease's lane as `owned`, and abandons the lane if it did not.
     fn check_ownership(&mut self, lease: Lease, owned: &[i16]) -> bool {
-        let is_owned = owned.contains(&lease.lane) || is_broken(Breakage::NoFence);
+        let is_owned = owned.contains(&lease.lane) || is_mutated(Mutation::NoFence);
         if !is_owned && self.is_current(lease) {
             tracing::warn!(relay = %self.id, lane = lease.lane, "lease lost to another relay");
             self.status.lost_lanes += 1;
@@ -421,7 +421,7 @@ impl RelayState {
     fn on_scanned(&mut self, scan: Scan, rows: Vec<Routed<PendingRow>>, now: Instant) {
         let checks = self.scanner.predecessor_checks(&scan, &rows);
         // Shutdown resets every lane, so none of the rows will be admitted.
-        if checks.is_empty() || self.is_stopping() || is_broken(Breakage::NoPredecessorCheck) {
+        if checks.is_empty() || self.is_stopping() || is_mutated(Mutation::NoPredecessorCheck) {
             self.admit_scan(&scan, rows, Vec::new(), now);
         } else {
             self.commands.push_back(Command::Database(Operation::CheckPredecessors(scan, rows, checks)));
@@ -610,7 +610,7 @@ impl RelayState {
                 Next::Publish(key, events) => {
                     let lease = self.leases.get(key.lane)?;
                     breaker.on_started(&key);
-                    if is_broken(Breakage::MarkBeforePublish) {
+                    if is_mutated(Mutation::CompleteBeforePublish) {
                         self.acknowledge(&key, lease, &events, now);
                     }
                     return Some(Batch { key, lease, route, events, started_at: now });

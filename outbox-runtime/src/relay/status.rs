@@ -55,17 +55,17 @@ impl RelayStatus {
     pub fn health(&self) -> Health {
         let error = self.last_error.as_deref();
         if !self.running {
-            Health::ended("the relay has stopped", if self.stopping { None } else { error })
+            Health::terminated("the relay has stopped", if self.stopping { None } else { error })
         } else if self.stopping {
-            Health::waiting("the relay is shutting down", None)
+            Health::not_ready("the relay is shutting down", None)
         } else if self.database_unavailable {
-            Health::waiting("the database is unavailable", error)
+            Health::not_ready("the database is unavailable", error)
         } else if self.failing {
-            Health::waiting("database operations are failing", error)
+            Health::not_ready("database operations are failing", error)
         } else if self.paused_routes > 0 && self.paused_routes == self.routes && self.in_memory > 0 {
-            Health::waiting("the broker is unavailable", error)
+            Health::not_ready("the broker is unavailable", error)
         } else {
-            Health::good()
+            Health::healthy()
         }
     }
 }

@@ -1,147 +1,133 @@
-//! Why a replay did not go to its end, and the events that are named on the way.
+//! Replay errors.
 
 use uuid::Uuid;
 
-use crate::{consumer::ConsumeError, db::StoreError, event::BoxError, transport::PublishError};
+use super::outcome::ReportedEvent;
+use crate::{
+    consumer::ConsumeError, db::StoreError, event::BoxError, store::outbox::replays::LogPosition,
+    transport::PublishError,
+};
 
-/// An event that does not parse, or that the publisher has rejected.
-///
-/// ```
-/// fn line(event: &outbox_runtime::replay::NamedEvent) -> String {
-///     format!("{event}: {}", event.problem)
-/// }
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NamedEvent {
-    /// The event.
-    pub event_id: Uuid,
-    /// Its aggregate's name.
-    pub aggregate_type: String,
-    /// Its aggregate's id.
-    pub aggregate_id: String,
-    /// Its place in its aggregate.
-    pub aggregate_sequence: i64,
-    /// Its wire name.
-    pub event_type: String,
-    /// The version of its payload.
-    pub schema_version: i32,
-    /// Where in the payload, for example `lines[2].price`, if the problem has a place.
-    pub path: Option<String>,
-    /// What is wrong.
-    pub problem: String,
-}
-
-impl std::fmt::Display for NamedEvent {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { event_id, event_type, schema_version, aggregate_type, aggregate_id, aggregate_sequence, .. } = self;
-        write!(
-            f,
-            "event {event_id} (`{event_type}` version {schema_version}, number {aggregate_sequence} of \
-             {aggregate_type} {aggregate_id})"
-        )?;
-        self.path.as_ref().map_or(Ok(()), |path| write!(f, " at `{path}`"))
-    }
-}
-
-/// Why a replay did not go to its end.
-///
-/// ```
-/// use outbox_runtime::{replay::ReplayError};
-///
-/// assert!(ReplayError::Done(uuid::Uuid::nil()).to_string().contains("begin a new one"));
-/// ```
+/// An error that prevented a replay from starting or completing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// No replay has this id.
+    /// No replay has this ID.
     #[error("there is no replay {0}: look for its id, or begin a new one")]
-    Unknown(Uuid),
-    /// It went to its end before.
+    NotFound(Uuid),
+    /// The replay has completed and cannot be resumed.
     #[error("replay {0} went to its end: begin a new one")]
-    Done(Uuid),
-    /// Another process runs it, or died less than its lease ago.
+    AlreadyCompleted(Uuid),
+    /// Another process is running the replay, or has crashed and its lease has not expired yet.
     #[error("replay {0} is running elsewhere: stop it there, or wait until its lease is over")]
-    Running(Uuid),
-    /// Another process has resumed it, since this one gave no sign of life in time.
+    AlreadyRunning(Uuid),
+    /// The lease expired, and another process resumed or replaced the replay.
     #[error("replay {0} was taken over by another process, which goes on with it")]
     TakenOver(Uuid),
-    /// The lease would end while an event is on its way.
+    /// The lease is so short that it could expire while an event is being published.
     #[error("the lease must be longer than twice the publish time-out")]
-    Lease,
-    /// Events of an aggregate have left the log: its beginning, or what was deleted while the replay stood still.
+    LeaseTooShort,
+    /// A selected event has been deleted from the log.
     #[error(
-        "history gap: of {aggregate_type} {aggregate_id} number {wanted} is wanted and the log goes on at {}: \
+        "history gap: of {aggregate_type} {aggregate_id} number {expected} is wanted and the log goes on at {}: \
          restore the events, or choose `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
     )]
     HistoryGap {
-        /// The aggregate's name.
+        /// The type of the aggregate.
         aggregate_type: String,
-        /// The aggregate's id.
+        /// The ID of the aggregate.
         aggregate_id: String,
-        /// The sequence that is missing.
-        wanted: i64,
-        /// The next that the log has, if any.
+        /// The missing sequence number.
+        expected: i64,
+        /// The sequence number found instead, if any.
         found: Option<i64>,
     },
-    /// An event does not parse as its type.
+    /// An event could not be decoded.
     #[error("{event} cannot be decoded: {}; repair the event's type, or choose `OnBadEvent::Continue`", event.problem)]
     Undecodable {
-        /// Which.
-        event: Box<NamedEvent>,
+        /// The undecodable event.
+        event: Box<ReportedEvent>,
     },
-    /// The publisher rejects an event.
+    /// The publisher rejected an event.
     #[error("{event} was rejected: mend the cause and resume, or choose `OnBadEvent::Continue`")]
     Rejected {
-        /// Which.
-        event: Box<NamedEvent>,
-        /// What the publisher said.
+        /// The rejected event.
+        event: Box<ReportedEvent>,
+        /// The publisher's error.
         #[source]
         source: PublishError,
     },
-    /// The consumer's handler fails on an event, or the consumer's database refuses it. Nothing of it was committed.
+    /// A handler failed, or the consumer's database rejected an event. The event's transaction was rolled back.
     #[error("{event} could not be applied: mend the cause and resume, or choose `OnBadEvent::Continue`")]
     Failed {
-        /// Which.
-        event: Box<NamedEvent>,
-        /// What the handler said.
+        /// The event that was not applied.
+        event: Box<ReportedEvent>,
+        /// The handler or database error.
         #[source]
         source: BoxError,
     },
-    /// It was begun for another target.
+    /// The replay to resume or replace was started with a different target.
     #[error("replay {replay_id} is a {stored}, not a {given}: resume it as that")]
-    OtherTarget {
-        /// The replay.
+    TargetMismatch {
+        /// The ID of the existing replay.
         replay_id: Uuid,
-        /// What it was begun as.
+        /// The target that the replay was started with.
         stored: String,
-        /// What it was to be resumed as.
+        /// The target of this run.
         given: String,
     },
-    /// A rebuild of part of a consumer's state would lose the rest. Nothing was changed.
+    /// The selection uses the named filter, so a rebuild would lose part of the consumer's state. Nothing was changed.
     #[error("a rebuild cannot leave out events by `{0}`: select all that the consumer takes")]
-    Partial(&'static str),
-    /// The consumer has applied events of aggregates that are not selected, and would lose them. Nothing was changed.
+    PartialRebuild(&'static str),
+    /// The selection omits an aggregate type whose state the rebuild would lose. Nothing was changed.
     #[error(
         "the consumer knows aggregates of the type `{aggregate_type}`, which is not selected: use `Selection::all()`"
     )]
     NotCovered {
-        /// The type.
+        /// The omitted aggregate type.
         aggregate_type: String,
     },
-    /// Another rebuild has the consumer.
-    #[error("rebuild {0} has the consumer: resume it, or take its place with `Replay::instead_of`")]
-    BeingRebuilt(Uuid),
-    /// The user's reset failed. Nothing was cleared.
+    /// Another rebuild of the consumer has not finished.
+    #[error("rebuild {0} has the consumer: resume it, or take its place with `Replay::replaces`")]
+    RebuildInProgress(Uuid),
+    /// The rebuild's `reset` function failed. The consumer's state is unchanged.
     #[error("the consumer's state could not be reset, so that nothing was cleared")]
     Reset(#[source] BoxError),
-    /// A setting of the consumer breaks a promise.
+    /// The consumer's configuration is invalid.
     #[error("the replay was not started: {0}")]
-    Setting(String),
-    /// The consumer's tables cannot be used.
+    InvalidConfig(String),
+    /// The consumer failed permanently, for example because its tables are missing.
     #[error("the consumer cannot go on")]
     Consumer(#[source] ConsumeError),
-    /// The database refused.
+    /// Reading the log or saving progress failed.
     #[error("the log could not be replayed")]
     Store(#[from] StoreError),
+}
+
+impl ReplayError {
+    pub(super) fn history_gap(missing: LogPosition, found: Option<i64>) -> Self {
+        let LogPosition { aggregate_type, aggregate_id, sequence: expected } = missing;
+        Self::HistoryGap { aggregate_type, aggregate_id, expected, found }
+    }
+}
+
+/// The reason that a run ends early.
+#[derive(Debug)]
+pub enum Interrupt {
+    /// A stop was requested.
+    Stopped,
+    /// The replay failed.
+    Error(ReplayError),
+}
+
+impl From<ReplayError> for Interrupt {
+    fn from(error: ReplayError) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<StoreError> for Interrupt {
+    fn from(error: StoreError) -> Self {
+        Self::Error(ReplayError::Store(error))
+    }
 }

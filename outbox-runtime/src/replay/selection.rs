@@ -1,4 +1,4 @@
-//! Which events a replay sends.
+//! Event filters for replays.
 
 use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
@@ -8,77 +8,61 @@ use crate::{
     store::outbox::replays::{self, ReplaySpec},
 };
 
-/// Which events of the log a replay sends: all, less what each condition leaves out.
+/// The events to replay. An event is selected if it matches every filter.
 ///
 /// ```
-/// use outbox_runtime::{replay::Selection};
+/// use outbox_runtime::replay::Selection;
 ///
-/// let _one = Selection::of("order").aggregate("42").sequences(3, 7);
-/// let _all_of_a_type = Selection::all().event_type("order.paid");
+/// let part_of_one_order = Selection::of("order").aggregate("42").sequences(3, 7);
+/// let payments = Selection::all().event_type("order.paid");
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection(pub(super) ReplaySpec);
 
 impl Selection {
-    /// Everything in the log.
+    /// Selects every event in the log.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// Aggregates of this `name`, as it stands in the log: events from before a renaming have the former one.
+    /// Selects the events of one aggregate type.
+    ///
+    /// Events recorded before the aggregate was renamed keep the former type and do not match the new one.
     pub fn of(aggregate_type: impl Into<String>) -> Self {
         Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }
 
-    /// Only the aggregate with this id.
+    /// Filters by aggregate ID.
     pub fn aggregate(mut self, id: impl Into<String>) -> Self {
         self.0.aggregate_id = Some(id.into());
         self
     }
 
-    /// Only these sequences of each aggregate, both ends included.
+    /// Keeps the events of each aggregate whose sequence number is in `first..=last`.
     pub fn sequences(mut self, first: i64, last: i64) -> Self {
         self.0.first_sequence = Some(first.max(1));
         self.0.last_sequence = Some(last);
         self
     }
 
-    /// Only events of this wire name. Consumers that keep order will miss the others.
+    /// Filters by event type. Consumers that enforce ordering see the omitted events as gaps.
     pub fn event_type(mut self, event_type: impl Into<String>) -> Self {
         self.0.event_type = Some(event_type.into());
         self
     }
 
-    /// Only what was recorded at `from` or later and before `until`, by the database's clock.
+    /// Keeps the events recorded in `from..until`, by the database clock.
     pub fn recorded(mut self, from: DateTime<Utc>, until: DateTime<Utc>) -> Self {
         self.0.recorded_from = Some(from);
         self.0.recorded_until = Some(until);
         self
     }
 
-    /// How many events of the log it selects at this moment. It counts them one by one.
+    /// Counts the selected events currently in the log. The count is exact, so it can be slow on a large log.
     ///
     /// # Errors
-    /// [`StoreError`] if the database cannot be asked.
-    ///
-    /// ```
-    /// use outbox_runtime::{StoreError, replay::Selection};
-    ///
-    /// async fn orders(db: &sea_orm::DatabaseConnection) -> Result<u64, StoreError> {
-    ///     Selection::of("order").count(db).await
-    /// }
-    /// ```
+    /// Returns [`StoreError`] if the query fails.
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, StoreError> {
         replays::count_events(db, &self.0).await
-    }
-
-    /// Some events of an aggregate are left out, so that a hole says nothing.
-    pub(super) fn has_holes(&self) -> bool {
-        self.0.event_type.is_some() || self.0.recorded_from.is_some() || self.0.recorded_until.is_some()
-    }
-
-    /// Whoever selects this misses nothing of the other. Judged by the type of the aggregates only.
-    pub(super) fn covers(&self, other: &Self) -> bool {
-        self.0.aggregate_type.is_none() || self.0.aggregate_type == other.0.aggregate_type
     }
 }

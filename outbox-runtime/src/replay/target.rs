@@ -1,107 +1,89 @@
-//! What a replay sends to.
+//! The interface between a replay and its destination.
 
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{ReplayError, Selection};
+use super::{error::Interrupt, selection::Selection};
 use crate::{
-    consumer::Strictness,
     event::{BoxError, DecodeError, Envelope},
-    transport::publish_with_timeout as in_time,
-    transport::{PublishError, Publisher},
+    transport::{PublishError, Publisher, publish_with_timeout},
 };
 
-/// What a replay can send to: a [`Publisher`], or a consumer by way of [`Redelivery`](super::Redelivery) or
-/// [`Rebuild`](super::Rebuild). Sealed.
+/// The destination of a replay: a [`Publisher`], a [`Redelivery`](super::Redelivery) or a [`Rebuild`](super::Rebuild).
 ///
-/// ```
-/// use outbox_runtime::{replay::Replay, replay::Target};
-///
-/// fn id_of<T: Target>(replay: &Replay<T>) -> uuid::Uuid {
-///     replay.id()
-/// }
-/// ```
+/// This trait is sealed. Implement [`Publisher`] to replay to another destination.
 pub trait Target: Receive {}
 
 impl<T: Receive> Target for T {}
 
-/// Which replay begins, or goes on.
+/// Describes the run that is starting.
 #[derive(Clone, Copy, Debug)]
-pub struct Beginning<'r> {
+pub struct RunInfo<'r> {
     pub(super) id: Uuid,
-    pub(super) selected: &'r Selection,
-    /// Some events have been sent by a run before.
-    pub(super) is_under_way: bool,
-    pub(super) instead_of: Option<Uuid>,
+    pub(super) selection: &'r Selection,
+    /// Whether an earlier run has sent events or finished the initial scan.
+    pub(super) has_progress: bool,
+    /// The unfinished rebuild that this one replaces.
+    pub(super) replaces: Option<Uuid>,
 }
 
-/// How an event is to be taken.
+/// The settings that a target needs to process an event.
 #[derive(Clone, Copy, Debug)]
-pub struct Manner {
+pub struct ReceiveOptions {
+    /// The ID of the replay.
     pub(super) id: Uuid,
-    pub(super) strict: Strictness,
-    pub(super) over_gaps: bool,
+    /// Whether a consumer returns decoding errors instead of parking the event.
+    pub(super) stop_on_undecodable: bool,
+    /// Whether a consumer returns handler errors instead of parking the event.
+    pub(super) stop_on_failure: bool,
+    pub(super) accept_gaps: bool,
     pub(super) publish_timeout: Duration,
 }
 
-/// What became of an event.
+/// The result of one attempt to deliver an event.
 #[derive(Debug)]
 pub enum Receipt {
-    /// Acknowledged or settled.
-    Taken,
-    /// Settled by being put aside, with this error.
-    PutAside(String),
-    /// To be tried again.
+    /// The publisher acknowledged the event, or the consumer processed it.
+    Accepted,
+    /// The consumer parked the event because of this error.
+    Parked(String),
+    /// The publisher is unavailable. Retried indefinitely.
     Unavailable,
-    /// To be tried again a limited number of times.
-    RejectedForNow(PublishError, Option<Duration>),
-    /// For good.
+    /// A temporary rejection, with the delay that the publisher requested. Retried a limited number of times.
+    RejectedRetryable(PublishError, Option<Duration>),
+    /// A permanent rejection.
     Rejected(PublishError),
-    /// The handler failed, and nothing was committed.
+    /// The consumer could not apply the event. Nothing was committed.
     Failed(BoxError),
-    /// The target cannot read it, and nothing was committed.
+    /// The consumer could not decode the event. Nothing was committed.
     Undecodable(DecodeError),
-    /// Passed long ago: nothing changes.
-    Passed,
-    /// The one with this number is missing before it.
-    Hole(i64),
+    /// The consumer's position is past the event, but the event is not in its inbox. Nothing changed.
+    Stale,
+    /// The consumer first needs the event with this sequence number.
+    Gap(i64),
 }
 
-/// Why there is no receipt.
-#[derive(Debug)]
-pub enum Broken {
-    /// The replay was stopped.
-    Stopped,
-    /// It cannot go on.
-    Error(ReplayError),
-}
-
-impl From<ReplayError> for Broken {
-    fn from(error: ReplayError) -> Self {
-        Self::Error(error)
-    }
-}
-
-/// Seals [`Target`].
-#[allow(async_fn_in_trait)] // Whether the future is `Send` follows from the target.
+/// The operations of a [`Target`]. Not exported, which seals that trait.
+#[allow(async_fn_in_trait, reason = "whether the futures are `Send` depends on the target")]
 pub trait Receive {
-    /// The name under which the replay is stored, so that it is resumed into the same. `None`: some publisher.
+    /// Returns the name that is stored with the replay and must match on resume, or `None` for a publisher.
     fn name(&self) -> Option<String>;
 
-    /// Whether each event is to say that this replay has sent it.
-    fn marks(&self) -> bool;
+    /// Returns whether the replay adds `REPLAY_HEADER` to every event.
+    fn needs_replay_header(&self) -> bool;
 
-    /// Conditions that the target cannot do with, by name.
-    fn refuses(&self, selected: &Selection) -> Option<&'static str>;
+    /// Returns the name of a filter in `selection` that this target does not support.
+    fn unsupported_filter(&self, selection: &Selection) -> Option<&'static str>;
 
-    /// Before the first event of a run. `false`: the replay was at its end already.
-    async fn begin(&self, beginning: Beginning<'_>) -> Result<bool, Broken>;
+    /// Prepares the target for a run. Returns `false` if the target has already completed this replay.
+    async fn begin(&self, run: RunInfo<'_>) -> Result<bool, Interrupt>;
 
-    async fn receive(&self, event: &Envelope, manner: Manner) -> Result<Receipt, Broken>;
+    /// Delivers one event.
+    async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt>;
 
-    /// After the last event.
-    async fn end(&self, id: Uuid) -> Result<(), Broken>;
+    /// Completes the replay after its last event. Not called if the run is stopped or fails.
+    async fn end(&self, id: Uuid) -> Result<(), Interrupt>;
 }
 
 impl<P: Publisher> Receive for P {
@@ -109,31 +91,32 @@ impl<P: Publisher> Receive for P {
         None
     }
 
-    fn marks(&self) -> bool {
+    fn needs_replay_header(&self) -> bool {
         true
     }
 
-    fn refuses(&self, _: &Selection) -> Option<&'static str> {
+    fn unsupported_filter(&self, _: &Selection) -> Option<&'static str> {
         None
     }
 
-    async fn begin(&self, _: Beginning<'_>) -> Result<bool, Broken> {
+    async fn begin(&self, _: RunInfo<'_>) -> Result<bool, Interrupt> {
         Ok(true)
     }
 
-    async fn receive(&self, event: &Envelope, manner: Manner) -> Result<Receipt, Broken> {
-        let publishing = async { self.publish(event).await.map_or_else(|error| (0, Err(error)), |()| (1, Ok(()))) };
-        Ok(match in_time(manner.publish_timeout, publishing).await.1 {
-            Ok(()) => Receipt::Taken,
+    async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
+        let publish = async { self.publish(event).await.map_or_else(|error| (0, Err(error)), |()| (1, Ok(()))) };
+        let (_, result) = publish_with_timeout(options.publish_timeout, publish).await;
+        Ok(match result {
+            Ok(()) => Receipt::Accepted,
             Err(PublishError::Unavailable { .. }) => Receipt::Unavailable,
             Err(error @ PublishError::Rejected { retryable: true, retry_after, .. }) => {
-                Receipt::RejectedForNow(error, retry_after)
+                Receipt::RejectedRetryable(error, retry_after)
             }
             Err(error) => Receipt::Rejected(error),
         })
     }
 
-    async fn end(&self, _: Uuid) -> Result<(), Broken> {
+    async fn end(&self, _: Uuid) -> Result<(), Interrupt> {
         Ok(())
     }
 }

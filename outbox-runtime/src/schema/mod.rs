@@ -1,13 +1,15 @@
-//! Keeping old events readable: the schemas of all versions are locked in the repository, and a test compares them with
-//! the code.
+//! Schema locking, which tests that stored events remain readable as the code changes.
 //!
-//! An event that was written years ago is read by code that knows today's shape only. The compiler proves that there is a
-//! way from each version to the next (see [`DomainEvent`](macro@crate::DomainEvent)). What it cannot know is whether the
-//! older shapes are still those in which payloads were written. So each version's JSON Schema is written into a file
-//! beside the code, once, and [`assert_schemas_locked!`](crate::assert_schemas_locked) fails as soon as the code
-//! disagrees with it: when a shape changed without a new version, when the changelog does not lead back to what was
-//! stored, or when an event that may still be stored is gone from the code. It also sends a payload of each version through
-//! the conversions.
+//! The compiler verifies that each version of an event can be upcast to the next (see
+//! [`DomainEvent`](macro@crate::DomainEvent)), but not that those versions match the payloads already stored. Lock
+//! files close that gap by recording the JSON Schema of every version in your repository.
+//!
+//! [`assert_schemas_locked!`](crate::assert_schemas_locked) fails if:
+//!
+//! - a schema changed without a new version,
+//! - the `#[changed]` attributes do not reproduce a locked schema,
+//! - a locked event type is no longer declared, or
+//! - an example payload cannot be upcast to the latest version.
 //!
 //! ```no_run
 //! # mod my_service {}
@@ -20,63 +22,29 @@
 //! # fn main() {}
 //! ```
 //!
-//! | command | does |
+//! | Command | Effect |
 //! | --- | --- |
-//! | `cargo test` | compares, and changes nothing |
-//! | `OUTBOX_LOCK=add cargo test` | adds the versions that are missing. What is locked is never overwritten |
-//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | also compares with the files of that git revision: none may be gone or changed there either |
+//! | `cargo test` | Checks the lock files without modifying them |
+//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions, but never overwrites locked ones |
+//! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that revision are unchanged |
 
-mod difference;
-mod example;
+mod compatibility;
+mod diff;
+mod generate;
 mod lock;
 mod normalize;
-mod reads;
+mod suggest;
 
-use serde_json::Value;
-
-pub use difference::Compatibility;
+pub use compatibility::Compatibility;
+pub use diff::diff;
+pub use generate::random_payload;
 pub use lock::{LockError, LockProblem, LockReport, LockedVersion, SchemaLock};
 
-/// One line for each place at which two schemas differ: `+` is new, `-` is gone, `~` has changed. Empty if they describe the same
-/// payloads.
+/// Asserts that the schemas of all events match their lock files.
 ///
-/// ```
-/// use outbox_runtime::schema::differences;
-/// use serde_json::json;
-///
-/// let old = json!({ "type": "object", "properties": { "pieces": { "type": "integer" } } });
-/// let new = json!({ "type": "object", "properties": { "pieces": { "type": "string" } } });
-/// assert_eq!(differences(&old, &new), ["~ pieces: integer → string"]);
-/// ```
-pub fn differences(old: &Value, new: &Value) -> Vec<String> {
-    difference::difference(old, new)
-}
-
-/// A payload that a locked schema allows: any of them, the same for the same `seed`. For property tests of one's own.
-///
-/// `None` if the schema allows none that ends. Texts with a pattern are guessed, so they may not fit.
-///
-/// ```
-/// use outbox_runtime::schema::any_payload;
-///
-/// let schema = serde_json::json!({ "type": "object", "properties": { "pieces": { "type": "integer", "minimum": 1 } } });
-/// for seed in 0..100 {
-///     let payload = any_payload(&schema, seed).unwrap();
-///     assert!(payload.get("pieces").is_none_or(|pieces| pieces.as_i64() >= Some(1)));
-/// }
-/// ```
-pub fn any_payload(schema: &Value, seed: u64) -> Option<Value> {
-    example::any(schema, seed)
-}
-
-/// Fails the test in which it stands unless the schemas of all events are locked and still true.
-///
-/// The files are in the folder `schemas` beside the crate's `Cargo.toml`, or in the one named: `assert_schemas_locked!("../schemas")`.
-/// See [`schema`](crate::schema) for what is compared and for the settings by environment, and
-/// [`SchemaLock`](crate::schema::SchemaLock) for the same without a panic.
-///
-/// # Panics
-/// With every problem that was found and what to do about it.
+/// The optional argument is the lock directory, relative to the crate's `Cargo.toml`. It defaults to `"schemas"`. See
+/// the [`schema`](crate::schema) module for the checks and environment variables, and
+/// [`SchemaLock`](crate::schema::SchemaLock) for a non-panicking API.
 ///
 /// ```no_run
 /// #[test]
@@ -84,16 +52,19 @@ pub fn any_payload(schema: &Value, seed: u64) -> Option<Value> {
 ///     outbox_runtime::assert_schemas_locked!();
 /// }
 /// ```
+///
+/// # Panics
+/// Panics if the check fails. The message lists every problem and how to fix it.
 #[macro_export]
 macro_rules! assert_schemas_locked {
     () => {
         $crate::assert_schemas_locked!("schemas")
     };
     ($directory:expr $(,)?) => {{
-        let beside = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
-        match $crate::schema::SchemaLock::from_env(beside.join($directory)).check() {
+        let manifest_dir = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
+        match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory)).check() {
             ::core::result::Result::Ok(report) if report.added.is_empty() => {}
-            // Past the capture of the test harness, which hides what a passing test prints.
+            // Write to stderr directly, because the test harness hides `eprintln!` output of passing tests.
             ::core::result::Result::Ok(report) => {
                 use ::std::io::Write as _;
                 let _ = ::std::writeln!(::std::io::stderr(), "\n{report}");

@@ -1,34 +1,34 @@
-//! The normal form of a payload's schema: what is on the wire, and nothing else.
+//! Schema normalization, which removes differences that do not affect the wire format.
 
 use percent_encoding::percent_decode_str;
 use schemars::{Schema, transform::transform_subschemas};
 use serde_json::{Map, Value};
 
-/// Words for people, and what a reader may take for a missing field: none of it is written.
-const REMARKS: [&str; 9] =
+/// Keywords that do not affect serialized payloads.
+const ANNOTATIONS: [&str; 9] =
     ["$schema", "$comment", "title", "description", "default", "examples", "deprecated", "readOnly", "writeOnly"];
 
-/// The schema without remarks and names of Rust types, its lists in one order. Equal ones describe the same payloads.
-pub(super) fn normal(mut schema: Schema) -> Value {
-    tidy(&mut schema);
+/// Removes annotations and Rust type names, and sorts keys and unordered lists.
+pub(super) fn normalize(mut schema: Schema) -> Value {
+    normalize_keywords(&mut schema);
     let mut value = schema.to_value();
-    rename(&mut value);
-    sorted(value)
+    number_definitions(&mut value);
+    sort_keys(value)
 }
 
-fn tidy(schema: &mut Schema) {
-    transform_subschemas(&mut tidy, schema);
+fn normalize_keywords(schema: &mut Schema) {
+    transform_subschemas(&mut normalize_keywords, schema);
     let Some(keywords) = schema.as_object_mut() else { return };
-    for remark in REMARKS {
-        keywords.remove(remark);
+    for annotation in ANNOTATIONS {
+        keywords.remove(annotation);
     }
     if let Some(only) = keywords.remove("const") {
         keywords.insert("enum".into(), Value::Array(vec![only]));
     }
-    for branching in ["oneOf", "anyOf"] {
-        join_texts(branching, keywords);
+    for combinator in ["oneOf", "anyOf"] {
+        merge_string_variants(combinator, keywords);
     }
-    join_null(keywords);
+    merge_null_branch(keywords);
     for list in ["enum", "required", "type"] {
         if let Some(Value::Array(items)) = keywords.get_mut(list) {
             items.sort_by_cached_key(ToString::to_string);
@@ -36,24 +36,26 @@ fn tidy(schema: &mut Schema) {
         }
     }
     if let Some(Value::Array(branches)) = keywords.get_mut("oneOf") {
-        // Names are still those of Rust types here.
+        // References still contain Rust type names, which must not affect the order.
         branches.sort_by_cached_key(|branch| {
-            let mut branch = sorted(branch.clone());
-            each_reference(&mut branch, &mut |to| to.clear());
+            let mut branch = sort_keys(branch.clone());
+            visit_refs(&mut branch, &mut |target| target.clear());
             branch.to_string()
         });
     }
 }
 
-/// A comment on a variant without fields makes it a branch of its own.
-fn join_texts(branching: &str, keywords: &mut Map<String, Value>) {
-    let Some(Value::Array(branches)) = keywords.get_mut(branching) else { return };
-    let is_text = |branch: &Value| {
-        branch.as_object().is_some_and(|of| of.len() == 2 && of.contains_key("enum"))
+/// Merges unit variants into one `enum`. schemars emits a separate branch for each documented variant.
+fn merge_string_variants(combinator: &str, keywords: &mut Map<String, Value>) {
+    let Some(Value::Array(branches)) = keywords.get_mut(combinator) else { return };
+    let is_string_enum = |branch: &Value| {
+        branch.as_object().is_some_and(|object| object.len() == 2 && object.contains_key("enum"))
             && branch.get("type").is_some_and(|ty| ty == "string")
     };
-    let (texts, mut others): (Vec<Value>, Vec<Value>) = std::mem::take(branches).into_iter().partition(is_text);
-    let mut names: Vec<Value> = texts.into_iter().filter_map(|mut of| of.get_mut("enum").map(Value::take)).collect();
+    let (string_enums, mut others): (Vec<Value>, Vec<Value>) =
+        std::mem::take(branches).into_iter().partition(is_string_enum);
+    let mut names: Vec<Value> =
+        string_enums.into_iter().filter_map(|mut object| object.get_mut("enum").map(Value::take)).collect();
     names = names
         .into_iter()
         .filter_map(|names| if let Value::Array(names) = names { Some(names) } else { None })
@@ -69,15 +71,15 @@ fn join_texts(branching: &str, keywords: &mut Map<String, Value>) {
     if !names.is_empty() {
         others.insert(0, serde_json::json!({ "type": "string", "enum": names }));
     }
-    keywords.insert(branching.into(), Value::Array(others));
+    keywords.insert(combinator.into(), Value::Array(others));
 }
 
-/// An `Option` is written as a second branch or as a second type, as the schema within happens to look.
-fn join_null(keywords: &mut Map<String, Value>) {
+/// Rewrites `anyOf: [T, null]` as `type: [T, "null"]`. schemars uses either form for `Option<T>`, depending on `T`.
+fn merge_null_branch(keywords: &mut Map<String, Value>) {
     let Some(Value::Array(branches)) = keywords.get("anyOf") else { return };
     let [Value::Object(inner), null] = &branches[..] else { return };
     let is_plain = matches!(inner.get("type"), Some(Value::String(ty)) if ty != "null")
-        && !["anyOf", "oneOf", "allOf"].iter().any(|branching| inner.contains_key(*branching));
+        && !["anyOf", "oneOf", "allOf"].iter().any(|combinator| inner.contains_key(*combinator));
     if keywords.len() != 1 || !is_plain || *null != serde_json::json!({ "type": "null" }) {
         return;
     }
@@ -91,32 +93,33 @@ fn join_null(keywords: &mut Map<String, Value>) {
     *keywords = inner;
 }
 
-/// What refers to itself stays a definition, named after the Rust type. It is numbered instead, in the order in which
-/// the definitions are met.
-fn rename(root: &mut Value) {
-    let Some(Value::Object(mut named)) = root.as_object_mut().and_then(|keywords| keywords.remove("$defs")) else {
+/// Renames `$defs` entries to numbers, in order of first reference. Recursive types cannot be inlined, and schemars
+/// names their definitions after the Rust type.
+fn number_definitions(root: &mut Value) {
+    let Some(Value::Object(mut definitions)) = root.as_object_mut().and_then(|keywords| keywords.remove("$defs"))
+    else {
         return;
     };
-    let mut met: Vec<String> = Vec::new();
-    let mut renamed = |within: &mut Value| {
-        each_reference(within, &mut |to| {
-            let Some(name) = to.strip_prefix("#/$defs/") else { return };
-            let at = met.iter().position(|known| known == name).unwrap_or_else(|| {
-                met.push(name.to_owned());
-                met.len() - 1
+    let mut seen: Vec<String> = Vec::new();
+    let mut number_refs = |schema: &mut Value| {
+        visit_refs(schema, &mut |target| {
+            let Some(name) = target.strip_prefix("#/$defs/") else { return };
+            let index = seen.iter().position(|known| known == name).unwrap_or_else(|| {
+                seen.push(name.to_owned());
+                seen.len() - 1
             });
-            *to = format!("#/$defs/{}", at + 1);
+            *target = format!("#/$defs/{}", index + 1);
         });
-        met.clone()
+        seen.clone()
     };
-    let mut order = renamed(root);
+    let mut order = number_refs(root);
     let mut numbered = Map::new();
     let mut next = 0;
     while let Some(name) = order.get(next) {
         next += 1;
         let key = percent_decode_str(name).decode_utf8_lossy().replace("~1", "/").replace("~0", "~");
-        if let Some(mut definition) = named.remove(&key) {
-            order = renamed(&mut definition);
+        if let Some(mut definition) = definitions.remove(&key) {
+            order = number_refs(&mut definition);
             numbered.insert(next.to_string(), definition);
         }
     }
@@ -125,17 +128,17 @@ fn rename(root: &mut Value) {
     }
 }
 
-/// In the order of keys, whatever the map's own order is.
-fn each_reference(value: &mut Value, change: &mut impl FnMut(&mut String)) {
+/// Visits every `$ref` in sorted key order, regardless of the map's iteration order.
+fn visit_refs(value: &mut Value, visit: &mut impl FnMut(&mut String)) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(|item| each_reference(item, change)),
+        Value::Array(items) => items.iter_mut().for_each(|item| visit_refs(item, visit)),
         Value::Object(keywords) => {
             let mut entries: Vec<(&String, &mut Value)> = keywords.iter_mut().collect();
             entries.sort_by_key(|(key, _)| *key);
             for (key, value) in entries {
                 match value {
-                    Value::String(to) if key == "$ref" => change(to),
-                    value => each_reference(value, change),
+                    Value::String(target) if key == "$ref" => visit(target),
+                    value => visit_refs(value, visit),
                 }
             }
         }
@@ -143,14 +146,14 @@ fn each_reference(value: &mut Value, change: &mut impl FnMut(&mut String)) {
     }
 }
 
-/// With the feature `preserve_order`, which any crate of a program may switch on, maps keep the order of insertion.
-pub(super) fn sorted(value: Value) -> Value {
+/// Sorts object keys recursively. Any crate in the build may enable the `preserve_order` feature of `serde_json`.
+pub(super) fn sort_keys(value: Value) -> Value {
     match value {
-        Value::Array(items) => items.into_iter().map(sorted).collect(),
+        Value::Array(items) => items.into_iter().map(sort_keys).collect(),
         Value::Object(entries) => {
             let mut entries: Vec<(String, Value)> = entries.into_iter().collect();
             entries.sort_by(|(one, _), (other, _)| one.cmp(other));
-            entries.into_iter().map(|(key, value)| (key, sorted(value))).collect()
+            entries.into_iter().map(|(key, value)| (key, sort_keys(value))).collect()
         }
         plain => plain,
     }
@@ -158,7 +161,7 @@ pub(super) fn sorted(value: Value) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(dead_code, reason = "only their schemas are looked at")]
+    #![allow(dead_code, reason = "the types are only used to generate schemas")]
 
     use schemars::{JsonSchema, generate::Contract};
     use serde_json::json;
@@ -166,8 +169,8 @@ mod tests {
     use super::*;
     use crate::event::schema_of;
 
-    fn written<T: JsonSchema>() -> Value {
-        normal(schema_of::<T>(Contract::Serialize))
+    fn normalized<T: JsonSchema>() -> Value {
+        normalize(schema_of::<T>(Contract::Serialize))
     }
 
     mod plain {
@@ -193,25 +196,25 @@ mod tests {
 
     mod commented {
         use super::*;
-        /// What one sees.
+        /// A documented type.
         #[derive(JsonSchema)]
         pub(super) enum Color {
-            /// Like a rose.
+            /// A documented variant.
             Red,
-            /// Several.
+            /// A documented variant.
             Mixed {
-                /// These.
+                /// A documented field.
                 of: Vec<Color>,
             },
             Green,
         }
         #[derive(JsonSchema)]
         pub(super) enum Hand {
-            /// The other one.
+            /// A documented variant.
             Right,
             Left,
         }
-        /// A shape.
+        /// A documented type.
         #[derive(JsonSchema)]
         #[schemars(title = "Form", example = 7)]
         pub(super) struct Form {
@@ -223,17 +226,17 @@ mod tests {
     }
 
     #[test]
-    fn comments_defaults_names_of_types_and_the_order_of_things_are_not_on_the_wire() {
-        assert_eq!(written::<plain::Shape>(), written::<commented::Form>());
-        assert_eq!(written::<plain::Side>(), json!({ "type": "string", "enum": ["Left", "Right"] }));
+    fn ignores_docs_defaults_type_names_and_declaration_order() {
+        assert_eq!(normalized::<plain::Shape>(), normalized::<commented::Form>());
+        assert_eq!(normalized::<plain::Side>(), json!({ "type": "string", "enum": ["Left", "Right"] }));
         assert!(
-            written::<plain::Shape>().pointer("/properties/title").is_some(),
-            "a field may be called like a remark"
+            normalized::<plain::Shape>().pointer("/properties/title").is_some(),
+            "a field named like an annotation must be kept"
         );
     }
 
     #[test]
-    fn a_comment_beside_a_variant_for_all_others_changes_nothing() {
+    fn ignores_variant_docs_in_enum_with_untagged_variant() {
         #[derive(JsonSchema)]
         enum Plain {
             Inr,
@@ -243,27 +246,27 @@ mod tests {
         }
         #[derive(JsonSchema)]
         enum Commented {
-            /// Rupee.
+            /// A documented variant.
             Inr,
             Eur,
             #[serde(untagged)]
             Other(String),
         }
-        assert_eq!(written::<Plain>(), written::<Commented>());
+        assert_eq!(normalized::<Plain>(), normalized::<Commented>());
     }
 
     #[test]
-    fn types_that_contain_each_other_may_stand_in_any_order() {
+    fn mutually_recursive_types_are_equivalent_in_any_order() {
         mod one {
             use super::*;
             #[derive(JsonSchema)]
-            pub(super) struct Knoten {
-                next: Option<Box<Knoten>>,
-                link: Verweis,
+            pub(super) struct Node {
+                next: Option<Box<Node>>,
+                link: Link,
             }
             #[derive(JsonSchema)]
-            struct Verweis {
-                back: Option<Box<Knoten>>,
+            struct Link {
+                back: Option<Box<Node>>,
             }
         }
         mod other {
@@ -278,13 +281,13 @@ mod tests {
                 back: Option<Box<Ströme>>,
             }
         }
-        let (one, other) = (written::<one::Knoten>(), written::<other::Ströme>());
-        assert!(crate::schema::reads::is_same(&one, &other), "{one}\n{other}");
-        assert!(!other.to_string().contains("Str"), "names of types are left out, also such as are encoded: {other}");
+        let (one, other) = (normalized::<one::Node>(), normalized::<other::Ströme>());
+        assert!(crate::schema::compatibility::is_equivalent(&one, &other), "{one}\n{other}");
+        assert!(!other.to_string().contains("Str"), "percent-encoded type names must be removed: {other}");
     }
 
     #[test]
-    fn what_a_reader_would_notice_is_kept() {
+    fn preserves_wire_format_differences() {
         #[derive(JsonSchema)]
         struct Narrow {
             pieces: u8,
@@ -294,7 +297,7 @@ mod tests {
             pieces: u16,
         }
         #[derive(JsonSchema)]
-        struct Left {
+        struct Omitted {
             #[serde(skip_serializing_if = "Option::is_none")]
             pieces: Option<u8>,
         }
@@ -307,8 +310,8 @@ mod tests {
         struct Strict {
             pieces: u8,
         }
-        assert_ne!(written::<Narrow>(), written::<Wide>());
-        assert_ne!(written::<Left>(), written::<Always>());
-        assert_ne!(written::<Narrow>(), written::<Strict>());
+        assert_ne!(normalized::<Narrow>(), normalized::<Wide>());
+        assert_ne!(normalized::<Omitted>(), normalized::<Always>());
+        assert_ne!(normalized::<Narrow>(), normalized::<Strict>());
     }
 }

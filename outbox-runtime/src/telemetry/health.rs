@@ -1,15 +1,15 @@
-//! What a probe is told.
+//! Health checks.
 
 use serde::Serialize;
 
-/// The health of a relay or a consumer, for the probes of an orchestrator.
+/// The health of a relay or consumer, for liveness and readiness probes.
 ///
-/// It says what was last seen and asks nobody, so a probe may be as frequent as it likes.
+/// It reflects the last observed state and requires no I/O, so it is cheap to check often.
 ///
 /// ```
 /// use outbox_runtime::{Health, Relay};
 ///
-/// /// Status code and body of `GET /ready`.
+/// /// Returns the status code and body of `GET /ready`.
 /// fn ready(relay: &Relay) -> (u16, String) {
 ///     let Health { ready, reason, .. } = relay.health();
 ///     (if ready { 200 } else { 503 }, reason.unwrap_or_default())
@@ -18,29 +18,28 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Health {
-    /// Its task runs. Once false it stays false: only a new one helps, so a liveness probe may end the program.
+    /// Whether the task is running. Once `false`, it stays `false`, and the relay or consumer must be restarted.
     pub live: bool,
-    /// It does its work at this moment. It gets ready again by itself, and a restart does not help.
+    /// Whether the task can currently process events. A live task recovers from outages without a restart.
     pub ready: bool,
-    /// Why it is not live or not ready.
+    /// The reason that the task is not live or not ready.
     pub reason: Option<String>,
 }
 
 impl Health {
-    pub(crate) fn good() -> Self {
+    pub(crate) fn healthy() -> Self {
         Self { live: true, ready: true, reason: None }
     }
 
-    /// `what` is wrong, with the error behind it.
-    pub(crate) fn waiting(what: &str, error: Option<&str>) -> Self {
-        Self { live: true, ready: false, reason: Some(told(what, error)) }
+    pub(crate) fn not_ready(summary: &str, error: Option<&str>) -> Self {
+        Self { live: true, ready: false, reason: Some(format_reason(summary, error)) }
     }
 
-    pub(crate) fn ended(what: &str, error: Option<&str>) -> Self {
-        Self { live: false, ready: false, reason: Some(told(what, error)) }
+    pub(crate) fn terminated(summary: &str, error: Option<&str>) -> Self {
+        Self { live: false, ready: false, reason: Some(format_reason(summary, error)) }
     }
 }
 
-fn told(what: &str, error: Option<&str>) -> String {
-    error.map_or_else(|| what.to_owned(), |error| format!("{what}: {error}"))
+fn format_reason(summary: &str, error: Option<&str>) -> String {
+    error.map_or_else(|| summary.to_owned(), |error| format!("{summary}: {error}"))
 }

@@ -1,4 +1,4 @@
-//! What an event has come from: the trace, and the event or request that caused it. It stands in the headers.
+//! Propagates correlation IDs, causation IDs and trace context through event headers.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,21 @@ use uuid::Uuid;
 
 type Headers = BTreeMap<String, String>;
 
-/// The header that is the same for everything that follows from one request: an event that a handler emits has that of the event
-/// it handles, or its id. [`correlated`] sets it. The name is that of `CloudEvents`.
+/// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
+///
+/// Set it with [`correlated`]. An event emitted by a handler inherits the correlation ID of the event being handled,
+/// or uses that event's ID if it has none.
 pub const CORRELATION_HEADER: &str = "correlationid";
-/// The header with the id of the event whose handler has emitted this one. The name is that of `CloudEvents`.
+/// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
 pub const CAUSATION_HEADER: &str = "causationid";
 
 tokio::task_local! {
-    static CAUSE: Headers;
+    static INHERITED_HEADERS: Headers;
 }
 
-/// Gives all events that `work` emits this correlation id: the id of a request, for instance.
+/// Runs `future` and sets the correlation ID of every event that it emits to `id`, typically a request ID.
 ///
-/// It holds for what `work` does in its own task, not for tasks that it spawns. Consumers do the same for what their handlers emit.
+/// The ID is task-local, so spawned tasks do not inherit it. Consumers set it automatically for their handlers.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -30,24 +32,24 @@ tokio::task_local! {
 /// assert_eq!(order.pending()[0].headers()[CORRELATION_HEADER], "request-17");
 /// # }
 /// ```
-pub async fn correlated<W: Future>(id: impl Into<String>, work: W) -> W::Output {
-    let mut headers = CAUSE.try_with(Headers::clone).unwrap_or_default();
-    // PostgreSQL stores no U+0000, and an id may come with a request.
+pub async fn correlated<F: Future>(id: impl Into<String>, future: F) -> F::Output {
+    let mut headers = INHERITED_HEADERS.try_with(Headers::clone).unwrap_or_default();
+    // The ID may be untrusted input, and PostgreSQL cannot store U+0000.
     headers.insert(CORRELATION_HEADER.to_owned(), id.into().replace('\0', "\u{fffd}"));
-    CAUSE.scope(headers, work).await
+    INHERITED_HEADERS.scope(headers, future).await
 }
 
-/// Events that `work` emits are caused by this one.
-pub(crate) async fn caused_by<W: Future>(event_id: Uuid, headers: &Headers, work: W) -> W::Output {
+/// Runs `future` and records the given event as the cause of every event that it emits.
+pub(crate) async fn caused_by<F: Future>(event_id: Uuid, headers: &Headers, future: F) -> F::Output {
     let id = event_id.to_string();
     let correlation = headers.get(CORRELATION_HEADER).unwrap_or(&id).clone();
     let headers = Headers::from([(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), id)]);
-    CAUSE.scope(headers, work).await
+    INHERITED_HEADERS.scope(headers, future).await
 }
 
-/// Headers of an event that is emitted now.
+/// Returns the correlation, causation and trace headers for an event emitted by the current task.
 pub(crate) fn headers() -> Headers {
-    let mut headers = CAUSE.try_with(Headers::clone).unwrap_or_default();
+    let mut headers = INHERITED_HEADERS.try_with(Headers::clone).unwrap_or_default();
     super::span::write_trace(&mut headers);
     headers
 }
@@ -57,13 +59,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_no_database_stores_is_replaced() {
+    async fn nul_in_correlation_id_is_replaced() {
         let emitted = correlated("a\0b", async { headers() }).await;
         assert_eq!(emitted.get(CORRELATION_HEADER).map(String::as_str), Some("a\u{fffd}b"));
     }
 
     #[tokio::test]
-    async fn a_request_of_its_own_inside_a_handler_keeps_the_cause() {
+    async fn nested_correlation_keeps_causation_id() {
         let event_id = Uuid::now_v7();
         let emitted = caused_by(event_id, &Headers::new(), correlated("request-17", async { headers() })).await;
         assert_eq!(emitted.get(CORRELATION_HEADER).map(String::as_str), Some("request-17"));

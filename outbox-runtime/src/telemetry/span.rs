@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-pub(crate) use tracing::{Instrument, Span};
+use tracing::Span;
 
 use crate::event::{EventContext, Headers};
 

@@ -1,4 +1,4 @@
-//! Programs that are ended at the worst moments and started again.
+//! A harness that kills a program at fault points and restarts it.
 
 use std::{
     env, io,
@@ -7,114 +7,111 @@ use std::{
 
 use tokio::task::spawn_blocking;
 
-use super::fault::{Fault, FaultPoint, arm};
+use crate::fault::{Fault, FaultPoint, arm};
 
-const POINT: &str = "OUTBOX_CRASH_POINT";
-const PLACE: &str = "OUTBOX_CRASH_PLACE";
-/// What the program's process ends with: a test that does not exist ends with 0.
-const DONE: i32 = 86;
-/// What a test ends with that has panicked.
+const POINT_ENV: &str = "OUTBOX_CRASH_POINT";
+const LOCATION_ENV: &str = "OUTBOX_CRASH_LOCATION";
+/// The exit code of a child that ran to completion. Not 0, which the test harness also returns if no test matches.
+const EXIT_COMPLETED: i32 = 86;
+/// The exit code of a test binary after a panic.
 #[cfg(not(unix))]
-const PANICKED: i32 = 101;
+const EXIT_PANICKED: i32 = 101;
 
-/// Why [`survives`] could not show anything.
-///
-/// ```
-/// use outbox_runtime::testing::{CrashError, fault::FaultPoint};
-///
-/// let error = CrashError::NotReached { point: FaultPoint::AfterMark };
-/// assert!(error.to_string().contains("after_mark"));
-/// ```
+/// An error returned by [`crash_test`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CrashError {
-    /// The program came to its end without passing there.
+    /// The program finished without reaching the fault point.
     #[error("the program ends without coming to {point}: leave it out, or have the program do more")]
     NotReached {
-        /// Where it was to be ended.
+        /// The point that was not reached.
         point: FaultPoint,
     },
-    /// There is no such test in this binary.
+    /// The test binary has no test with the given path.
     #[error("there is no test `{test}` in this binary: give the path that `cargo test -- --list` shows")]
-    NoTest {
-        /// What was given.
+    TestNotFound {
+        /// The path that was passed to [`crash_test`].
         test: String,
     },
-    /// The program failed by itself. What it said stands above.
+    /// The program failed for a reason other than the injected crash. See its output for the cause.
     #[error("the program failed by itself ({status}), started {when}")]
     Failed {
-        /// How it ended.
+        /// The exit status of the child process.
         status: ExitStatus,
-        /// Before or after it was ended at the point.
+        /// Describes whether the first run or the restart failed.
         when: &'static str,
     },
-    /// Its process could not be started.
+    /// The child process could not be spawned.
     #[error("the program's process could not be started")]
-    Start(#[from] io::Error),
+    Spawn(#[from] io::Error),
 }
 
-/// Runs a program in a process of its own that is ended at each of these points, as by `kill -9`, and started again to come to its end;
-/// then checks what is left.
+/// Tests that a program recovers from a crash at each of `points`.
 ///
-/// `place` makes what outlives the process, for each point anew, and says how to find it: the address of a database. `program` is done
-/// when it returns. `check` looks at the place afterwards, and panics if something is wrong.
+/// For each point, this function:
 ///
-/// `test` is the path of the test that calls this, since the new process begins there and ends in here: once in a test.
+/// 1. Calls `setup`, which creates fresh persistent state and returns its location, such as a database URL.
+/// 2. Runs `program` with that location in a child process, which aborts when it first reaches the point.
+/// 3. Runs `program` to completion in a second child process.
+/// 4. Calls `check` with the location. It should panic if the state is wrong.
+///
+/// `test` is the path of the calling test, as printed by `cargo test -- --list`. Each child process reruns that test
+/// from the start and exits inside this function, so a test can call it only once.
 ///
 /// ```no_run
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::testing::{fault::FaultPoint, survives};
+/// use outbox_runtime::testing::{fault::FaultPoint, crash_test};
 ///
 /// // #[tokio::test]
-/// async fn an_order_is_there_with_its_event_or_not_at_all() {
+/// async fn order_and_event_are_saved_atomically() {
 ///     let points = [FaultPoint::BeforeCommit, FaultPoint::AfterCommit];
-///     let place = async || "postgres://localhost/orders_test".to_owned();
+///     let setup = async || "postgres://localhost/orders_test".to_owned();
 ///     let program = async |url: String| {
 ///         let db = sea_orm::Database::connect(url).await.unwrap();
 ///         Order::place(4_200).save(&db).await.unwrap();
 ///     };
-///     let check = async |url: String| { /* … */ };
-///     survives("an_order_is_there_with_its_event_or_not_at_all", &points, place, program, check).await.unwrap();
+///     let check = async |url: String| { /* assert that every order has an event */ };
+///     crash_test("order_and_event_are_saved_atomically", &points, setup, program, check).await.unwrap();
 /// }
 /// # fn main() {}
 /// ```
 ///
 /// # Errors
-/// [`CrashError`].
-pub async fn survives(
+/// Returns [`CrashError`] if a child process cannot run the test, does not reach the point, or fails unexpectedly.
+pub async fn crash_test(
     test: &str,
     points: &[FaultPoint],
-    place: impl AsyncFn() -> String,
+    setup: impl AsyncFn() -> String,
     program: impl AsyncFnOnce(String),
     check: impl AsyncFn(String),
 ) -> Result<(), CrashError> {
-    if let Ok(place) = env::var(PLACE) {
-        // This is the new process.
-        let point = env::var(POINT).ok().and_then(|point| point.parse().ok());
-        let armed = point.map(|point| arm(point, Fault::Kill, 1));
-        program(place).await;
-        drop(armed);
-        std::process::exit(DONE);
+    if let Ok(location) = env::var(LOCATION_ENV) {
+        // This is a child process.
+        let point = env::var(POINT_ENV).ok().and_then(|point| point.parse().ok());
+        let guard = point.map(|point| arm(point, Fault::Kill, 1));
+        program(location).await;
+        drop(guard);
+        std::process::exit(EXIT_COMPLETED);
     }
     for point in points {
-        let place = place().await;
-        let first = start(test, &place, Some(*point)).await?;
-        match first.code() {
-            Some(DONE) => return Err(CrashError::NotReached { point: *point }),
-            Some(0) => return Err(CrashError::NoTest { test: test.to_owned() }),
-            _ if !was_aborted(first) => return Err(CrashError::Failed { status: first, when: "to be ended" }),
+        let location = setup().await;
+        let crashed = run_child(test, &location, Some(*point)).await?;
+        match crashed.code() {
+            Some(EXIT_COMPLETED) => return Err(CrashError::NotReached { point: *point }),
+            Some(0) => return Err(CrashError::TestNotFound { test: test.to_owned() }),
+            _ if !was_aborted(crashed) => return Err(CrashError::Failed { status: crashed, when: "to be ended" }),
             _ => {}
         }
-        let second = start(test, &place, None).await?;
-        if second.code() != Some(DONE) {
-            return Err(CrashError::Failed { status: second, when: "again" });
+        let restarted = run_child(test, &location, None).await?;
+        if restarted.code() != Some(EXIT_COMPLETED) {
+            return Err(CrashError::Failed { status: restarted, when: "again" });
         }
-        check(place).await;
+        check(location).await;
     }
     Ok(())
 }
 
-/// As [`Fault::Kill`] ends a process.
+/// Returns whether the exit status is consistent with [`Fault::Kill`].
 fn was_aborted(status: ExitStatus) -> bool {
     #[cfg(unix)]
     {
@@ -125,15 +122,18 @@ fn was_aborted(status: ExitStatus) -> bool {
     }
     #[cfg(not(unix))]
     {
-        status.code() != Some(PANICKED)
+        status.code() != Some(EXIT_PANICKED)
     }
 }
 
-async fn start(test: &str, place: &str, point: Option<FaultPoint>) -> io::Result<ExitStatus> {
+async fn run_child(test: &str, location: &str, point: Option<FaultPoint>) -> io::Result<ExitStatus> {
     let mut command = Command::new(env::current_exe()?);
-    command.args(["--exact", test, "--include-ignored", "--nocapture"]).env(PLACE, place).env_remove(POINT);
+    command
+        .args(["--exact", test, "--include-ignored", "--nocapture"])
+        .env(LOCATION_ENV, location)
+        .env_remove(POINT_ENV);
     if let Some(point) = point {
-        command.env(POINT, point.to_string());
+        command.env(POINT_ENV, point.to_string());
     }
     spawn_blocking(move || command.status()).await.map_err(io::Error::other)?
 }

@@ -1,4 +1,4 @@
-//! What an aggregate has emitted, compared with what it should have.
+//! Assertions on the unsaved events of an aggregate.
 
 use std::fmt;
 
@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use crate::{
     aggregate::PendingEvent,
-    event::{DomainEvent, to_checked_value},
+    event::{DomainEvent, to_validated_json},
 };
 
-/// Asserts that an aggregate has emitted these events since it was loaded or saved, and no others, in this order.
+/// Asserts that an aggregate has emitted exactly these events, in order, since it was last loaded or saved.
 ///
-/// The payload of `emit_with` is made when the row is saved: of such an event only type and version are compared.
+/// For events emitted with `emit_with`, only the type and version are compared, because the payload is built on save.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -24,16 +24,17 @@ use crate::{
 /// ```
 ///
 /// # Panics
-/// If they differ, with both lists, and for an event that could not be saved.
+/// Panics if the events differ, or if an emitted event has a payload that cannot be saved.
 #[macro_export]
 macro_rules! assert_emitted {
     ($root:expr, [$($event:expr),* $(,)?]) => {{
-        let wanted: ::std::vec::Vec<$crate::testing::Emitted> = ::std::vec![$($crate::testing::Emitted::wanted(&$event)),*];
-        ::std::assert_eq!($crate::testing::Emitted::found($root.pending(), &wanted), wanted);
+        let expected: ::std::vec::Vec<$crate::testing::Emitted> =
+            ::std::vec![$($crate::testing::Emitted::expected(&$event)),*];
+        ::std::assert_eq!($crate::testing::Emitted::actual($root.pending(), &expected), expected);
     }};
 }
 
-/// An event as [`assert_emitted!`](crate::assert_emitted) shows it.
+/// The form in which [`assert_emitted!`](crate::assert_emitted) compares and prints events.
 #[doc(hidden)]
 #[derive(Clone, PartialEq, Eq)]
 pub struct Emitted {
@@ -43,24 +44,24 @@ pub struct Emitted {
 }
 
 impl Emitted {
-    pub fn wanted<E: DomainEvent>(event: &E) -> Self {
-        let payload = to_checked_value(event).map_err(|problem| problem.to_string());
+    pub fn expected<E: DomainEvent>(event: &E) -> Self {
+        let payload = to_validated_json(event).map_err(|error| error.to_string());
         Self { event_type: E::TYPE, schema_version: E::VERSION, payload }
     }
 
-    pub fn found<M>(pending: &[PendingEvent<M>], wanted: &[Self]) -> Vec<Self> {
-        let found = |(nth, event): (usize, &PendingEvent<M>)| {
+    pub fn actual<M>(pending: &[PendingEvent<M>], expected: &[Self]) -> Vec<Self> {
+        let convert = |(index, event): (usize, &PendingEvent<M>)| {
             let payload = match (event.payload(), event.payload_error()) {
                 (Some(payload), _) => Ok(payload.clone()),
-                // `wanted` has the same problem, and must not be taken for the same event.
-                (None, Some(problem)) => Err(format!("cannot be saved: {problem}")),
-                (None, None) => {
-                    wanted.get(nth).map_or_else(|| Err("made of the row".to_owned()), |wanted| wanted.payload.clone())
-                }
+                // The prefix makes the assertion fail even if the expected event has the same error.
+                (None, Some(error)) => Err(format!("cannot be saved: {error}")),
+                (None, None) => expected
+                    .get(index)
+                    .map_or_else(|| Err("made of the row".to_owned()), |expected| expected.payload.clone()),
             };
             Self { event_type: event.event_type(), schema_version: event.schema_version(), payload }
         };
-        pending.iter().enumerate().map(found).collect()
+        pending.iter().enumerate().map(convert).collect()
     }
 }
 
@@ -69,7 +70,7 @@ impl fmt::Debug for Emitted {
         write!(f, "{} {} ", self.event_type, self.schema_version)?;
         match &self.payload {
             Ok(payload) => payload.fmt(f),
-            Err(problem) => f.write_str(problem),
+            Err(error) => f.write_str(error),
         }
     }
 }

@@ -1,12 +1,12 @@
-//! For tests of your own.
+//! Utilities for testing applications and broker adapters.
 //!
-//! | you test | with |
+//! | To test | Use |
 //! | --- | --- |
-//! | what an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
-//! | what reaches the broker | [`RecordingPublisher`] |
-//! | retries, reminders, retention | [`advance_clock`] |
-//! | a program that is ended at the worst moments | [`survives`], or [`fault`] by hand |
-//! | an adapter for a broker | [`conformance`] |
+//! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
+//! | The events that a relay publishes | [`RecordingPublisher`] |
+//! | Retries, scheduled events and retention | [`advance_clock`] |
+//! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
+//! | A broker adapter | [`conformance`] |
 
 mod clock;
 pub mod conformance;
@@ -15,16 +15,17 @@ mod emitted;
 mod recording;
 
 pub use clock::advance_clock;
-pub use crash::{CrashError, survives};
+pub use crash::{CrashError, crash_test};
 pub use emitted::Emitted;
 pub use recording::RecordingPublisher;
 
 pub mod fault {
-    //! Named points at which a program can be ended, failed or delayed: one at each durable boundary.
+    //! Injects crashes, errors and delays at named points in the library.
     //!
-    //! They are of this process. Tests that run as threads of one process share them: `cargo nextest` gives each a process of its own.
+    //! Faults are process-wide, so they affect other tests running in the same process. Use `cargo nextest`, which runs
+    //! each test in its own process.
 
-    pub use crate::fault::{Armed, Fault, FaultPoint, UnknownPoint, arm};
+    pub use crate::fault::{Fault, FaultGuard, FaultPoint, ParseFaultPointError, arm};
     #[doc(hidden)]
-    pub use crate::{fault::Breakage, fault::break_promise};
+    pub use crate::fault::{Mutation, enable_mutation};
 }

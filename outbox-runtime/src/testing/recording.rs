@@ -1,4 +1,4 @@
-//! A publisher that remembers.
+//! An in-memory publisher for tests.
 
 use std::{
     collections::VecDeque,
@@ -13,13 +13,13 @@ use crate::{
     transport::{PublishError, Publisher},
 };
 
-/// Takes every event and remembers it, in the order in which they came; clones share what they remember.
+/// A publisher that records events in the order it receives them. Clones share the same log.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// use outbox_runtime::{BoxError, Relay, testing::RecordingPublisher};
 ///
-/// async fn an_order_is_told_to_others(db: sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+/// async fn placed_order_is_published(db: sea_orm::DatabaseConnection) -> Result<(), BoxError> {
 ///     let publisher = RecordingPublisher::new();
 ///     let relay = Relay::builder(db.clone(), publisher.clone()).start().await?;
 ///     let order = Order::place(4_200).save(&db).await?;
@@ -32,59 +32,52 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub struct RecordingPublisher {
     log: watch::Sender<Vec<Envelope>>,
-    answers: Arc<Mutex<VecDeque<PublishError>>>,
+    queued_errors: Arc<Mutex<VecDeque<PublishError>>>,
 }
 
 impl RecordingPublisher {
-    /// One that remembers nothing yet.
+    /// Creates a publisher with an empty log.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Has the next event, or the one after those that were told so before, refused with this error.
-    ///
-    /// ```
-    /// use outbox_runtime::{PublishError, testing::RecordingPublisher};
-    ///
-    /// let publisher = RecordingPublisher::new();
-    /// publisher.refuse_next(PublishError::rejected("no such product"));
-    /// ```
-    pub fn refuse_next(&self, error: PublishError) {
-        self.answers.lock().unwrap_or_else(PoisonError::into_inner).push_back(error);
+    /// Makes the next publish attempt fail with `error`. Repeated calls queue errors for consecutive attempts.
+    pub fn fail_next(&self, error: PublishError) {
+        self.queued_errors.lock().unwrap_or_else(PoisonError::into_inner).push_back(error);
     }
 
-    /// Remembers an event that another publisher has taken.
+    /// Appends `event` to the log without consuming a queued error. Useful when wrapping another publisher.
     pub fn record(&self, event: &Envelope) {
         self.log.send_modify(|log| log.push(event.clone()));
     }
 
-    /// What was taken so far. An event that was sent twice is there twice.
+    /// Returns the recorded events, including duplicates.
     pub fn log(&self) -> Vec<Envelope> {
         self.log.borrow().clone()
     }
 
-    /// The ids of what was taken so far.
+    /// Returns the IDs of the recorded events.
     pub fn ids(&self) -> Vec<Uuid> {
         self.log.borrow().iter().map(|event| event.context.event_id).collect()
     }
 
-    /// The sequences of one aggregate's events, in the order in which they came.
+    /// Returns the sequence numbers of one aggregate's events, in the order they were recorded.
     pub fn sequences(&self, aggregate_id: &str) -> Vec<i64> {
         let log = self.log.borrow();
-        let of_it = log.iter().filter(|event| event.context.aggregate_id == aggregate_id);
-        of_it.map(|event| event.context.aggregate_sequence).collect()
+        let events = log.iter().filter(|event| event.context.aggregate_id == aggregate_id);
+        events.map(|event| event.context.aggregate_sequence).collect()
     }
 
-    /// Returns when at least so many events were taken since the beginning. It has no time limit.
-    pub async fn wait_for(&self, events: usize) {
-        // The sender is here.
-        let _ = self.log.subscribe().wait_for(|log| log.len() >= events).await;
+    /// Waits until the log contains at least `count` events. Never times out.
+    pub async fn wait_for(&self, count: usize) {
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.log.subscribe().wait_for(|log| log.len() >= count).await;
     }
 }
 
 impl Publisher for RecordingPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        if let Some(error) = self.answers.lock().unwrap_or_else(PoisonError::into_inner).pop_front() {
+        if let Some(error) = self.queued_errors.lock().unwrap_or_else(PoisonError::into_inner).pop_front() {
             return Err(error);
         }
         self.record(event);

@@ -1,113 +1,103 @@
-//! What a publisher answers when there is no acknowledgement.
+//! Errors returned by publishers and sources.
 
 use std::time::Duration;
 
 use crate::event::BoxError;
 
-/// Why an event was not acknowledged.
-///
-/// ```
-/// use outbox_runtime::PublishError;
-///
-/// let error = PublishError::unavailable("connection refused");
-/// assert!(matches!(error, PublishError::Unavailable { .. }));
-/// ```
+/// An error returned by a [`Publisher`](crate::Publisher). The variant determines how the relay retries.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
-    /// The broker, the connection, a permission or the destination is missing: every event would fare the same.
+    /// The failure is not specific to the event: for example a lost connection, a denied permission or a missing
+    /// destination. The relay retries indefinitely and does not count the attempt.
     #[error("the broker is unavailable")]
     Unavailable {
-        /// When to try again, if the broker has said so; else the relay's back-off does.
+        /// The minimum delay before a retry. If `None`, the relay uses only its own backoff.
         retry_after: Option<Duration>,
-        /// What the client said.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },
-    /// The broker refuses this event.
+    /// The broker rejected this event. Other aggregates are not affected.
     #[error("the broker refused the event")]
     Rejected {
-        /// A later try may succeed.
+        /// Whether a retry may succeed.
         retryable: bool,
-        /// When to try again, if the broker has said so; else the relay's retry policy does.
+        /// The delay before a retry. If `None`, the relay uses its retry policy.
         retry_after: Option<Duration>,
-        /// What the client said.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },
 }
 
 impl PublishError {
-    /// Not the event's fault.
+    /// Creates an [`Unavailable`](Self::Unavailable) error.
     pub fn unavailable(source: impl Into<BoxError>) -> Self {
         Self::Unavailable { retry_after: None, source: source.into() }
     }
 
-    /// The event's fault, for good.
+    /// Creates a permanent [`Rejected`](Self::Rejected) error.
     pub fn rejected(source: impl Into<BoxError>) -> Self {
         Self::Rejected { retryable: false, retry_after: None, source: source.into() }
     }
 
-    /// The event's fault, but a later try may succeed.
+    /// Creates a [`Rejected`](Self::Rejected) error that the relay retries according to its retry policy.
     pub fn rejected_retryable(source: impl Into<BoxError>) -> Self {
         Self::Rejected { retryable: true, retry_after: None, source: source.into() }
     }
 
-    /// The same with a time to try again. For a rejection that may be taken back: a day at most, and the number of attempts stays
-    /// limited. For an outage: not before, an hour at most.
+    /// Sets the delay before the next attempt.
+    ///
+    /// For a retryable rejection, the relay caps the delay at one day and still applies its attempt limit. For
+    /// [`Unavailable`](Self::Unavailable), the delay is a minimum and is capped at one hour. A permanent rejection is
+    /// returned unchanged.
     ///
     /// ```
     /// use std::time::Duration;
     /// use outbox_runtime::PublishError;
     ///
-    /// let _error = PublishError::rejected_retryable("quota").after(Duration::from_secs(60));
+    /// let _error = PublishError::rejected_retryable("quota").retry_after(Duration::from_secs(60));
     /// ```
-    pub fn after(self, wait: Duration) -> Self {
+    pub fn retry_after(self, delay: Duration) -> Self {
         match self {
             Self::Rejected { retryable: true, source, .. } => {
-                Self::Rejected { retryable: true, retry_after: Some(wait), source }
+                Self::Rejected { retryable: true, retry_after: Some(delay), source }
             }
-            Self::Unavailable { source, .. } => Self::Unavailable { retry_after: Some(wait), source },
+            Self::Unavailable { source, .. } => Self::Unavailable { retry_after: Some(delay), source },
             other => other,
         }
     }
 }
 
-/// Why a source could not be read, or a delivery not be acknowledged.
-///
-/// ```
-/// use outbox_runtime::SourceError;
-///
-/// let error = SourceError::unavailable("connection refused");
-/// assert!(matches!(error, SourceError::Unavailable { .. }));
-/// ```
+/// An error while reading from a [`Source`](crate::Source) or acknowledging a delivery.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The broker cannot be reached for now: the consumer asks again after a while.
+    /// A temporary failure. The consumer retries the read with backoff.
     #[error("the source cannot be reached for now")]
     Unavailable {
-        /// What the client said.
+        /// The underlying error.
         #[source]
         source: BoxError,
     },
-    /// No wait will mend it, for example a subscription that does not exist: the run ends.
+    /// A permanent failure, such as a deleted subscription. If a read returns it, the consumer stops.
     #[error("the source is broken and waiting will not mend it: see the cause")]
-    Broken {
-        /// What the client said.
+    Fatal {
+        /// The underlying error.
         #[source]
         source: BoxError,
     },
 }
 
 impl SourceError {
-    /// Asking again may help.
+    /// Creates an [`Unavailable`](Self::Unavailable) error.
     pub fn unavailable(source: impl Into<BoxError>) -> Self {
         Self::Unavailable { source: source.into() }
     }
 
-    /// Asking again will not help.
-    pub fn broken(source: impl Into<BoxError>) -> Self {
-        Self::Broken { source: source.into() }
+    /// Creates a [`Fatal`](Self::Fatal) error.
+    pub fn fatal(source: impl Into<BoxError>) -> Self {
+        Self::Fatal { source: source.into() }
     }
 }

@@ -1,20 +1,24 @@
-//! The contract between a relay and a broker.
+//! The interface between a relay and a broker.
 
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 
-use super::PublishError;
+use super::error::PublishError;
 use crate::event::Envelope;
 
-/// Sends one event to a broker and returns only after the broker's acknowledgement.
+/// Publishes events to a broker.
 ///
-/// What an implementation owes:
-/// - `Ok` means that the broker has the event as durably as it ever will. Not "sent", not "buffered".
-/// - The relay calls it for many aggregates at once, but for one aggregate only after the event before was
-///   acknowledged. An implementation must not reorder events of one aggregate.
-/// - Its future may be dropped (time-out, stop). By then the client must have settled or discarded whatever it
-///   buffered for the event; else close the connection, so that nothing is sent late.
+/// # Contract
+///
+/// - Return `Ok` only after the broker has acknowledged the event and stored it as durably as it ever will. Sending or
+///   buffering the event is not enough.
+/// - Do not reorder the events of an aggregate. The relay publishes different aggregates concurrently, but makes one
+///   call at a time for each aggregate.
+/// - The relay may drop the returned future on timeout or shutdown. The event must not be sent afterwards, so close the
+///   connection if the client cannot discard a buffered message.
+///
+/// # Examples
 ///
 /// ```
 /// use outbox_runtime::{Envelope, PublishError, Publisher};
@@ -34,21 +38,24 @@ use crate::event::Envelope;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a publisher",
     label = "a relay needs a `Publisher`",
-    note = "use an adapter such as `LocalBus`, or implement `Publisher`: it returns only after the broker's acknowledgement"
+    note = "use an adapter such as `LocalBus`, or implement `Publisher`: \
+            it returns only after the broker's acknowledgement"
 )]
 pub trait Publisher: Send + Sync + 'static {
-    /// Sends one event.
+    /// Publishes one event and waits for the broker's acknowledgement.
     ///
     /// # Errors
-    /// [`PublishError::Unavailable`] if the broker or the way to it is at fault: nothing is held against the
-    /// event. [`PublishError::Rejected`] if this event is.
+    /// Returns [`PublishError::Rejected`] if the event itself causes the failure, and [`PublishError::Unavailable`]
+    /// otherwise.
     fn publish(&self, event: &Envelope) -> impl Future<Output = Result<(), PublishError>> + Send;
 
-    /// Sends events of one aggregate, in this order, and stops at the first that is not acknowledged: how many were,
-    /// and what was said to the next. The relay calls it with at most [`max_batch_size`](Self::max_batch_size) events.
+    /// Publishes events of one aggregate in order, stopping at the first failure.
     ///
-    /// One by one by default. A client that keeps order while several are on their way can do better; it must not let
-    /// a later event of the run through once an earlier one has failed.
+    /// Returns the number of acknowledged events and the error for the next event, if any. The relay passes at most
+    /// [`max_batch_size`](Self::max_batch_size) events.
+    ///
+    /// The default implementation publishes sequentially. An implementation that pipelines events must guarantee that
+    /// the broker stores no later event of the batch once one has failed.
     fn publish_batch(&self, events: &[Envelope]) -> impl Future<Output = (usize, Result<(), PublishError>)> + Send {
         async move {
             let mut acknowledged = 0;
@@ -62,36 +69,43 @@ pub trait Publisher: Send + Sync + 'static {
         }
     }
 
-    /// How many events of one aggregate [`publish_batch`](Self::publish_batch) is given at most. All of them share one
-    /// publish time-out.
+    /// Returns the maximum number of events per call to [`publish_batch`](Self::publish_batch). Defaults to 1.
+    ///
+    /// The relay's publish timeout applies to the whole batch.
     fn max_batch_size(&self) -> usize {
         1
     }
 
-    /// How many ways out there are that can fail each by itself: see [`Router`](crate::Router).
+    /// Returns the number of routes, which are destinations that can fail independently. Defaults to 1.
+    ///
+    /// See [`Router`](crate::Router).
     fn routes(&self) -> usize {
         1
     }
 
-    /// Which of them this event takes, counted from 0.
+    /// Returns the index of the route for `event`, which must be less than [`routes`](Self::routes).
     fn route(&self, event: &Envelope) -> usize {
         let _ = event;
         0
     }
 
-    /// How long the client itself tries before it gives up, if it does. A relay refuses to start unless this is
-    /// shorter than its publish time-out, which must be shorter than its lease.
+    /// Returns the client's own timeout for a publish, if it has one.
+    ///
+    /// A relay fails to start unless this is shorter than its publish timeout, which must in turn be shorter than its
+    /// lease.
     fn client_timeout(&self) -> Option<Duration> {
         None
     }
 
-    /// How many events it can usefully have on their way at once, if fewer than a relay would send. What stands in
-    /// line inside the client would count against the publish time-out.
+    /// Returns a limit on concurrent publishes. Defaults to `None`, which leaves the limit to the relay.
+    ///
+    /// Override this if the client would queue further events, because time in that queue counts towards the publish
+    /// timeout.
     fn max_in_flight(&self) -> Option<usize> {
         None
     }
 
-    /// Hides the type, for a broker chosen at run time.
+    /// Erases the publisher's type, so that the broker can be chosen at run time.
     fn boxed(self) -> BoxPublisher
     where
         Self: Sized,
@@ -100,7 +114,7 @@ pub trait Publisher: Send + Sync + 'static {
     }
 }
 
-/// A publisher whose type is hidden: see [`Publisher::boxed`]. Clones are the same publisher.
+/// A type-erased publisher, created by [`Publisher::boxed`]. Clones share the underlying publisher.
 ///
 /// ```
 /// use outbox_runtime::{BoxPublisher, LocalBus, Publisher as _};
@@ -108,16 +122,16 @@ pub trait Publisher: Send + Sync + 'static {
 /// fn broker(name: &str) -> Result<BoxPublisher, Box<dyn std::error::Error>> {
 ///     match name {
 ///         "local" => Ok(LocalBus::new(["billing"])?.boxed()),
-///         other => Err(format!("no broker is called `{other}`").into()),
+///         other => Err(format!("unknown broker `{other}`").into()),
 ///     }
 /// }
 /// assert!(broker("local").is_ok());
 /// ```
 #[derive(Clone)]
-pub struct BoxPublisher(Arc<dyn Hidden>);
+pub struct BoxPublisher(Arc<dyn DynPublisher>);
 
-/// What [`Publisher`] is without its anonymous future.
-trait Hidden: Send + Sync {
+/// A dyn-compatible version of [`Publisher`].
+trait DynPublisher: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
     fn max_batch_size(&self) -> usize;
@@ -127,7 +141,7 @@ trait Hidden: Send + Sync {
     fn max_in_flight(&self) -> Option<usize>;
 }
 
-impl<P: Publisher> Hidden for P {
+impl<P: Publisher> DynPublisher for P {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>> {
         Publisher::publish(self, event).boxed()
     }

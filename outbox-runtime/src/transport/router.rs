@@ -1,17 +1,22 @@
-//! Several publishers behind one relay: each event goes to one of them.
+//! Routing of events to multiple publishers.
 
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
-use super::{BoxPublisher, PublishError, Publisher};
+use super::{
+    error::PublishError,
+    publisher::{BoxPublisher, Publisher},
+};
 use crate::event::{Envelope, SKIPPED_EVENT};
 
-type Test = dyn Fn(&Envelope) -> bool + Send + Sync;
+type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 
-/// Picks a publisher per event: the first whose test holds, else the one it was made with.
+/// A publisher that forwards each event to the first route whose predicate matches, or to a fallback.
 ///
-/// The tests should depend on the event's aggregate or type only, so that a repeated event takes the same way. Order
-/// holds per aggregate whatever its events' ways. When one publisher is unavailable, the events of the others go on,
-/// except those behind a waiting event of their own aggregate. Several destinations of one event are the broker's work.
+/// Predicates should depend only on the event's aggregate or type, so that a retry takes the same route. Events of an
+/// aggregate are published in order even across routes. An unavailable route blocks only the aggregates whose next
+/// event uses it.
+///
+/// Each event takes exactly one route. Use the broker for fan-out.
 ///
 /// ```
 /// use outbox_runtime::{LocalBus, LocalBusError, Router};
@@ -24,46 +29,55 @@ type Test = dyn Fn(&Envelope) -> bool + Send + Sync;
 /// ```
 #[derive(Clone)]
 pub struct Router {
-    ways: Vec<(Option<Arc<Test>>, BoxPublisher)>,
+    /// The first entry is the fallback and has no predicate.
+    routes: Vec<(Option<Arc<Predicate>>, BoxPublisher)>,
 }
 
 impl Router {
-    /// Everything goes to `otherwise`, until a test says more.
-    pub fn new(otherwise: impl Publisher) -> Self {
-        Self { ways: vec![(None, otherwise.boxed())] }
+    /// Creates a router that sends events to `fallback` if no other route matches.
+    pub fn new(fallback: impl Publisher) -> Self {
+        Self { routes: vec![(None, fallback.boxed())] }
     }
 
-    /// Events for which `test` holds, and no test before it, go to `publisher`.
+    /// Adds a route for events that match `predicate`. Routes are checked in the order they were added.
     ///
-    /// Where an event was skipped, a marker is published in its place, and goes the event's way: `test` sees it with the event's
-    /// type, aggregate and headers. Its payload is that of a marker.
-    pub fn when(mut self, test: impl Fn(&Envelope) -> bool + Send + Sync + 'static, publisher: impl Publisher) -> Self {
-        self.ways.push((Some(Arc::new(test)), publisher.boxed()));
+    /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
+    /// with the original type, aggregate and headers, but not the original payload.
+    pub fn when(
+        mut self,
+        predicate: impl Fn(&Envelope) -> bool + Send + Sync + 'static,
+        publisher: impl Publisher,
+    ) -> Self {
+        self.routes.push((Some(Arc::new(predicate)), publisher.boxed()));
         self
     }
 
-    fn way(&self, event: &Envelope) -> usize {
-        let event = &*as_emitted(event);
-        let takes = |(test, _): &(Option<Arc<Test>>, BoxPublisher)| test.as_ref().is_some_and(|test| test(event));
-        self.ways.iter().position(takes).unwrap_or(0)
+    fn route_index(&self, event: &Envelope) -> usize {
+        let event = &*with_original_type(event);
+        let matches = |(predicate, _): &(Option<Arc<Predicate>>, BoxPublisher)| {
+            predicate.as_ref().is_some_and(|predicate| predicate(event))
+        };
+        self.routes.iter().position(matches).unwrap_or(0)
     }
 
     fn publisher(&self, event: &Envelope) -> Option<&BoxPublisher> {
-        self.ways.get(self.way(event)).map(|(_, publisher)| publisher)
+        self.routes.get(self.route_index(event)).map(|(_, publisher)| publisher)
     }
 
-    fn all(&self) -> impl Iterator<Item = &BoxPublisher> {
-        self.ways.iter().map(|(_, publisher)| publisher)
+    fn publishers(&self) -> impl Iterator<Item = &BoxPublisher> {
+        self.routes.iter().map(|(_, publisher)| publisher)
     }
 }
 
-/// The event, or its marker under the type that it had: the consumers behind its way wait for its number.
-pub(crate) fn as_emitted(event: &Envelope) -> Cow<'_, Envelope> {
+/// Restores the original event type on a skip marker, for routing. Returns other events unchanged.
+///
+/// The marker must reach the consumers of the skipped event, because they are waiting for its sequence number.
+pub(crate) fn with_original_type(event: &Envelope) -> Cow<'_, Envelope> {
     if event.event_type != SKIPPED_EVENT {
         return Cow::Borrowed(event);
     }
     match event.payload.get("event_type").and_then(serde_json::Value::as_str) {
-        // The log may have lost it.
+        // The type is unknown if the event was missing from the log.
         None | Some("") => Cow::Borrowed(event),
         Some(event_type) => Cow::Owned(Envelope { event_type: event_type.to_owned(), ..event.clone() }),
     }
@@ -77,7 +91,7 @@ impl Publisher for Router {
         }
     }
 
-    /// The relay puts no events of two ways into one run.
+    /// Forwards the batch to the route of its first event. The relay never mixes routes in a batch.
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         match events.first().and_then(|event| self.publisher(event)) {
             Some(publisher) => publisher.publish_batch(events).await,
@@ -86,28 +100,28 @@ impl Publisher for Router {
     }
 
     fn max_batch_size(&self) -> usize {
-        self.all().map(Publisher::max_batch_size).min().unwrap_or(1)
+        self.publishers().map(Publisher::max_batch_size).min().unwrap_or(1)
     }
 
     fn routes(&self) -> usize {
-        self.ways.len()
+        self.routes.len()
     }
 
     fn route(&self, event: &Envelope) -> usize {
-        self.way(event)
+        self.route_index(event)
     }
 
     fn client_timeout(&self) -> Option<Duration> {
-        self.all().filter_map(Publisher::client_timeout).max()
+        self.publishers().filter_map(Publisher::client_timeout).max()
     }
 
     fn max_in_flight(&self) -> Option<usize> {
-        self.all().filter_map(Publisher::max_in_flight).min()
+        self.publishers().filter_map(Publisher::max_in_flight).min()
     }
 }
 
 impl fmt::Debug for Router {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Router").field("publishers", &self.ways.len()).finish_non_exhaustive()
+        f.debug_struct("Router").field("publishers", &self.routes.len()).finish_non_exhaustive()
     }
 }

@@ -62,9 +62,9 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
         .inbox_retention(HOUR)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
         .retries(soon())
-        .calls(async |event: Added, _: Delivery, effects: Effects| {
+        .effects(async |event: Added, _: Delivery, effects: Effects| {
             let send = async || match event.amount {
-                2 => Err(CallError::refused("no such address")),
+                2 => Err(CallError::rejected("no such address")),
                 amount => Ok(amount),
             };
             effects.at_least_once("mail", send).await?;

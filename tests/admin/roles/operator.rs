@@ -6,8 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, PublishError, RetryPolicy, Tx, admin,
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, Severity, delete_expired_idempotency_keys, events,
-        parked, quarantine,
-        quarantine::{By, Which},
+        repair::{self, Audit, RepairFilter, Target},
     },
     replay::{Replay, ReplayError, Selection},
 };
@@ -23,7 +22,7 @@ use crate::{
 };
 
 const HOUR: Duration = Duration::from_hours(1);
-const BY: By<'static> = By { who: "ada", why: "it brings bad luck" };
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "it brings bad luck" };
 
 /// Looks, and repairs what the broker refuses.
 async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
@@ -40,18 +39,18 @@ async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
     let mut status = relay.status();
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::backlog(db).await.unwrap().quarantined, 5);
-    let held = quarantine::list(db, None, 10).await.unwrap();
-    quarantine::retry(db, held[0].event_id).await.unwrap();
+    let held = repair::list(db, Target::Outbox, None, 10).await.unwrap();
+    repair::retry(db, Target::Outbox, held[0].event_id).await.unwrap();
     within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
-    quarantine::replace(db, held[1].event_id, &OrderRaised { by_cents: 12 }, BY).await.unwrap();
-    quarantine::replace_json(db, held[2].event_id, json!({ "by_cents": 14 }), BY).await.unwrap();
-    quarantine::skip(db, held[3].event_id, BY).await.unwrap();
+    repair::replace(db, Target::Outbox, held[1].event_id, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
+    repair::replace_json(db, Target::Outbox, held[2].event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+    repair::skip(db, Target::Outbox, held[3].event_id, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
-    assert_eq!(quarantine::retry_all(db, &Which::default()).await.unwrap(), 2);
+    assert_eq!(repair::retry_all(db, Target::Outbox, &RepairFilter::default()).await.unwrap(), 2);
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
-    quarantine::skip(db, held[0].event_id, BY).await.unwrap();
-    quarantine::skip(db, held[4].event_id, BY).await.unwrap();
-    let published = admin::published(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
+    repair::skip(db, Target::Outbox, held[0].event_id, AUDIT).await.unwrap();
+    repair::skip(db, Target::Outbox, held[4].event_id, AUDIT).await.unwrap();
+    let published = admin::wait_for_publication(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
     assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
     relay.stop().await.unwrap();
@@ -61,7 +60,7 @@ async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
 async fn looks(db: &DatabaseConnection) {
     Sampler::new(db.clone()).sample().await.unwrap();
     assert_eq!(admin::status(db).await.unwrap().lanes.len(), 64);
-    let listed = events::list(db, &events::Find::default(), 1).await.unwrap();
+    let listed = events::list(db, &events::EventFilter::default(), 1).await.unwrap();
     assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
     let findings = admin::examine(db).await.unwrap();
     // MySQL hides some tables from this role, which must not be mistaken for an outdated schema.
@@ -101,25 +100,25 @@ async fn repairs_parked_events(stage: &Stage, db: &DatabaseConnection) {
         broker.settle(&raised(aggregate, 1, 13)).await;
     }
     until(&mut status, |status| status.quarantined == 4).await;
-    let listed = parked::list(db, "billing", None, 10).await.unwrap();
+    let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
-    parked::retry(db, "billing", a).await.unwrap();
-    parked::replace(db, "billing", b, &OrderRaised { by_cents: 12 }, BY).await.unwrap();
-    parked::replace_json(db, "billing", c, json!({ "by_cents": 14 }), BY).await.unwrap();
-    parked::skip(db, "billing", d, BY).await.unwrap();
+    repair::retry(db, Target::Consumer("billing"), a).await.unwrap();
+    repair::replace(db, Target::Consumer("billing"), b, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
+    repair::replace_json(db, Target::Consumer("billing"), c, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+    repair::skip(db, Target::Consumer("billing"), d, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
-    assert_eq!(parked::retry_all(db, "billing", None).await.unwrap(), 1);
+    assert_eq!(repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default()).await.unwrap(), 1);
     until(&mut status, |status| status.quarantined == 6).await;
 
     // The second never came; and then it does.
     broker.settle(&raised("e", 1, 1)).await;
     let third = raised("e", 3, 1);
     broker.settle(&third).await;
-    parked::accept_gap(db, "billing", third.context.event_id, BY).await.unwrap();
+    repair::accept_gap(db, "billing", third.context.event_id, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 4).await;
     let second = raised("e", 2, 1);
     broker.settle(&second).await;
-    parked::skip(db, "billing", second.context.event_id, BY).await.unwrap();
+    repair::skip(db, Target::Consumer("billing"), second.context.event_id, AUDIT).await.unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
 }
@@ -147,7 +146,7 @@ async fn replays(stage: &Stage, operator: &Login) {
     let former = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
     let former_id = former.id();
     assert!(matches!(within(former.run()).await, Err(ReplayError::Failed { .. })));
-    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).instead_of(former_id);
+    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).replaces(former_id);
     assert_eq!(within(rebuild.run()).await.unwrap().sent, 78);
     operator.hear(&both);
 }

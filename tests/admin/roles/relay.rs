@@ -12,7 +12,10 @@ use chrono::Utc;
 use outbox_runtime::{
     ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Envelope, Notifications, PoisonPolicy, PublishError, Relay,
     RelayStatus, Retention,
-    admin::{Sampler, quarantine},
+    admin::{
+        Sampler,
+        repair::{self, RepairFilter, Target},
+    },
     save_all,
 };
 
@@ -55,7 +58,7 @@ async fn publishes(stage: &Stage, Login { db, .. }: &Login) {
     let relay = quick(db, superstitious(&refuses)).start().await.unwrap();
     until(&relay, |status| status.quarantined == 5 && status.published == 67).await;
     refuses.store(false, Ordering::SeqCst);
-    quarantine::retry_all(&owner.conn, &quarantine::Which::default()).await.unwrap();
+    repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default()).await.unwrap();
     until(&relay, |status| status.published == 77).await;
     owner.until("SELECT count(*) FROM outbox_holds", 0).await;
     let other = quick(db, Recorder::new()).start().await.unwrap();

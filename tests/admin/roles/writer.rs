@@ -55,7 +55,7 @@ async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
     };
     let event_id = place().await;
     assert_eq!(place().await, event_id);
-    assert_eq!(admin::published(db, event_id, Duration::ZERO).await.unwrap(), Publication::NotYet);
+    assert_eq!(admin::wait_for_publication(db, event_id, Duration::ZERO).await.unwrap(), Publication::Pending);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! Which events the root may emit, and the enum of all events it may read.
+//! Generates the `EventOf` impls and the event enum.
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -6,7 +6,7 @@ use quote::quote;
 use super::super::check::Aggregate;
 use crate::event_set::{self, EventSet};
 
-pub(super) fn events(aggregate: &Aggregate) -> TokenStream {
+pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { root, events, krate, .. } = aggregate;
     let set = aggregate.set.as_ref().map(|set| event_enum(aggregate, set));
     quote! {
@@ -21,10 +21,10 @@ pub(super) fn events(aggregate: &Aggregate) -> TokenStream {
 fn event_enum(aggregate: &Aggregate, set: &EventSet) -> TokenStream {
     let Aggregate { vis, name, .. } = aggregate;
     let ident = &set.ident;
-    let doc = format!("Every event of the aggregate `{name}`, for consumers that match them all.");
+    let doc = format!("An event of the `{name}` aggregate.");
     let variants = set.entries.iter().map(|entry| {
         let (variant, ty) = (&entry.variant, &entry.ty);
-        let doc = format!("The event `{variant}`.");
+        let doc = format!("The `{variant}` event.");
         quote!(#[doc = #doc] #variant(#ty))
     });
     let impls = event_set::impls(set);

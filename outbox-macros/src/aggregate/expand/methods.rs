@@ -1,4 +1,4 @@
-//! The inherent methods of the root.
+//! Generates the root's inherent methods.
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -8,27 +8,28 @@ use super::{
     root,
 };
 
-pub(super) fn methods(aggregate: &Aggregate) -> TokenStream {
+pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { vis, root, krate, .. } = aggregate;
-    let row = root::row(aggregate);
-    let load = load(aggregate);
+    let row = root::row_type(aggregate);
+    let load = load_methods(aggregate);
     quote! {
         #[automatically_derived]
         #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
         impl #root {
-            /// A root whose row is not in the database yet: `save` inserts it.
+            /// Creates a root for a new row, which `save` inserts.
             #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
                 Self { __outbox_row: row.into(), __outbox_state: #krate::RootState::fresh() }
             }
 
-            /// Queues an event. `save` and `delete` write it together with the row.
+            /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
             #vis fn emit<__E: #krate::EventOf<Self>>(&mut self, event: __E) -> &mut Self {
                 self.__outbox_state.emit::<Self, __E>(&event);
                 self
             }
 
-            /// Queues an event that is not published before `instant`, by the database's clock; neither is what
-            /// this aggregate emits after it, since its order is kept.
+            /// Queues an event that is not published before `instant`, by the database clock.
+            ///
+            /// Later events of this aggregate are delayed too, to preserve their order.
             #vis fn emit_at<__E: #krate::EventOf<Self>>(
                 &mut self,
                 instant: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
@@ -38,8 +39,7 @@ pub(super) fn methods(aggregate: &Aggregate) -> TokenStream {
                 self
             }
 
-            /// Queues an event that is built from the row as the database returns it, with generated keys
-            /// and defaults.
+            /// Queues an event that is built from the saved row, including generated keys and column defaults.
             #vis fn emit_with<__E: #krate::EventOf<Self>>(
                 &mut self,
                 build: impl ::core::ops::Fn(&Model) -> __E
@@ -51,26 +51,27 @@ pub(super) fn methods(aggregate: &Aggregate) -> TokenStream {
                 self
             }
 
-            /// The events that wait for `save`.
+            /// Returns the unsaved events in the order they were emitted.
             #vis fn pending(&self) -> &[#krate::PendingEvent<Model>] {
                 self.__outbox_state.pending()
             }
 
-            /// Takes one waiting event back. `false` if none has this id.
+            /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
             #vis fn retract(&mut self, event_id: #krate::__private::Uuid) -> bool {
                 self.__outbox_state.retract(event_id)
             }
 
-            /// Gives up the changes and the waiting events on purpose.
+            /// Drops the root, explicitly discarding its unsaved changes and events.
             #vis fn discard(mut self) {
                 self.__outbox_state.clear();
             }
 
-            /// Writes the row, its sequence numbers and its events in one transaction. A connection opens
-            /// one for it; a transaction is joined.
+            /// Writes the row and its queued events atomically.
+            ///
+            /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
             ///
             /// # Errors
-            /// See `SaveError`. The root keeps its row and its events, and may be saved again.
+            /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
             #vis async fn save<__C: #krate::OutboxConnection>(
                 &mut self,
                 db: &__C,
@@ -78,10 +79,10 @@ pub(super) fn methods(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::save(self, db).await
             }
 
-            /// Deletes the row and writes the waiting events, in one transaction.
+            /// Deletes the row and writes the queued events atomically.
             ///
             /// # Errors
-            /// See `SaveError`. The root keeps its row and its events.
+            /// See `SaveError`. On failure the root keeps its changes and events.
             #vis async fn delete<__C: #krate::OutboxConnection>(
                 &mut self,
                 db: &__C,
@@ -94,7 +95,7 @@ pub(super) fn methods(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
-fn load(aggregate: &Aggregate) -> TokenStream {
+fn load_methods(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { vis, krate, .. } = aggregate;
     let key = quote! {
         impl ::core::convert::Into<
@@ -103,12 +104,13 @@ fn load(aggregate: &Aggregate) -> TokenStream {
     };
     match aggregate.row {
         RowKind::Plain | RowKind::Nested => quote! {
-            /// Reads the row and locks it until the transaction ends: another `load` of it waits until then,
-            /// a read without a lock does not. Only this one row is locked, not those that belong to it.
-            /// SQLite locks no rows: there the transactions of `transact` run one after the other.
+            /// Loads the row and locks it until the transaction ends.
+            ///
+            /// The lock blocks other calls to `load` for this row, but not plain reads. Related rows are not locked.
+            /// SQLite has no row locks, so `transact` serializes whole transactions instead.
             ///
             /// # Errors
-            /// `LoadError::NotFound` if there is no such row.
+            /// Returns `LoadError::NotFound` if the row does not exist.
             #vis async fn load<__C: #krate::OutboxTransaction>(
                 tx: &__C,
                 id: #key,
@@ -116,12 +118,13 @@ fn load(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::load_locked(tx, id).await
             }
 
-            /// As `load`, but `None` if there is no such row. A row that is missing cannot be locked: of two
-            /// programs that both find none and create it, one meets a unique violation, which `transact`
-            /// does not rerun.
+            /// Loads and locks the row like `load`, but returns `None` if it does not exist.
+            ///
+            /// A missing row cannot be locked. If two transactions both create it, one fails with a unique violation,
+            /// which `transact` does not retry.
             ///
             /// # Errors
-            /// `LoadError::Db` if the row could not be read.
+            /// Returns `LoadError::Db` if the query fails.
             #vis async fn find<__C: #krate::OutboxTransaction>(
                 tx: &__C,
                 id: #key,
@@ -130,10 +133,10 @@ fn load(aggregate: &Aggregate) -> TokenStream {
             }
         },
         RowKind::Versioned { .. } => quote! {
-            /// Reads the row and locks nothing: `save` finds out if somebody else changed it meanwhile.
+            /// Loads the row without locking it. `save` detects concurrent changes through the version column.
             ///
             /// # Errors
-            /// `LoadError::NotFound` if there is no such row.
+            /// Returns `LoadError::NotFound` if the row does not exist.
             #vis async fn load<__C: #krate::OutboxConnection>(
                 db: &__C,
                 id: #key,
@@ -141,12 +144,13 @@ fn load(aggregate: &Aggregate) -> TokenStream {
                 #krate::__private::load(db, id).await
             }
 
-            /// As `load`, but `None` if there is no such row. A row that is missing has no version either: of
-            /// two programs that both find none and create it, one meets a unique violation, which `transact`
-            /// does not rerun.
+            /// Loads the row like `load`, but returns `None` if it does not exist.
+            ///
+            /// A missing row has no version to check. If two transactions both create it, one fails with a unique
+            /// violation, which `transact` does not retry.
             ///
             /// # Errors
-            /// `LoadError::Db` if the row could not be read.
+            /// Returns `LoadError::Db` if the query fails.
             #vis async fn find<__C: #krate::OutboxConnection>(
                 db: &__C,
                 id: #key,

@@ -1,4 +1,4 @@
-//! What stands beside the entity: the root, its methods, and the enum of its events.
+//! Code generation for `#[aggregate]`.
 
 mod events;
 mod methods;
@@ -11,8 +11,8 @@ use quote::quote;
 use super::check::Aggregate;
 
 pub(super) fn aggregate(aggregate: &Aggregate) -> TokenStream {
-    let root = root::root(aggregate);
-    let methods = methods::methods(aggregate);
-    let events = events::events(aggregate);
+    let root = root::expand(aggregate);
+    let methods = methods::expand(aggregate);
+    let events = events::expand(aggregate);
     quote!(#root #methods #events)
 }

@@ -1,19 +1,19 @@
-//! How the row is written and deleted: `Aggregate::__write` and `__delete`.
+//! Generates `Aggregate::__write` and `Aggregate::__delete`.
 
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{quote, quote_spanned};
 
 use super::super::check::{Aggregate, RowKind};
 
-pub(super) fn write(aggregate: &Aggregate) -> TokenStream {
+pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let krate = &aggregate.krate;
     let (write, delete) = match &aggregate.row {
         RowKind::Plain => (
             quote!(#krate::__private::write_row(row, write, tx).await),
             quote!(#krate::__private::delete_row(row, tx).await),
         ),
-        RowKind::Versioned { field, column } => versioned(krate, field, column),
-        RowKind::Nested => nested(krate),
+        RowKind::Versioned { field, column } => versioned_bodies(krate, field, column),
+        RowKind::Nested => nested_bodies(krate),
     };
     quote! {
         async fn __write(
@@ -32,25 +32,25 @@ pub(super) fn write(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
-fn versioned(krate: &TokenStream, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
-    // Located at the user's column, so that a column that cannot count is an error there.
-    let at = Span::call_site().located_at(field.span());
-    let raised = quote_spanned!(at=> &mut row.#field);
-    let read = quote_spanned!(at=> &row.#field);
-    let unchanged = quote!(<Column as #krate::__private::ColumnTrait>::eq(&Column::#column, expected));
+fn versioned_bodies(krate: &TokenStream, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
+    // Use the span of the `version` argument, so that a non-integer column is reported there.
+    let span = Span::call_site().located_at(field.span());
+    let version_mut = quote_spanned!(span=> &mut row.#field);
+    let version_ref = quote_spanned!(span=> &row.#field);
+    let version_matches = quote!(<Column as #krate::__private::ColumnTrait>::eq(&Column::#column, expected));
     let write = quote! {
         let mut row = row;
-        let expected = #krate::__private::next_version(#raised, write)?;
-        #krate::__private::write_versioned_row(row, write, #unchanged, tx).await
+        let expected = #krate::__private::next_version(#version_mut, write)?;
+        #krate::__private::write_versioned_row(row, write, #version_matches, tx).await
     };
     let delete = quote! {
-        let expected = #krate::__private::current_version(#read)?;
-        #krate::__private::delete_versioned_row(row, #unchanged, tx).await
+        let expected = #krate::__private::current_version(#version_ref)?;
+        #krate::__private::delete_versioned_row(row, #version_matches, tx).await
     };
     (write, delete)
 }
 
-fn nested(krate: &TokenStream) -> (TokenStream, TokenStream) {
+fn nested_bodies(krate: &TokenStream) -> (TokenStream, TokenStream) {
     let write = quote! {
         let hooks = #krate::__private::HookConnection::new(tx);
         let conn = &#krate::__private::NoSavepoints::new(&hooks);
@@ -58,7 +58,7 @@ fn nested(krate: &TokenStream) -> (TokenStream, TokenStream) {
             #krate::__private::Write::Insert => row.insert(conn).await?,
             #krate::__private::Write::Update => {
                 #krate::__private::lock_row(&row, tx).await?;
-                // `update` fails on children that are new; `save` inserts them.
+                // `update` fails on new child rows, whereas `save` inserts them.
                 ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };

@@ -1,59 +1,70 @@
-//! The impls of an event.
+//! Code generation for `#[derive(DomainEvent)]`.
 
-mod older;
+mod history;
 
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::{check::Event, redact::Hidden, versions::Shape};
+use super::{check::EventDefinition, model::Shape, redact::Redaction};
 
-pub(super) fn event(event: &Event) -> TokenStream {
-    let Event { ident, ty, version, retired, formerly, krate, versions, redacted, missing, .. } = event;
-    let may_be_emitted = (!retired).then(|| {
+pub(super) fn event(event: &EventDefinition) -> TokenStream {
+    let EventDefinition {
+        ident,
+        event_type,
+        version,
+        retired,
+        formerly,
+        krate,
+        versions,
+        redactions,
+        omissible_types,
+        ..
+    } = event;
+    let domain_event_impl = (!retired).then(|| {
         quote! {
             #[automatically_derived]
             impl #krate::DomainEvent for #ident {}
         }
     });
-    let versions_and_steps = older::older(event);
-    // Those whose struct is gone have no schema.
-    let known = || versions.iter().filter(|version| !matches!(version.shape, Shape::Json));
-    let schemas = known().map(|version| {
+    let history = history::expand(event);
+    // JSON-only versions have no schema.
+    let with_struct = || versions.iter().filter(|version| !matches!(version.shape, Shape::Json));
+    let schemas = with_struct().map(|version| {
         let ident = &version.ident;
         quote!(#krate::__private::schema_of::<#ident>)
     });
-    let oldest = known().map(|version| version.number).min().unwrap_or(*version);
-    let redacted = redacted.iter().map(|hidden| match hidden {
-        Hidden::Fields(names) => {
+    let oldest = with_struct().map(|version| version.number).min().unwrap_or(*version);
+    let redactions = redactions.iter().map(|redaction| match redaction {
+        Redaction::Fields(names) => {
             let names = names.iter();
             quote!(#krate::Redaction::Fields(&[#(#names),*]))
         }
-        Hidden::AllBut(names) => {
+        Redaction::AllExcept(names) => {
             let names = names.iter();
-            quote!(#krate::Redaction::AllBut(&[#(#names),*]))
+            quote!(#krate::Redaction::AllExcept(&[#(#names),*]))
         }
     });
-    let missing = missing.iter().map(|ty| {
+    let optional_assertions = omissible_types.iter().map(|ty| {
         quote! {
             const _: fn() = || {
-                fn reads_without<T: #krate::__private::MayBeMissing>() {}
-                reads_without::<#ty>();
+                fn assert_optional<T: #krate::__private::OptionalField>() {}
+                assert_optional::<#ty>();
             };
         }
     });
     quote! {
-        #versions_and_steps
-        #may_be_emitted
-        #(#missing)*
+        #history
+        #domain_event_impl
+        #(#optional_assertions)*
         #krate::__private::describe_event! {
             {
-                event_type: #ty,
+                event_type: #event_type,
                 formerly: &[#(#formerly),*],
-                oldest: #oldest,
-                newest: #version,
+                oldest_version: #oldest,
+                latest_version: #version,
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
-                redacted: &[#(#redacted),*],
+                redactions: &[#(#redactions),*],
             }
             schemas: &[#(#schemas),*],
             check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
@@ -61,31 +72,31 @@ pub(super) fn event(event: &Event) -> TokenStream {
     }
 }
 
-/// The same traits and types for an event that is wrong, so that its uses elsewhere give no errors of their own.
-pub(super) fn fallback(event: &Event) -> TokenStream {
-    let Event { ident, generics, is_union, ty, krate, .. } = event;
+/// Generates stub impls and types for an invalid event, to avoid follow-up errors where it is used.
+pub(super) fn fallback(event: &EventDefinition) -> TokenStream {
+    let EventDefinition { ident, generics, is_union, event_type, krate, .. } = event;
     let (impl_generics, ty_generics, where_clause) = generics.split_for_impl();
     let payload = quote! {
         #[automatically_derived]
         impl #impl_generics #krate::Payload for #ident #ty_generics #where_clause {
-            const TYPE: &'static str = #ty;
-            // No version at all: a newer struct that names this one by `from` has nothing to compare.
+            const TYPE: &'static str = #event_type;
+            // Version 0 disables the assertion in a newer event that references this one with `from`.
             const VERSION: u16 = 0;
             fn load(raw: &#krate::RawEvent) -> ::core::result::Result<Self, #krate::DecodeError> {
                 ::core::result::Result::Err(#krate::DecodeError::UnknownType {
-                    ty: ::core::clone::Clone::clone(&raw.ty),
+                    event_type: ::core::clone::Clone::clone(&raw.event_type),
                 })
             }
         }
     };
-    // What a type parameter stands for and would have to implement is not known, so a generic event stays without.
-    let is_plain = generics.params.is_empty();
-    let may_be_emitted = (is_plain && !is_union).then(|| {
+    // Skip generic events, because the bounds that their parameters would need are unknown.
+    let is_concrete = generics.params.is_empty();
+    let domain_event_impl = (is_concrete && !is_union).then(|| {
         quote! {
             #[automatically_derived]
             impl #krate::DomainEvent for #ident {}
         }
     });
-    let older = is_plain.then(|| older::shapes(event));
-    quote!(#payload #may_be_emitted #older)
+    let history = is_concrete.then(|| history::fallback_structs(event));
+    quote!(#payload #domain_event_impl #history)
 }

@@ -1,58 +1,61 @@
-//! How far a partition with one cursor is done: up to the lowest offset that is not.
+//! Derives committable offsets from out-of-order acknowledgements.
 
 use std::{
     collections::{HashMap, VecDeque},
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// Of each partition the offsets that were delivered, and whether they are done. Of those that are done one after another only
-/// the last is kept: one that is not may stand before them for days.
-type Taken = HashMap<(String, i32), VecDeque<(i64, bool)>>;
+/// Ascending `(offset, is_acked)` pairs by topic and partition.
+///
+/// Of consecutive acknowledged offsets only the last is kept. This bounds memory use when an earlier offset stays
+/// unacknowledged for a long time.
+type DeliveredOffsets = HashMap<(String, i32), VecDeque<(i64, bool)>>;
 
-/// Offsets of the partitions that are ours.
+/// Tracks unacknowledged deliveries in the assigned partitions.
 #[derive(Debug, Default)]
-pub(super) struct Offsets(Mutex<Taken>);
+pub(super) struct OffsetTracker(Mutex<DeliveredOffsets>);
 
-impl Offsets {
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+impl OffsetTracker {
+    fn lock(&self) -> MutexGuard<'_, DeliveredOffsets> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It was delivered, after those before it.
-    pub(super) fn taken(&self, topic: &str, partition: i32, offset: i64) {
-        let mut all = self.lock();
-        let taken = all.entry((topic.to_owned(), partition)).or_default();
-        if taken.back().is_some_and(|(last, _)| *last >= offset) {
-            // The broker has gone back.
-            taken.retain(|(known, _)| *known < offset);
+    /// Records a delivery. Must be called in delivery order.
+    pub(super) fn record_delivery(&self, topic: &str, partition: i32, offset: i64) {
+        let mut partitions = self.lock();
+        let delivered = partitions.entry((topic.to_owned(), partition)).or_default();
+        if delivered.back().is_some_and(|(last, _)| *last >= offset) {
+            // The partition was rewound, so the later offsets will be redelivered too.
+            delivered.retain(|(tracked, _)| *tracked < offset);
         }
-        taken.push_back((offset, false));
+        delivered.push_back((offset, false));
     }
 
-    /// It is done. `Some`: so is everything up to this offset, which was not before.
-    pub(super) fn done(&self, topic: &str, partition: i32, offset: i64) -> Option<i64> {
-        let mut all = self.lock();
-        let taken = all.get_mut(&(topic.to_owned(), partition))?;
-        let at = taken.binary_search_by_key(&offset, |(known, _)| *known).ok()?;
-        taken.get_mut(at)?.1 = true;
-        let is_done = |at: usize| taken.get(at).is_some_and(|(_, is_done)| *is_done);
-        let (follows, is_followed) = (at > 0 && is_done(at - 1), is_done(at + 1));
-        if is_followed {
-            taken.remove(at);
+    /// Records an acknowledgement. If this extends the partition's fully acknowledged prefix, returns the last offset
+    /// of that prefix.
+    pub(super) fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Option<i64> {
+        let mut partitions = self.lock();
+        let delivered = partitions.get_mut(&(topic.to_owned(), partition))?;
+        let index = delivered.binary_search_by_key(&offset, |(tracked, _)| *tracked).ok()?;
+        delivered.get_mut(index)?.1 = true;
+        let is_acked = |index: usize| delivered.get(index).is_some_and(|(_, is_acked)| *is_acked);
+        let (previous_acked, next_acked) = (index > 0 && is_acked(index - 1), is_acked(index + 1));
+        if next_acked {
+            delivered.remove(index);
         }
-        if follows {
-            taken.remove(at - 1);
+        if previous_acked {
+            delivered.remove(index - 1);
         }
-        let mut reached = None;
-        while let Some((offset, true)) = taken.front() {
-            reached = Some(*offset);
-            taken.pop_front();
+        let mut committable = None;
+        while let Some((offset, true)) = delivered.front() {
+            committable = Some(*offset);
+            delivered.pop_front();
         }
-        reached
+        committable
     }
 
-    /// The partition is somebody else's, or begins anew.
-    pub(super) fn forget(&self, topic: &str, partition: i32) {
+    /// Discards the state of a partition that was assigned or revoked.
+    pub(super) fn reset(&self, topic: &str, partition: i32) {
         self.lock().remove(&(topic.to_owned(), partition));
     }
 }
@@ -62,32 +65,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cursor_stops_before_the_lowest_that_is_not_done() {
-        let offsets = Offsets::default();
+    fn commit_stops_before_first_unacknowledged_offset() {
+        let offsets = OffsetTracker::default();
         for offset in [3, 4, 7, 8] {
-            offsets.taken("t", 0, offset);
+            offsets.record_delivery("t", 0, offset);
         }
-        assert_eq!(offsets.done("t", 0, 4), None);
-        assert_eq!(offsets.done("t", 0, 8), None);
-        assert_eq!(offsets.done("t", 0, 3), Some(4));
-        assert_eq!(offsets.done("t", 0, 3), None, "told twice");
-        assert_eq!(offsets.done("t", 1, 7), None, "not ours");
-        offsets.taken("t", 0, 7);
-        assert_eq!(offsets.done("t", 0, 7), Some(7), "8 was delivered before the broker went back");
-        offsets.taken("t", 0, 8);
-        offsets.forget("t", 0);
-        assert_eq!(offsets.done("t", 0, 8), None);
+        assert_eq!(offsets.acknowledge("t", 0, 4), None);
+        assert_eq!(offsets.acknowledge("t", 0, 8), None);
+        assert_eq!(offsets.acknowledge("t", 0, 3), Some(4));
+        assert_eq!(offsets.acknowledge("t", 0, 3), None, "duplicate acknowledgement");
+        assert_eq!(offsets.acknowledge("t", 1, 7), None, "unassigned partition");
+        offsets.record_delivery("t", 0, 7);
+        assert_eq!(offsets.acknowledge("t", 0, 7), Some(7), "8 was delivered before the rewind");
+        offsets.record_delivery("t", 0, 8);
+        offsets.reset("t", 0);
+        assert_eq!(offsets.acknowledge("t", 0, 8), None);
     }
 
     #[test]
-    fn one_that_is_not_done_keeps_little_in_memory() {
-        let offsets = Offsets::default();
-        (0..1_000).for_each(|offset| offsets.taken("t", 0, offset));
+    fn consecutive_acknowledged_offsets_are_merged() {
+        let offsets = OffsetTracker::default();
+        (0..1_000).for_each(|offset| offsets.record_delivery("t", 0, offset));
         for offset in (1..1_000_i32).step_by(2).chain((2..1_000).step_by(2).rev()) {
-            assert_eq!(offsets.done("t", 0, offset.into()), None);
+            assert_eq!(offsets.acknowledge("t", 0, offset.into()), None);
         }
         assert_eq!(offsets.lock().values().map(VecDeque::len).sum::<usize>(), 2);
-        assert_eq!(offsets.done("t", 0, 0), Some(999));
+        assert_eq!(offsets.acknowledge("t", 0, 0), Some(999));
         assert_eq!(offsets.lock().values().map(VecDeque::len).sum::<usize>(), 0);
     }
 }

@@ -1,4 +1,4 @@
-//! Kafka, and what speaks its protocol, through librdkafka.
+//! Publishes to Kafka and compatible brokers through librdkafka.
 
 use std::{
     fmt,
@@ -14,111 +14,116 @@ use rdkafka::{
 };
 
 use crate::{
-    broker::{BrokerError, destination::Destination},
+    broker::{destination::Destination, error::BrokerError},
     event::{CloudEvents, Envelope},
     transport::{PublishError, Publisher},
 };
 
-/// Below the relay's publish time-out of 10 s.
-const TIMEOUT: Duration = Duration::from_secs(8);
+/// Must be shorter than the relay's default publish timeout of 10 seconds.
+const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Publishes to Kafka: an idempotent producer that waits for all replicas, one message per event, the aggregate's id as its key.
+/// Publishes events to Kafka with an idempotent producer and `acks=all`.
 ///
-/// All events of an aggregate go to one partition, in order. Each waits for the acknowledgement of the one before, so an event
-/// that fails lets none of its aggregate through.
+/// The message key is the aggregate ID, so all events of an aggregate go to one partition. Each event is sent only
+/// after its predecessor is acknowledged, so no event can overtake a failed one.
 ///
-/// | Kafka says | the relay |
+/// | Failure | [`PublishError`] |
 /// | --- | --- |
-/// | message larger than `message.max.bytes` of the client | quarantines the event |
-/// | message, batch or record too large or invalid for the topic | tries the event again by its retry policy, then quarantines it |
-/// | anything else: no leader, unknown topic, not authorized, timed out, queue full | waits for the broker |
+/// | Message exceeds the client's `message.max.bytes` | `Rejected`, permanent |
+/// | Broker reports a message or batch as too large or invalid | `Rejected`, retryable |
+/// | Any other, such as no leader, unknown topic, not authorized, timeout or full queue | `Unavailable` |
 ///
 /// ```
 /// use outbox_runtime::{BrokerError, KafkaPublisher, rdkafka::ClientConfig};
 ///
 /// fn publisher() -> Result<KafkaPublisher, BrokerError> {
 ///     let mut kafka = ClientConfig::new();
-///     kafka.set("bootstrap.servers", "127.0.0.1:9092"); // and whatever librdkafka knows: TLS, SASL, …
+///     kafka.set("bootstrap.servers", "127.0.0.1:9092"); // add TLS and SASL settings here
 ///     Ok(KafkaPublisher::new(kafka)?.topic(|event| format!("shop.{}", event.context.aggregate_type)))
 /// }
-/// assert!(publisher().is_ok()); // it connects when there is something to send
+/// assert!(publisher().is_ok()); // does not wait for a connection
 /// ```
 pub struct KafkaPublisher {
     config: ClientConfig,
     producer: Mutex<Producer>,
     timeout: Duration,
     topic: Destination,
-    form: CloudEvents,
+    format: CloudEvents,
 }
 
 impl KafkaPublisher {
-    /// Starts a producer with these settings. Unless set, `message.timeout.ms` is 8 s, which must stay below the relay's publish
-    /// time-out, and `linger.ms` is 0.
+    /// Creates a publisher from librdkafka settings.
+    ///
+    /// `linger.ms` defaults to 0. `message.timeout.ms` defaults to 8 seconds and must be shorter than the relay's
+    /// publish timeout.
     ///
     /// # Errors
-    /// [`BrokerError::Setting`] if a setting breaks a promise: `acks` other than `all`, no idempotence, a random partitioner.
-    /// [`BrokerError::Client`] if librdkafka refuses the settings.
+    /// Returns [`BrokerError::InvalidSetting`] if `acks` is not `all`, idempotence is disabled, `message.timeout.ms` is
+    /// 0 or `partitioner` is `random`. Returns [`BrokerError::Client`] if librdkafka rejects the configuration.
     pub fn new(mut config: ClientConfig) -> Result<Self, BrokerError> {
         let setting = |names: &[&str]| names.iter().find_map(|name| config.get(name)).map(str::to_owned);
         let (acks, idempotence) = (setting(&["acks", "request.required.acks"]), setting(&["enable.idempotence"]));
-        let timeout = setting(&["message.timeout.ms", "delivery.timeout.ms"]).and_then(|limit| limit.parse().ok());
+        let timeout = setting(&["message.timeout.ms", "delivery.timeout.ms"]).and_then(|millis| millis.parse().ok());
         let linger = setting(&["linger.ms", "queue.buffering.max.ms"]);
         let partitioner = setting(&["partitioner"]);
         if let Some(value) = acks.filter(|acks| acks != "all" && acks != "-1") {
             let reason = "events would be lost with a broker";
-            return Err(BrokerError::Setting { name: "acks", value, reason });
+            return Err(BrokerError::InvalidSetting { name: "acks", value, reason });
         }
         if let Some(value) = idempotence.filter(|value| value != "true") {
             let reason = "a retry of the client's could bring events out of order";
-            return Err(BrokerError::Setting { name: "enable.idempotence", value, reason });
+            return Err(BrokerError::InvalidSetting { name: "enable.idempotence", value, reason });
         }
         if timeout == Some(0) {
             let reason = "it would send events late, and never give up";
-            return Err(BrokerError::Setting { name: "message.timeout.ms", value: "0".into(), reason });
+            return Err(BrokerError::InvalidSetting { name: "message.timeout.ms", value: "0".into(), reason });
         }
         if let Some(value) = partitioner.as_ref().filter(|value| *value == "random") {
             let reason = "events of one aggregate would go to several partitions, out of order";
-            return Err(BrokerError::Setting { name: "partitioner", value: value.clone(), reason });
+            return Err(BrokerError::InvalidSetting { name: "partitioner", value: value.clone(), reason });
         }
         if partitioner.is_none_or(|value| value == "consistent_random") {
-            // As by default, but for an aggregate whose id is the empty text: librdkafka spreads such keys over all partitions.
+            // librdkafka's default spreads empty keys over all partitions, which would reorder an aggregate whose ID is
+            // empty. `consistent` is otherwise identical.
             config.set("partitioner", "consistent");
         }
         if timeout.is_none() {
-            config.set("message.timeout.ms", TIMEOUT.as_millis().to_string());
+            config.set("message.timeout.ms", DEFAULT_MESSAGE_TIMEOUT.as_millis().to_string());
         }
         if linger.is_none() {
             config.set("linger.ms", "0");
         }
         config.set("enable.idempotence", "true");
         Ok(Self {
-            producer: Mutex::new(Producer { number: 0, client: config.create()? }),
+            producer: Mutex::new(Producer { generation: 0, client: config.create()? }),
             config,
-            timeout: timeout.map_or(TIMEOUT, Duration::from_millis),
+            timeout: timeout.map_or(DEFAULT_MESSAGE_TIMEOUT, Duration::from_millis),
             topic: Destination::default(),
-            form: CloudEvents::default(),
+            format: CloudEvents::default(),
         })
     }
 
-    /// The topic of an event; `outbox` for all unless told. It should depend on the event's aggregate only.
+    /// Sets a function that selects the topic for each event. Defaults to `outbox` for all events.
+    ///
+    /// The result should depend only on the aggregate, because order is not preserved across topics.
     pub fn topic(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.topic = Destination::each(name);
+        self.topic = Destination::per_event(name);
         self
     }
 
-    /// The form of messages.
-    pub fn form(mut self, form: CloudEvents) -> Self {
-        self.form = form;
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
         self
     }
 
-    fn current(&self) -> MutexGuard<'_, Producer> {
+    fn lock_producer(&self) -> MutexGuard<'_, Producer> {
         self.producer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A producer that the broker has given up, or that has given up its promises, refuses everything from then on.
-    fn renew(&self, failed: &Producer, error: &KafkaError) {
-        let is_given_up = matches!(
+    /// Replaces a producer that was fenced or had a fatal error, because it would fail every later send.
+    fn replace_producer_if_fatal(&self, failed: &Producer, error: &KafkaError) {
+        let is_fatal = matches!(
             error.rdkafka_error_code(),
             Some(
                 RDKafkaErrorCode::Fenced
@@ -127,48 +132,48 @@ impl KafkaPublisher {
                     | RDKafkaErrorCode::UnknownProducerId
             )
         ) || failed.client.client().fatal_error().is_some();
-        let mut current = self.current();
-        // Others may have met the same, and renewed it.
-        if is_given_up
-            && current.number == failed.number
+        let mut current = self.lock_producer();
+        // A concurrent publish may have replaced the producer already.
+        if is_fatal
+            && current.generation == failed.generation
             && let Ok(client) = self.config.create()
         {
-            *current = Producer { number: failed.number + 1, client };
+            *current = Producer { generation: failed.generation + 1, client };
         }
     }
 }
 
 #[derive(Clone)]
 struct Producer {
-    number: u64,
+    generation: u64,
     client: FutureProducer,
 }
 
 impl Publisher for KafkaPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let message = self.form.encode(event);
-        let topic = self.topic.of(event);
+        let message = self.format.encode(event);
+        let topic = self.topic.resolve(event);
         let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
         let headers =
             message.attributes.iter().fold(OwnedHeaders::new().insert(content_type), |headers, (name, value)| {
                 headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
             });
         let record = FutureRecord::to(&topic).key(&event.context.aggregate_id).payload(&message.body).headers(headers);
-        let producer = self.current().clone();
+        let producer = self.lock_producer().clone();
         let error = match producer.client.send_result(record) {
             Ok(report) => match report.await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err((error, _))) => error,
                 Err(error) => return Err(PublishError::unavailable(error)),
             },
-            // Of this message alone, and for ever.
+            // The client checks each message's size separately, so a retry cannot succeed.
             Err((KafkaError::MessageProduction(code @ RDKafkaErrorCode::MessageSizeTooLarge), _)) => {
                 return Err(PublishError::rejected(KafkaError::MessageProduction(code)));
             }
             Err((error, _)) => error,
         };
-        self.renew(&producer, &error);
-        Err(refusal(error))
+        self.replace_producer_if_fatal(&producer, &error);
+        Err(classify_error(error))
     }
 
     fn client_timeout(&self) -> Option<Duration> {
@@ -176,8 +181,9 @@ impl Publisher for KafkaPublisher {
     }
 }
 
-/// A batch is refused as a whole: others of it may be at fault.
-fn refusal(error: KafkaError) -> PublishError {
+/// Converts a send error. Rejections are retryable because the broker rejects whole batches, so another message may be
+/// the cause.
+fn classify_error(error: KafkaError) -> PublishError {
     match error.rdkafka_error_code() {
         Some(
             RDKafkaErrorCode::MessageSizeTooLarge
@@ -190,7 +196,7 @@ fn refusal(error: KafkaError) -> PublishError {
 }
 
 impl fmt::Debug for KafkaPublisher {
-    /// Without the settings, which may hold a password.
+    /// Omits the configuration, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaPublisher").field("topic", &self.topic).finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! Kafka, and what speaks its protocol, through librdkafka.
+//! Consumes from Kafka and compatible brokers through librdkafka.
 
 use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread};
 
@@ -10,24 +10,25 @@ use rdkafka::{
     message::{BorrowedMessage, Headers as _},
 };
 
-use super::offsets::Offsets;
+use super::offsets::OffsetTracker;
 use crate::{
-    broker::{BrokerError, decode},
+    broker::{decode, error::BrokerError},
     event::Envelope,
     telemetry::chain,
     transport::{Incoming, Source, SourceError},
 };
 
-/// Delivers events from Kafka topics to the members of a consumer group.
+/// Receives events from Kafka as a member of a consumer group.
 ///
-/// Kafka gives each partition to one member at a time, and an aggregate's events are in one partition: so they go to one run. The
-/// group's offset moves up to the lowest event that is not settled yet, once a second; after a crash what lies behind it is delivered
-/// again. A member whose consumer waits for its database for longer than `max.poll.interval.ms` (1 minute unless set) is put out of the group and
-/// joins again afterwards.
+/// An aggregate's events share a partition, so they go to one consumer instance at a time. Offsets are committed once
+/// per second by default and never pass an unacknowledged event. After a crash, delivery resumes from the committed
+/// offset.
 ///
-/// More partitions for a topic send an aggregate's later events to another one: stop the relay and let all groups catch up first.
+/// An instance that stops reading for longer than `max.poll.interval.ms` (default: one minute), for example during a
+/// database outage, leaves the group and rejoins when it resumes.
 ///
-/// The topics should exist when it starts: a client that has asked for one in vain is slow to ask again.
+/// Create the topics first, because the client is slow to discover a topic that was missing at startup. Adding
+/// partitions moves aggregates between partitions, so stop the relay and let all groups catch up before doing so.
 ///
 /// ```
 /// use outbox_runtime::{BrokerError, KafkaSource, rdkafka::ClientConfig};
@@ -39,7 +40,7 @@ use crate::{
 /// }
 /// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
 /// # let _runtime = runtime.enter();
-/// assert!(source().is_ok()); // it connects in the background
+/// assert!(source().is_ok()); // connects in the background
 /// # Ok::<(), std::io::Error>(())
 /// ```
 pub struct KafkaSource {
@@ -47,23 +48,25 @@ pub struct KafkaSource {
 }
 
 impl KafkaSource {
-    /// Joins the group and shares these topics with its other members. To be called inside a tokio runtime.
+    /// Joins `group` and subscribes to `topics`. A new group starts at the oldest event.
     ///
-    /// A group that is new begins with the oldest event.
+    /// Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BrokerError::Setting`] if `auto.offset.reset` is not `earliest`, [`BrokerError::Client`] if librdkafka refuses the settings.
+    /// Returns [`BrokerError::InvalidSetting`] if `auto.offset.reset` is set to anything but `earliest`, and
+    /// [`BrokerError::Client`] if librdkafka rejects the configuration.
     pub fn subscribe(config: ClientConfig, group: &str, topics: &[&str]) -> Result<Self, BrokerError> {
         let source = Self::new(config, group)?;
-        source.client.get()?.subscribe(topics)?;
+        source.client.consumer()?.subscribe(topics)?;
         Ok(source)
     }
 
-    /// Reads these partitions of a topic, without asking who else does: for a fixed number of runs that share the partitions among
-    /// themselves. **No partition may have two readers.**
+    /// Reads a fixed set of partitions without group coordination. `group` is used only to store offsets.
+    ///
+    /// **The caller must ensure that no two instances read the same partition.** Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BrokerError::Client`] if librdkafka refuses the settings.
+    /// Returns the same errors as [`subscribe`](Self::subscribe).
     pub fn assign(
         config: ClientConfig,
         group: &str,
@@ -75,7 +78,7 @@ impl KafkaSource {
         for partition in partitions {
             list.add_partition(topic, partition);
         }
-        source.client.get()?.assign(&list)?;
+        source.client.consumer()?.assign(&list)?;
         Ok(source)
     }
 
@@ -84,9 +87,9 @@ impl KafkaSource {
             config.get("auto.offset.reset").filter(|reset| !["earliest", "smallest", "beginning"].contains(reset));
         if let Some(value) = reset.map(str::to_owned) {
             let reason = "events would be skipped where nothing was settled yet";
-            return Err(BrokerError::Setting { name: "auto.offset.reset", value, reason });
+            return Err(BrokerError::InvalidSetting { name: "auto.offset.reset", value, reason });
         }
-        // Others wait for a member that does not ask for more.
+        // Shorten `max.poll.interval.ms`, because a rebalance waits that long for a member that has stopped polling.
         for (name, value) in
             [("auto.offset.reset", "earliest"), ("auto.commit.interval.ms", "1000"), ("max.poll.interval.ms", "60000")]
         {
@@ -94,32 +97,32 @@ impl KafkaSource {
                 config.set(name, value);
             }
         }
-        // What is settled is stored by us, and committed by the client.
+        // Offsets are stored on acknowledgement, and librdkafka commits the stored offsets periodically.
         config.set("group.id", group).set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
-        let offsets = Arc::new(Offsets::default());
-        let consumer = config.create_with_context(Assignment(Arc::clone(&offsets)))?;
+        let offsets = Arc::new(OffsetTracker::default());
+        let consumer = config.create_with_context(RebalanceContext(Arc::clone(&offsets)))?;
         Ok(Self { client: Arc::new(Client { consumer: Some(consumer), offsets }) })
     }
 }
 
-/// Closing takes the group's leave, for which it waits: not in the middle of other work.
+/// The Kafka consumer, shared by the source and its unacknowledged deliveries.
 struct Client {
-    /// `None` only while it is dropped.
-    consumer: Option<StreamConsumer<Assignment>>,
-    offsets: Arc<Offsets>,
+    /// `None` only during drop.
+    consumer: Option<StreamConsumer<RebalanceContext>>,
+    offsets: Arc<OffsetTracker>,
 }
 
 impl Client {
-    fn get(&self) -> Result<&StreamConsumer<Assignment>, KafkaError> {
+    fn consumer(&self) -> Result<&StreamConsumer<RebalanceContext>, KafkaError> {
         self.consumer.as_ref().ok_or(KafkaError::Canceled)
     }
 
-    fn done(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
-        let Some(reached) = self.offsets.done(topic, partition, offset) else { return Ok(()) };
-        match self.get()?.store_offset(topic, partition, reached) {
-            // The partition has just gone to another member, which gets the event again.
+    fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
+        let Some(committable) = self.offsets.acknowledge(topic, partition, offset) else { return Ok(()) };
+        match self.consumer()?.store_offset(topic, partition, committable) {
+            // The partition was revoked. Its new owner receives the event again.
             Err(KafkaError::StoreOffset(RDKafkaErrorCode::State | RDKafkaErrorCode::UnknownPartition)) => Ok(()),
-            stored => stored,
+            result => result,
         }
     }
 }
@@ -127,23 +130,24 @@ impl Client {
 impl Drop for Client {
     fn drop(&mut self) {
         let consumer = self.consumer.take();
-        // A thread that nobody waits for: without a broker it may take a minute, and the end of a program would wait for the
-        // runtime's own. What is not committed by then is delivered again.
-        let closing = thread::Builder::new().name("outbox-kafka-close".into());
-        drop(closing.spawn(move || drop(consumer)));
+        // Closing blocks until the consumer has left the group, which can take a minute if the broker is down. Use a
+        // detached thread, since runtime shutdown would wait for `spawn_blocking`. If the process exits first, events
+        // with uncommitted offsets are redelivered.
+        let builder = thread::Builder::new().name("outbox-kafka-close".into());
+        drop(builder.spawn(move || drop(consumer)));
     }
 }
 
-/// Forgets what was delivered of a partition that comes or goes.
-struct Assignment(Arc<Offsets>);
+/// Resets offset tracking for partitions that are assigned or revoked.
+struct RebalanceContext(Arc<OffsetTracker>);
 
-impl ClientContext for Assignment {}
+impl ClientContext for RebalanceContext {}
 
-impl ConsumerContext for Assignment {
+impl ConsumerContext for RebalanceContext {
     fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
         if let Rebalance::Assign(partitions) | Rebalance::Revoke(partitions) = rebalance {
-            for one in partitions.elements() {
-                self.0.forget(one.topic(), one.partition());
+            for element in partitions.elements() {
+                self.0.reset(element.topic(), element.partition());
             }
         }
     }
@@ -151,31 +155,31 @@ impl ConsumerContext for Assignment {
 
 impl Source for KafkaSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let consumer = self.client.get().map_err(SourceError::broken)?;
-        let mut answer = consumer.recv().await;
-        // An outage leaves an error for each try to connect, all of them in front of what comes afterwards.
-        while let Err(error) = &answer
+        let consumer = self.client.consumer().map_err(SourceError::fatal)?;
+        let mut received = consumer.recv().await;
+        // An outage queues one error per connection attempt ahead of later messages. Drain them here so that the caller
+        // does not back off for each one.
+        while let Err(error) = &received
             && !matches!(error, KafkaError::MessageConsumptionFatal(_))
             && let Some(next) = consumer.recv().now_or_never()
         {
             if !is_outage(error) {
-                // A topic that is not there, for instance, is told once.
+                // Some errors, such as a missing topic, are reported only once.
                 let cause = chain(error);
                 tracing::warn!(cause, "Kafka refuses something and delivers the rest");
-                drop(cause);
             }
-            answer = next;
+            received = next;
         }
-        let message = match answer {
+        let message = match received {
             Ok(message) => message,
-            Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::broken(error)),
+            Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::fatal(error)),
             Err(error) => return Err(SourceError::unavailable(error)),
         };
         let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
-        self.client.offsets.taken(&topic, partition, offset);
+        self.client.offsets.record_delivery(&topic, partition, offset);
         let client = Arc::clone(&self.client);
-        let done = async move || client.done(&topic, partition, offset).map_err(SourceError::unavailable);
-        Ok(Some(Incoming::new(event(&message), done)))
+        let acknowledge = async move || client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable);
+        Ok(Some(Incoming::new(decode_message(&message), acknowledge)))
     }
 }
 
@@ -184,22 +188,22 @@ fn is_outage(error: &KafkaError) -> bool {
     matches!(error.rdkafka_error_code(), Some(AllBrokersDown | BrokerTransportFailure))
 }
 
-fn event(message: &BorrowedMessage<'_>) -> Envelope {
+fn decode_message(message: &BorrowedMessage<'_>) -> Envelope {
     let (mut attributes, mut content_type) = (BTreeMap::new(), Cow::Borrowed(""));
     for header in message.headers().into_iter().flat_map(|headers| headers.iter()) {
         let value = String::from_utf8_lossy(header.value.unwrap_or_default());
         if header.key.eq_ignore_ascii_case("content-type") {
             content_type = value;
-        } else if let Some(name) = decode::without("ce_", header.key) {
+        } else if let Some(name) = decode::attribute_name("ce_", header.key) {
             attributes.insert(name, value.into_owned());
         }
     }
-    let place = format!("kafka {}/{}/{}", message.topic(), message.partition(), message.offset());
-    decode::event(attributes, &content_type, message.payload().unwrap_or_default(), &place)
+    let location = format!("kafka {}/{}/{}", message.topic(), message.partition(), message.offset());
+    decode::envelope(attributes, &content_type, message.payload().unwrap_or_default(), &location)
 }
 
 impl fmt::Debug for KafkaSource {
-    /// Without the settings, which may hold a password.
+    /// Omits the configuration, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaSource").finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! The NATS `JetStream` adapter.
+//! The NATS JetStream adapter.
 
 mod publisher;
 mod source;

@@ -1,4 +1,4 @@
-//! NATS `JetStream`.
+//! Publishes to NATS JetStream.
 
 use std::{error::Error as _, time::Duration};
 
@@ -7,31 +7,32 @@ use async_nats::{
     connection::State,
     jetstream::{
         self, Context, ErrorCode,
-        context::{ContextBuilder, PublishError as Refusal, PublishErrorKind},
+        context::{ContextBuilder, PublishError as JetStreamPublishError, PublishErrorKind},
         message::PublishMessage,
         publish::PublishAck,
     },
 };
 
 use crate::{
-    broker::{destination::Destination, partition_of, percent},
+    broker::{destination::Destination, partition::partition_of, percent},
     event::{CloudEvents, Envelope},
     transport::{PublishError, Publisher},
 };
 
-/// To send, and to be acknowledged: together below the relay's publish time-out of 10 s.
+/// Applies separately to the send and the acknowledgement. The sum must be shorter than the relay's default publish
+/// timeout of 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Publishes to a `JetStream` stream, to the subject `outbox.N`, where N is the event's [partition](partition_of).
+/// Publishes events to the JetStream subject `outbox.N`, where `N` is the aggregate's [partition](partition_of).
 ///
-/// The stream must exist and take `outbox.*`. The event's id is the message's `Nats-Msg-Id`, so the server itself drops what comes
-/// twice within the stream's duplicate window (2 minutes unless set). An event is acknowledged when the server has stored it, on a
-/// majority of replicas if the stream has several.
+/// A stream that captures `outbox.*` must already exist. An event is acknowledged once a majority of the stream's
+/// replicas have stored it. `Nats-Msg-Id` is set to [`Envelope::deduplication_id`], so the server discards duplicates
+/// within the stream's duplicate window (two minutes by default).
 ///
-/// | the server says | the relay |
+/// | Failure | [`PublishError`] |
 /// | --- | --- |
-/// | message larger than server or stream allow | quarantines the event |
-/// | anything else: not connected, no stream, not authorized, stream full, no answer in 3 s | waits for the broker |
+/// | Message exceeds the size limit of the server or stream | `Rejected`, permanent |
+/// | Any other, such as disconnected, missing or full stream, not authorized or 3-second timeout | `Unavailable` |
 ///
 /// ```
 /// use outbox_runtime::{BoxError, NatsPublisher, async_nats};
@@ -52,50 +53,52 @@ pub struct NatsPublisher {
     client: Client,
     context: Context,
     subject: Destination,
-    form: CloudEvents,
+    format: CloudEvents,
 }
 
 impl NatsPublisher {
-    /// Publishes through this client, which reconnects by itself.
+    /// Creates a publisher that uses `client`. The client reconnects automatically.
     pub fn new(client: Client) -> Self {
         let context = ContextBuilder::new().timeout(TIMEOUT).build(client.clone());
-        Self { client, context, subject: Destination::default(), form: CloudEvents::default() }
+        Self { client, context, subject: Destination::default(), format: CloudEvents::default() }
     }
 
-    /// What stands before the partition in an event's subject; `outbox` unless told. It should depend on the event's aggregate
-    /// only.
+    /// Sets a function that selects the subject prefix for each event. Defaults to `outbox` for all events.
+    ///
+    /// The result should depend only on the aggregate, because order is not preserved across subjects.
     pub fn subject(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.subject = Destination::each(name);
+        self.subject = Destination::per_event(name);
         self
     }
 
-    /// The form of messages.
-    pub fn form(mut self, form: CloudEvents) -> Self {
-        self.form = form;
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
         self
     }
 }
 
 impl Publisher for NatsPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        // The client would keep the message, and send it late, when the event may have been sent again.
+        // A disconnected client would buffer the message and send it late, possibly after the relay has retried it.
         if self.client.connection_state() != State::Connected {
             return Err(PublishError::unavailable("the client is not connected to a server"));
         }
-        let message = self.form.encode(event);
+        let message = self.format.encode(event);
         let mut headers = HeaderMap::new();
         headers.insert("content-type", &*message.content_type);
         for (name, value) in &message.attributes {
             let name: HeaderName = format!("ce-{name}").parse().map_err(PublishError::rejected)?;
             headers.insert(name, &*percent::encode(value));
         }
-        let subject = format!("{}.{}", self.subject.of(event), partition_of(&event.context.aggregate_id));
+        let subject = format!("{}.{}", self.subject.resolve(event), partition_of(&event.context.aggregate_id));
         let message =
             PublishMessage::build().payload(message.body.into()).headers(headers).message_id(event.deduplication_id());
-        let stored = self.context.send_publish(subject, message).await.map_err(refusal)?.await.map_err(refusal)?;
-        if is_remembered_only(&stored) {
-            let problem = "the server knows the event's id and does not say where the event is: it may not be stored";
-            return Err(PublishError::unavailable(problem));
+        let ack =
+            self.context.send_publish(subject, message).await.map_err(classify_error)?.await.map_err(classify_error)?;
+        if is_unconfirmed_duplicate(&ack) {
+            let reason = "the server knows the event's id and does not say where the event is: it may not be stored";
+            return Err(PublishError::unavailable(reason));
         }
         Ok(())
     }
@@ -105,18 +108,21 @@ impl Publisher for NatsPublisher {
     }
 }
 
-/// A server older than August 2024 remembers the id of an event that it has proposed to its replicas, also if no majority has taken it,
-/// and answers the next try as if it were stored (nats-server pull requests 5827 and 6415).
-fn is_remembered_only(answer: &PublishAck) -> bool {
-    answer.duplicate && answer.sequence == 0
+/// Returns whether the server reported a duplicate that it may not have stored.
+///
+/// Servers released before August 2024 record a message ID when they propose the message to their replicas, even if no
+/// majority accepts it. They acknowledge the retry as a duplicate with sequence 0. See nats-server pull requests 5827
+/// and 6415.
+fn is_unconfirmed_duplicate(ack: &PublishAck) -> bool {
+    ack.duplicate && ack.sequence == 0
 }
 
-/// What a stream will never take.
-const TOO_LARGE: [ErrorCode; 2] = [ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM, ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM];
+const SIZE_LIMIT_ERRORS: [ErrorCode; 2] =
+    [ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM, ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM];
 
-fn refusal(error: Refusal) -> PublishError {
-    let of_server = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
-    let is_too_large = of_server.is_some_and(|error| TOO_LARGE.contains(&error.error_code()));
+fn classify_error(error: JetStreamPublishError) -> PublishError {
+    let server_error = error.source().and_then(|source| source.downcast_ref::<jetstream::Error>());
+    let is_too_large = server_error.is_some_and(|error| SIZE_LIMIT_ERRORS.contains(&error.error_code()));
     if is_too_large || error.kind() == PublishErrorKind::MaxPayloadExceeded {
         PublishError::rejected(error)
     } else {
@@ -129,11 +135,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duplicate_of_what_is_nowhere_is_not_published() -> Result<(), serde_json::Error> {
-        let answer = |json: &str| serde_json::from_str::<PublishAck>(json).map(|answer| is_remembered_only(&answer));
-        assert!(answer(r#"{"stream":"outbox","seq":0,"duplicate":true}"#)?);
-        assert!(!answer(r#"{"stream":"outbox","seq":7,"duplicate":true}"#)?);
-        assert!(!answer(r#"{"stream":"outbox","seq":7}"#)?);
+    fn duplicate_ack_without_sequence_is_unconfirmed() -> Result<(), serde_json::Error> {
+        let is_unconfirmed =
+            |json: &str| serde_json::from_str::<PublishAck>(json).map(|ack| is_unconfirmed_duplicate(&ack));
+        assert!(is_unconfirmed(r#"{"stream":"outbox","seq":0,"duplicate":true}"#)?);
+        assert!(!is_unconfirmed(r#"{"stream":"outbox","seq":7,"duplicate":true}"#)?);
+        assert!(!is_unconfirmed(r#"{"stream":"outbox","seq":7}"#)?);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! NATS `JetStream`.
+//! Consumes from NATS JetStream.
 
 use std::{
     collections::BTreeMap,
@@ -22,20 +22,19 @@ use futures_util::{
 use tokio::{runtime::Handle, time::Instant};
 
 use crate::{
-    broker::{OUTBOX, PARTITIONS, decode, percent, resumable::ResumableFuture},
+    broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, percent, resumable::ResumableFuture},
     event::{BoxError, Envelope},
-    transport::{Acknowledge, Acknowledged, Incoming, Source, SourceError},
+    transport::{AckFuture, Acknowledge, Incoming, Source, SourceError},
 };
 
-/// Delivers events from a `JetStream` stream to the runs of one consumer.
+/// Receives events from a JetStream stream. Sources with the same group name share the events.
 ///
-/// It makes one durable server-side consumer for each of the 32 [partitions](crate::partition_of), named `GROUP-0` to `GROUP-31`, of
-/// which one message at a time is on its way: so the server itself keeps an aggregate's events in order, however many runs share the
-/// group, and up to 32 aggregates are in work at once. A message that was given to a run that died comes again after
-/// [`redelivery`](Self::redelivery).
+/// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. Each
+/// allows one unacknowledged message, which preserves order across any number of instances and limits the group to 32
+/// concurrent events. If an instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
 ///
-/// A group that is new begins with the oldest event of the stream. A stream that deletes by age, number or size deletes events that a
-/// consumer has not had yet; one with interest or work-queue retention does not.
+/// A new group starts at the oldest event in the stream. Limits on the stream's age, length or size can delete unread
+/// events; interest and work-queue retention wait for acknowledgement.
 ///
 /// ```
 /// use outbox_runtime::{BoxError, NatsSource, async_nats};
@@ -45,75 +44,80 @@ use crate::{
 /// }
 /// ```
 pub struct NatsSource {
-    place: Place,
+    config: SubscriptionConfig,
     messages: Option<Messages>,
     subscribing: ResumableFuture<Result<Messages, BoxError>>,
-    returned: Returned,
+    deferred_naks: DeferredNaks,
 }
 
-/// How long the server may take to send what it has given to a run that has ended.
-const ON_ITS_WAY: Duration = Duration::from_millis(100);
+/// How long a dropped source keeps receiving messages that the server has already dispatched to it.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What is given back once the subscriptions have ended: the server would send it here again. `None`: they have.
-type Returned = Arc<Mutex<Option<Vec<Acker>>>>;
+/// Dropped deliveries to negatively acknowledge (NAK) after unsubscribing. An earlier NAK would let the server
+/// redeliver them to this source. `None` once the source is dropped.
+type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
 
 type Messages = SelectAll<pull::Stream>;
 
 #[derive(Debug)]
-struct Place {
+struct SubscriptionConfig {
     client: Client,
     group: String,
     stream: String,
     subject: String,
-    redelivery: Duration,
+    ack_wait: Duration,
 }
 
 impl NatsSource {
-    /// Reads the stream `outbox` for this group. Nothing is asked of the server before the first delivery is.
+    /// Creates a source that reads the stream `outbox` as `group`. Subscribes on the first read.
     pub fn new(client: Client, group: impl Into<String>) -> Self {
-        let (stream, subject, redelivery) = (OUTBOX.into(), OUTBOX.into(), Duration::from_secs(10));
-        let place = Place { client, group: group.into(), stream, subject, redelivery };
+        let (stream, subject, ack_wait) =
+            (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
+        let config = SubscriptionConfig { client, group: group.into(), stream, subject, ack_wait };
         Self {
-            place,
+            config,
             messages: None,
             subscribing: ResumableFuture::default(),
-            returned: Arc::new(Mutex::new(Some(Vec::new()))),
+            deferred_naks: Arc::new(Mutex::new(Some(Vec::new()))),
         }
     }
 
-    /// Another stream, and what its publisher puts before the partition in subjects.
+    /// Sets the stream name and the publisher's [subject prefix](crate::NatsPublisher::subject). Both default to
+    /// `outbox`.
     pub fn stream(mut self, name: impl Into<String>, subject: impl Into<String>) -> Self {
-        (self.place.stream, self.place.subject) = (name.into(), subject.into());
+        (self.config.stream, self.config.subject) = (name.into(), subject.into());
         self
     }
 
-    /// How long the server waits for an acknowledgement before it delivers again, perhaps to another run; 10 s unless told. A handler
-    /// that takes longer is not interrupted: the copy waits behind it and is found to be one.
-    pub fn redelivery(mut self, wait: Duration) -> Self {
-        self.place.redelivery = wait;
+    /// Sets how long the server waits for an acknowledgement before redelivering, possibly to another instance.
+    /// Defaults to 10 seconds.
+    ///
+    /// A slower handler is not interrupted. The redelivery waits for it and is then discarded as a duplicate.
+    pub fn ack_wait(mut self, timeout: Duration) -> Self {
+        self.config.ack_wait = timeout;
         self
     }
 }
 
-impl Place {
+impl SubscriptionConfig {
     fn subscribe(&self) -> impl Future<Output = Result<Messages, BoxError>> + Send + use<> {
         let (context, stream) = (jetstream::new(self.client.clone()), self.stream.clone());
         let config = |partition| pull::Config {
             durable_name: Some(format!("{}-{partition}", self.group)),
             filter_subject: format!("{}.{partition}", self.subject),
             ack_policy: AckPolicy::Explicit,
-            ack_wait: self.redelivery,
+            ack_wait: self.ack_wait,
             max_ack_pending: 1,
             ..Default::default()
         };
-        let parts: Vec<pull::Config> = (0..PARTITIONS).map(config).collect();
+        let configs: Vec<pull::Config> = (0..PARTITIONS).map(config).collect();
         async move {
             let stream = &context.get_stream(stream).await?;
             let open = async |config: pull::Config| {
                 let consumer: PullConsumer = stream.create_consumer(config).await?;
                 Ok::<_, BoxError>(consumer.messages().await?)
             };
-            Ok(select_all(try_join_all(parts.into_iter().map(open)).await?))
+            Ok(select_all(try_join_all(configs.into_iter().map(open)).await?))
         }
     }
 }
@@ -123,72 +127,75 @@ impl Source for NatsSource {
         let messages = if let Some(messages) = &mut self.messages {
             messages
         } else {
-            let messages = self.subscribing.end(|| self.place.subscribe()).await;
+            let messages = self.subscribing.resume_or_start(|| self.config.subscribe()).await;
             self.messages.insert(messages.map_err(SourceError::unavailable)?)
         };
-        let problem: BoxError = match messages.next().await {
+        let error: BoxError = match messages.next().await {
             Some(Ok(message)) => {
-                let envelope = event(&message);
-                let receipt = Receipt { acker: Some(message.split().1), returned: Arc::clone(&self.returned) };
-                return Ok(Some(Incoming::new(envelope, receipt)));
+                let envelope = decode_message(&message);
+                let handle =
+                    AckHandle { acker: Some(message.split().1), deferred_naks: Arc::clone(&self.deferred_naks) };
+                return Ok(Some(Incoming::new(envelope, handle)));
             }
             Some(Err(error)) => error.into(),
             None => "the subscription has ended".into(),
         };
         self.messages = None;
-        Err(SourceError::unavailable(problem))
+        Err(SourceError::unavailable(error))
     }
 }
 
-fn event(message: &Message) -> Envelope {
+fn decode_message(message: &Message) -> Envelope {
     let (mut attributes, mut content_type) = (BTreeMap::new(), "");
     for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
         let Some(value) = values.first() else { continue };
         let name: &str = name.as_ref();
         if name.eq_ignore_ascii_case("content-type") {
             content_type = value.as_str();
-        } else if let Some(name) = decode::without("ce-", name) {
+        } else if let Some(name) = decode::attribute_name("ce-", name) {
             attributes.insert(name, percent::decode(value.as_str()).into_owned());
         }
     }
-    let place = message.info().map(|info| format!("nats {}/{}", info.stream, info.stream_sequence)).unwrap_or_default();
-    decode::event(attributes, content_type, &message.payload, &place)
+    let location =
+        message.info().map(|info| format!("nats {}/{}", info.stream, info.stream_sequence)).unwrap_or_default();
+    decode::envelope(attributes, content_type, &message.payload, &location)
 }
 
 impl Drop for NatsSource {
     fn drop(&mut self) {
-        let returned = self.returned.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let (mut returned, mut messages) = (returned.unwrap_or_default(), self.messages.take());
+        let deferred_naks = self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (mut deferred_naks, mut messages) = (deferred_naks.unwrap_or_default(), self.messages.take());
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {
-            // Where one was acknowledged while the run ended, the next of its partition is on its way.
-            let until = Instant::now() + ON_ITS_WAY;
-            while let Some(open) = &mut messages
-                && let Some(Some(message)) = tokio::time::timeout_at(until, open.next()).await.ok()
+            // Each acknowledgement during shutdown makes the server send the partition's next message. NAK those too,
+            // so that another instance does not have to wait for `ack_wait`.
+            let deadline = Instant::now() + DRAIN_TIMEOUT;
+            while let Some(stream) = &mut messages
+                && let Some(Some(message)) = tokio::time::timeout_at(deadline, stream.next()).await.ok()
             {
-                returned.extend(message.map(|message| message.split().1));
+                deferred_naks.extend(message.map(|message| message.split().1));
             }
             drop(messages);
-            returned.into_iter().for_each(give_back);
+            deferred_naks.into_iter().for_each(spawn_nak);
         });
     }
 }
 
-/// Should it fail, the message comes again after the wait.
-fn give_back(acker: Acker) {
+/// Requests immediate redelivery. If the request fails, the server redelivers after `ack_wait`.
+fn spawn_nak(acker: Acker) {
     if let Ok(runtime) = Handle::try_current() {
         runtime.spawn(async move { acker.ack_with(AckKind::Nak(None)).await });
     }
 }
 
-/// Given back if it is dropped: the next message of its partition waits for it.
-struct Receipt {
+/// Acknowledges a message, or schedules a NAK if dropped, because an unacknowledged message blocks its partition.
+struct AckHandle {
     acker: Option<Acker>,
-    returned: Returned,
+    deferred_naks: DeferredNaks,
 }
 
-impl Acknowledge for Receipt {
-    fn acknowledge(mut self: Box<Self>) -> Acknowledged {
+impl Acknowledge for AckHandle {
+    fn acknowledge(mut self: Box<Self>) -> AckFuture {
         let acker = self.acker.take();
         Box::pin(async move {
             match acker {
@@ -199,18 +206,18 @@ impl Acknowledge for Receipt {
     }
 }
 
-impl Drop for Receipt {
+impl Drop for AckHandle {
     fn drop(&mut self) {
         let Some(acker) = self.acker.take() else { return };
-        match &mut *self.returned.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(returned) => returned.push(acker),
-            None => give_back(acker),
+        match &mut *self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(deferred_naks) => deferred_naks.push(acker),
+            None => spawn_nak(acker),
         }
     }
 }
 
 impl fmt::Debug for NatsSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NatsSource").field("place", &self.place).finish_non_exhaustive()
+        f.debug_struct("NatsSource").field("config", &self.config).finish_non_exhaustive()
     }
 }

@@ -1,4 +1,4 @@
-//! How to reach `RabbitMQ`.
+//! Connection setup shared by the RabbitMQ publisher and source.
 
 use std::{fmt, io, sync::Arc, time::Duration};
 
@@ -9,59 +9,62 @@ use lapin::{
 };
 use tokio::time::timeout;
 
-/// The client itself would wait for ever for a server that has gone silent.
-const PATIENCE: Duration = Duration::from_secs(8);
+/// Without a timeout, `lapin` would wait indefinitely for an unresponsive server.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-type Connect = dyn Fn() -> BoxFuture<'static, lapin::Result<Connection>> + Send + Sync;
+type ConnectFn = dyn Fn() -> BoxFuture<'static, lapin::Result<Connection>> + Send + Sync;
 
-/// How to connect to `RabbitMQ`. It is asked again after each lost connection.
+/// Opens connections to RabbitMQ. Publishers and sources use it for the first connection and for every reconnect.
+///
+/// A connection attempt times out after 8 seconds.
 ///
 /// ```
-/// use outbox_runtime::{RabbitBroker, lapin::{Connection, ConnectionProperties}};
+/// use outbox_runtime::{RabbitConnector, lapin::{Connection, ConnectionProperties}};
 ///
-/// let simple = RabbitBroker::at("amqps://shop:secret@rabbit.example/orders");
-/// let own = RabbitBroker::connect_by(async || {
+/// let simple = RabbitConnector::new("amqps://shop:secret@rabbit.example/orders");
+/// let custom = RabbitConnector::from_fn(async || {
 ///     let properties = ConnectionProperties::default().with_connection_name("orders".into());
 ///     Connection::connect("amqp://127.0.0.1", properties).await
 /// });
-/// assert!(!format!("{simple:?} {own:?}").contains("secret"));
+/// assert!(!format!("{simple:?} {custom:?}").contains("secret"));
 /// ```
 #[derive(Clone)]
-pub struct RabbitBroker(Arc<Connect>);
+pub struct RabbitConnector(Arc<ConnectFn>);
 
-impl RabbitBroker {
-    /// At this address: `amqp://user:password@host:port/vhost`, or `amqps://` for TLS.
-    pub fn at(uri: impl Into<String>) -> Self {
+impl RabbitConnector {
+    /// Creates a connector for a URI of the form `amqp://user:password@host:port/vhost`. Use `amqps://` for TLS.
+    pub fn new(uri: impl Into<String>) -> Self {
         let uri: Arc<str> = uri.into().into();
-        Self::connect_by(move || {
+        Self::from_fn(move || {
             let uri = Arc::clone(&uri);
             async move { Connection::connect(&uri, ConnectionProperties::default()).await }
         })
     }
 
-    /// By this function, with whatever `lapin` offers: certificates, other ways to log in, a name for the connection.
-    pub fn connect_by<C>(connect: impl Fn() -> C + Send + Sync + 'static) -> Self
+    /// Creates a connector that calls `connect` for each connection. Use this for `lapin` options such as client
+    /// certificates, other authentication mechanisms or a connection name.
+    pub fn from_fn<C>(connect: impl Fn() -> C + Send + Sync + 'static) -> Self
     where
         C: Future<Output = lapin::Result<Connection>> + Send + 'static,
     {
         Self(Arc::new(move || Box::pin(connect())))
     }
 
-    pub(crate) async fn connect(&self) -> lapin::Result<Connection> {
-        answered((self.0)()).await
+    pub(super) async fn connect(&self) -> lapin::Result<Connection> {
+        with_timeout((self.0)()).await
     }
 }
 
-/// What the server says in time.
-pub(crate) async fn answered<T>(asked: impl Future<Output = lapin::Result<T>>) -> lapin::Result<T> {
-    match timeout(PATIENCE, asked).await {
-        Ok(answer) => answer,
+/// Awaits `request`, returning an I/O error after [`REQUEST_TIMEOUT`].
+pub(super) async fn with_timeout<T>(request: impl Future<Output = lapin::Result<T>>) -> lapin::Result<T> {
+    match timeout(REQUEST_TIMEOUT, request).await {
+        Ok(result) => result,
         Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
     }
 }
 
-/// The broker will not do it as it was asked for, and closes the channel.
-pub(crate) fn is_precondition(error: &lapin::Error) -> bool {
+/// Returns whether the error is `PRECONDITION_FAILED`, which also closes the channel.
+pub(super) fn is_precondition_failed(error: &lapin::Error) -> bool {
     match error.kind() {
         ErrorKind::ProtocolError(error) => {
             matches!(error.kind(), AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED))
@@ -70,9 +73,9 @@ pub(crate) fn is_precondition(error: &lapin::Error) -> bool {
     }
 }
 
-impl fmt::Debug for RabbitBroker {
-    /// Without the address, which may hold a password.
+impl fmt::Debug for RabbitConnector {
+    /// Omits the URI, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RabbitBroker")
+        f.write_str("RabbitConnector")
     }
 }

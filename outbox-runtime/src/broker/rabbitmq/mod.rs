@@ -1,9 +1,9 @@
-//! The `RabbitMQ` adapter.
+//! The RabbitMQ adapter.
 
 mod connection;
 mod publisher;
 mod source;
 
-pub use connection::RabbitBroker;
+pub use connection::RabbitConnector;
 pub use publisher::RabbitPublisher;
 pub use source::RabbitSource;

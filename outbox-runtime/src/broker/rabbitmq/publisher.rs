@@ -1,4 +1,4 @@
-//! `RabbitMQ`.
+//! Publishes to RabbitMQ.
 
 use std::{
     collections::HashSet,
@@ -14,62 +14,63 @@ use lapin::{
     types::{AMQPValue, FieldTable, ShortString},
 };
 
-use super::connection::is_precondition;
+use super::connection::{RabbitConnector, is_precondition_failed};
 use crate::{
-    broker::{RabbitBroker, destination::Destination, partition_of},
+    broker::{destination::Destination, partition::partition_of},
     event::{BoxError, CloudEventMessage, CloudEvents, Envelope},
     transport::{PublishError, Publisher},
 };
 
-/// Written to disk, where the queue is durable.
+/// The AMQP delivery mode that makes durable queues write a message to disk.
 const PERSISTENT: u8 = 2;
-/// What every version takes unless set otherwise (`max_message_size`): 4 takes 16 MiB, 3 more.
-const LARGEST: usize = 16 << 20;
-/// Channels of the connection, which may have 2,047 unless set otherwise.
-const CHANNELS: usize = 256;
+/// The default `max_message_size` of RabbitMQ 4. RabbitMQ 3 allows more.
+const DEFAULT_MAX_MESSAGE_SIZE: usize = 16 << 20;
+/// Well below the server's default limit of 2,047 channels per connection.
+const MAX_CHANNELS: usize = 256;
 
-/// Publishes to `RabbitMQ`: persistent messages to the direct exchange `outbox`, which it declares, with the event's
-/// [partition](partition_of) as routing key.
+/// Publishes events to RabbitMQ as persistent messages with publisher confirms.
 ///
-/// An event is acknowledged when the broker has confirmed it, which it does when every queue has stored it. It must reach a queue:
-/// until a consumer has declared its queues ([`RabbitSource`](crate::RabbitSource) does), nothing is published and the relay waits.
+/// Declares the direct exchange `outbox` and uses the aggregate's [partition](partition_of) as the routing key. An
+/// event is acknowledged once every matching queue has stored it. At least one queue must match, so the relay retries
+/// until a [`RabbitSource`](crate::RabbitSource) or an operator has declared the queues.
 ///
-/// | the broker says | the relay |
+/// | Failure | [`PublishError`] |
 /// | --- | --- |
-/// | message larger than it takes (16 MiB unless told by [`largest`](Self::largest)), or more headers than fit a frame | quarantines the event |
-/// | anything else: no queue, queue full, not authorized, an exchange of another kind, connection lost | waits for the broker |
+/// | Body exceeds [`max_message_size`](Self::max_message_size), or headers exceed a frame | `Rejected`, permanent |
+/// | Any other, such as missing or full queue, not authorized, wrong exchange type or disconnected | `Unavailable` |
 ///
 /// ```
-/// use outbox_runtime::{RabbitBroker, RabbitPublisher};
+/// use outbox_runtime::{RabbitConnector, RabbitPublisher};
 ///
-/// // It connects when there is something to send.
-/// let publisher = RabbitPublisher::new(RabbitBroker::at("amqp://127.0.0.1:5672"));
+/// let publisher = RabbitPublisher::new(RabbitConnector::new("amqp://127.0.0.1:5672"));
 /// ```
 #[derive(Debug)]
 pub struct RabbitPublisher {
-    broker: RabbitBroker,
+    connector: RabbitConnector,
     exchange: Destination,
-    form: CloudEvents,
-    largest: usize,
-    link: tokio::sync::Mutex<Option<Arc<Link>>>,
+    format: CloudEvents,
+    max_message_size: usize,
+    pool: tokio::sync::Mutex<Option<Arc<ChannelPool>>>,
 }
 
-/// A connection. Each event on its way has a channel of its own: a message that no queue takes is returned *before* confirms that
-/// belong to others, and one that is refused closes its channel.
+/// A connection and its idle channels.
+///
+/// Each in-flight publish has its own channel. On a shared channel, the client could attribute a returned message to
+/// the wrong confirm, and one rejected message would close the channel for all others.
 #[derive(Debug)]
-struct Link {
+struct ChannelPool {
     connection: Connection,
     idle: Mutex<Vec<Channel>>,
-    declared: Mutex<HashSet<String>>,
-    /// A send was given up half-way: what the client may still have is to go with the connection.
-    is_given_up: AtomicBool,
+    declared_exchanges: Mutex<HashSet<String>>,
+    /// Set when a publish is cancelled. The connection is then replaced to discard any message that it still buffers.
+    is_poisoned: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Link {
+impl ChannelPool {
     async fn channel(&self) -> lapin::Result<Channel> {
         let idle = lock(&self.idle).pop();
         if let Some(channel) = idle.filter(|channel| channel.status().connected()) {
@@ -80,96 +81,104 @@ impl Link {
         Ok(channel)
     }
 
-    async fn declare(&self, channel: &Channel, exchange: &ShortString) -> lapin::Result<()> {
-        if lock(&self.declared).contains(exchange.as_str()) {
+    async fn declare_exchange(&self, channel: &Channel, exchange: &ShortString) -> lapin::Result<()> {
+        if lock(&self.declared_exchanges).contains(exchange.as_str()) {
             return Ok(());
         }
         let options = ExchangeDeclareOptions { durable: true, ..Default::default() };
         channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, options, FieldTable::default()).await?;
-        lock(&self.declared).insert(exchange.to_string());
+        lock(&self.declared_exchanges).insert(exchange.to_string());
         Ok(())
     }
 }
 
-/// One event on its way. Dropped before its end, it takes the connection with it.
-struct Sending<'l> {
-    link: &'l Link,
-    is_over: bool,
+/// Poisons the pool if dropped before the publish finishes.
+struct PublishGuard<'a> {
+    pool: &'a ChannelPool,
+    is_finished: bool,
 }
 
-impl Drop for Sending<'_> {
+impl Drop for PublishGuard<'_> {
     fn drop(&mut self) {
-        if !self.is_over {
-            self.link.is_given_up.store(true, Ordering::Release);
+        if !self.is_finished {
+            self.pool.is_poisoned.store(true, Ordering::Release);
         }
     }
 }
 
 impl RabbitPublisher {
-    /// Publishes to this broker.
-    pub fn new(broker: RabbitBroker) -> Self {
-        let (exchange, form, link) = (Destination::default(), CloudEvents::default(), tokio::sync::Mutex::default());
-        Self { broker, exchange, form, largest: LARGEST, link }
+    /// Creates a publisher. Connects on the first publish.
+    pub fn new(connector: RabbitConnector) -> Self {
+        let (exchange, format, pool) = (Destination::default(), CloudEvents::default(), tokio::sync::Mutex::default());
+        Self { connector, exchange, format, max_message_size: DEFAULT_MAX_MESSAGE_SIZE, pool }
     }
 
-    /// The exchange of an event, at most 255 bytes; `outbox` for all unless told. It should depend on the event's aggregate only. It
-    /// is declared as a durable direct exchange.
+    /// Sets a function that selects the exchange for each event. Defaults to `outbox` for all events.
+    ///
+    /// Each exchange is declared as durable and direct, and its name is limited to 255 bytes. The result should depend
+    /// only on the aggregate, because order is not preserved across exchanges.
     pub fn exchange(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.exchange = Destination::each(name);
+        self.exchange = Destination::per_event(name);
         self
     }
 
-    /// The largest message in bytes that the broker takes: its `max_message_size`.
-    pub fn largest(mut self, bytes: usize) -> Self {
-        self.largest = bytes;
+    /// Sets the maximum size of a message body in bytes. Larger events are rejected without being sent.
+    ///
+    /// Should match the server's `max_message_size`. Defaults to 16 MiB.
+    pub fn max_message_size(mut self, bytes: usize) -> Self {
+        self.max_message_size = bytes;
         self
     }
 
-    /// The form of messages.
-    pub fn form(mut self, form: CloudEvents) -> Self {
-        self.form = form;
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
         self
     }
 
-    async fn link(&self) -> Result<Arc<Link>, BoxError> {
-        let mut current = self.link.lock().await;
-        if let Some(link) = current.as_ref().filter(|link| link.connection.status().connected()) {
-            if link.connection.status().blocked() {
-                // A new connection would be blocked too, and this one would still send what it has.
+    /// Returns the current pool, reconnecting if it is disconnected or poisoned.
+    async fn pool(&self) -> Result<Arc<ChannelPool>, BoxError> {
+        let mut current = self.pool.lock().await;
+        if let Some(pool) = current.as_ref().filter(|pool| pool.connection.status().connected()) {
+            if pool.connection.status().blocked() {
+                // Do not reconnect: a new connection would be blocked too, and this one would still send its buffered
+                // messages.
                 return Err("the broker is short of memory or disk and takes nothing".into());
             }
-            if !link.is_given_up.load(Ordering::Acquire) {
-                return Ok(Arc::clone(link));
+            if !pool.is_poisoned.load(Ordering::Acquire) {
+                return Ok(Arc::clone(pool));
             }
         }
         *current = None;
-        let fresh = Arc::new(Link {
-            connection: self.broker.connect().await?,
+        let pool = Arc::new(ChannelPool {
+            connection: self.connector.connect().await?,
             idle: Mutex::default(),
-            declared: Mutex::default(),
-            is_given_up: AtomicBool::new(false),
+            declared_exchanges: Mutex::default(),
+            is_poisoned: AtomicBool::new(false),
         });
-        *current = Some(Arc::clone(&fresh));
-        Ok(fresh)
+        *current = Some(Arc::clone(&pool));
+        Ok(pool)
     }
 
-    /// What the event is too much for is its own fault.
+    /// Builds the message properties. Fails if the event exceeds a size limit.
     fn properties(
         &self,
         event: &Envelope,
         message: &CloudEventMessage,
-        frame: usize,
+        frame_max: usize,
     ) -> Result<BasicProperties, BoxError> {
         let size = message.body.len();
-        if size > self.largest {
-            return Err(format!("{size} bytes are more than the {} that RabbitMQ takes", self.largest).into());
+        if size > self.max_message_size {
+            return Err(format!("{size} bytes are more than the {} that RabbitMQ takes", self.max_message_size).into());
         }
         let mut headers = FieldTable::default();
-        // All of them travel in one frame, with some bytes for each.
-        let mut room = if frame == 0 { usize::MAX } else { frame.saturating_sub(1_024) };
+        // All headers must fit in one frame, including encoding overhead. A limit of 0 means unlimited.
+        let mut remaining = if frame_max == 0 { usize::MAX } else { frame_max.saturating_sub(1_024) };
         for (name, value) in &message.attributes {
-            let taken = name.len() + value.len() + 16;
-            room = room.checked_sub(taken).ok_or_else(|| format!("the headers do not fit a frame of {frame} bytes"))?;
+            let header_size = name.len() + value.len() + 16;
+            remaining = remaining
+                .checked_sub(header_size)
+                .ok_or_else(|| format!("the headers do not fit a frame of {frame_max} bytes"))?;
             headers.insert(ShortString::try_new(format!("ce-{name}"))?, AMQPValue::LongString(value.as_str().into()));
         }
         Ok(BasicProperties::default()
@@ -182,55 +191,55 @@ impl RabbitPublisher {
 
 impl Publisher for RabbitPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let link = self.link().await.map_err(PublishError::unavailable)?;
-        let message = self.form.encode(event);
-        let frame = usize::try_from(link.connection.configuration().frame_max()).unwrap_or_default();
-        let properties = self.properties(event, &message, frame).map_err(PublishError::rejected)?;
-        let exchange = &ShortString::try_new(self.exchange.of(event)).map_err(PublishError::unavailable)?;
-        let key = ShortString::truncated(partition_of(&event.context.aggregate_id).to_string());
-        let mut sending = Sending { link: &link, is_over: false };
-        let answer = async {
-            let channel = link.channel().await.map_err(PublishError::unavailable)?;
-            link.declare(&channel, exchange).await.map_err(PublishError::unavailable)?;
+        let pool = self.pool().await.map_err(PublishError::unavailable)?;
+        let message = self.format.encode(event);
+        let frame_max = usize::try_from(pool.connection.configuration().frame_max()).unwrap_or_default();
+        let properties = self.properties(event, &message, frame_max).map_err(PublishError::rejected)?;
+        let exchange = &ShortString::try_new(self.exchange.resolve(event)).map_err(PublishError::unavailable)?;
+        let routing_key = ShortString::truncated(partition_of(&event.context.aggregate_id).to_string());
+        let mut guard = PublishGuard { pool: &pool, is_finished: false };
+        let publish = async {
+            let channel = pool.channel().await.map_err(PublishError::unavailable)?;
+            pool.declare_exchange(&channel, exchange).await.map_err(PublishError::unavailable)?;
             let options = BasicPublishOptions { mandatory: true, ..Default::default() };
-            let sent = channel
-                .basic_publish(exchange.clone(), key, options, &message.body, properties)
+            let confirm = channel
+                .basic_publish(exchange.clone(), routing_key, options, &message.body, properties)
                 .await
-                .map_err(refusal)?;
-            let confirmation = sent.await.map_err(refusal)?;
-            lock(&link.idle).push(channel);
-            judge(&confirmation)
+                .map_err(classify_error)?;
+            let confirmation = confirm.await.map_err(classify_error)?;
+            lock(&pool.idle).push(channel);
+            check_confirmation(&confirmation)
         };
-        let answer = answer.await;
-        sending.is_over = true;
-        if answer.is_err() {
-            // Somebody may have deleted it.
-            lock(&link.declared).remove(exchange.as_str());
+        let result = publish.await;
+        guard.is_finished = true;
+        if result.is_err() {
+            // The exchange may have been deleted, so declare it again on the next attempt.
+            lock(&pool.declared_exchanges).remove(exchange.as_str());
         }
-        answer
+        result
     }
 
     fn max_in_flight(&self) -> Option<usize> {
-        Some(CHANNELS)
+        Some(MAX_CHANNELS)
     }
 }
 
-fn judge(confirmation: &Confirmation) -> Result<(), PublishError> {
+fn check_confirmation(confirmation: &Confirmation) -> Result<(), PublishError> {
     match confirmation {
         Confirmation::Ack(None) => Ok(()),
         Confirmation::Ack(Some(returned)) | Confirmation::Nack(Some(returned)) => {
-            let text = format!(
+            let reason = format!(
                 "no queue takes the event ({} {}): start a consumer, or declare its queues",
                 returned.reply_code, returned.reply_text
             );
-            Err(PublishError::unavailable(text))
+            Err(PublishError::unavailable(reason))
         }
         Confirmation::Nack(None) => Err(PublishError::unavailable("the broker could not store the event")),
         Confirmation::NotRequested => Err(PublishError::unavailable("the channel does not confirm")),
     }
 }
 
-/// So it answers to a message that is larger than it takes.
-fn refusal(error: lapin::Error) -> PublishError {
-    if is_precondition(&error) { PublishError::rejected(error) } else { PublishError::unavailable(error) }
+/// Converts a publish error. The server reports an oversized message as `PRECONDITION_FAILED`.
+fn classify_error(error: lapin::Error) -> PublishError {
+    if is_precondition_failed(&error) { PublishError::rejected(error) } else { PublishError::unavailable(error) }
 }

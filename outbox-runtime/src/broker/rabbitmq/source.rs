@@ -1,4 +1,4 @@
-//! `RabbitMQ`.
+//! Consumes from RabbitMQ.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -17,87 +17,90 @@ use lapin::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::connection::{answered, is_precondition};
+use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
 use crate::{
-    broker::{OUTBOX, PARTITIONS, RabbitBroker, decode, resumable::ResumableFuture},
+    broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, resumable::ResumableFuture},
     event::Envelope,
     transport::{Incoming, Source, SourceError},
 };
 
-/// Delivers events from `RabbitMQ` to the runs of one consumer.
+/// Receives events from RabbitMQ. Sources with the same group name share a set of queues.
 ///
-/// It declares one durable queue for each of the 32 [partitions](crate::partition_of), named `GROUP.0` to `GROUP.31`, with a single
-/// active consumer: the broker gives a queue to one run at a time, and to another when that is gone, with everything that was not
-/// acknowledged, in order. The first run takes all queues; those that start later take over what it leaves.
+/// Declares one durable queue per [partition](crate::partition_of), named `GROUP.0` to `GROUP.31`, with a single active
+/// consumer. The first instance receives from all queues, and later instances are standbys. On failover, unacknowledged
+/// events are redelivered in order.
 ///
-/// A group gets what is published after its queues were declared. Delete them when the group is given up for good, or they fill.
+/// A group receives only events published after its queues were declared. Delete the queues of a group that is no
+/// longer used, or they grow without limit.
 ///
 /// ```
-/// use outbox_runtime::{RabbitBroker, RabbitSource};
+/// use outbox_runtime::{RabbitConnector, RabbitSource};
 ///
-/// // It connects when the first delivery is asked for.
-/// let source = RabbitSource::new(RabbitBroker::at("amqp://127.0.0.1:5672"), "billing").prefetch(16);
+/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672"), "billing").prefetch(16);
 /// ```
 #[derive(Debug)]
 pub struct RabbitSource {
-    queues: Queues,
-    link: Option<Link>,
-    connecting: ResumableFuture<lapin::Result<Link>>,
+    config: SubscriptionConfig,
+    subscription: Option<Subscription>,
+    subscribing: ResumableFuture<lapin::Result<Subscription>>,
 }
 
 #[derive(Clone, Debug)]
-struct Queues {
-    broker: RabbitBroker,
+struct SubscriptionConfig {
+    connector: RabbitConnector,
     group: String,
     exchange: String,
     prefetch: u16,
-    is_replicated: bool,
+    quorum_queues: bool,
 }
 
-struct Link {
+struct Subscription {
     connection: Connection,
-    /// `None`: the broker has ended one of the subscriptions, because a queue was deleted or its node has gone.
+    /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
+    /// failed.
     deliveries: SelectAll<BoxStream<'static, Option<lapin::Result<Delivery>>>>,
 }
 
-impl Drop for Link {
-    /// Closed before the subscriptions end one by one: else another run would be given a queue without what is unacknowledged here.
+impl Drop for Subscription {
+    /// Closes the connection before the consumers are cancelled. Otherwise another instance could take over a queue
+    /// before the unacknowledged messages are requeued.
     fn drop(&mut self) {
-        // Polled once, it has told the connection, which does the rest.
+        // One poll submits the request, and the connection completes it in the background.
         let _ = self.connection.close(200, "the consumer has stopped".into()).now_or_never();
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").finish_non_exhaustive()
+        f.debug_struct("Subscription").finish_non_exhaustive()
     }
 }
 
 impl RabbitSource {
-    /// Reads the exchange `outbox` for this group, whose name has at most 252 bytes.
-    pub fn new(broker: RabbitBroker, group: impl Into<String>) -> Self {
-        let (group, exchange) = (group.into(), OUTBOX.into());
-        let queues = Queues { broker, group, exchange, prefetch: 8, is_replicated: false };
-        Self { queues, link: None, connecting: ResumableFuture::default() }
+    /// Creates a source for `group`, whose name must not exceed 252 bytes. Connects on the first read.
+    pub fn new(connector: RabbitConnector, group: impl Into<String>) -> Self {
+        let (group, exchange) = (group.into(), DEFAULT_DESTINATION.into());
+        let config = SubscriptionConfig { connector, group, exchange, prefetch: 8, quorum_queues: false };
+        Self { config, subscription: None, subscribing: ResumableFuture::default() }
     }
 
-    /// Another exchange.
+    /// Sets the exchange to which the queues are bound. Defaults to `outbox`.
     pub fn exchange(mut self, name: impl Into<String>) -> Self {
-        self.queues.exchange = name.into();
+        self.config.exchange = name.into();
         self
     }
 
-    /// How many events of each queue may be on their way at once; 8 unless told.
-    pub fn prefetch(mut self, events: u16) -> Self {
-        self.queues.prefetch = events.max(1);
+    /// Sets the maximum number of unacknowledged deliveries per queue. Defaults to 8; 0 is treated as 1.
+    pub fn prefetch(mut self, count: u16) -> Self {
+        self.config.prefetch = count.max(1);
         self
     }
 
-    /// Declares the queues as quorum queues, which the broker keeps on several nodes. To be said from the beginning: a queue keeps its
-    /// type.
-    pub fn replicated(mut self) -> Self {
-        self.queues.is_replicated = true;
+    /// Declares the queues as quorum queues, which are replicated across nodes.
+    ///
+    /// Set this before the group first connects, because the type of an existing queue cannot be changed.
+    pub fn quorum_queues(mut self) -> Self {
+        self.config.quorum_queues = true;
         self
     }
 }
@@ -105,35 +108,37 @@ impl RabbitSource {
 const DURABLE: QueueDeclareOptions =
     QueueDeclareOptions { passive: false, durable: true, exclusive: false, auto_delete: false, nowait: false };
 
-impl Queues {
-    fn queue(&self, partition: u16) -> ShortString {
+impl SubscriptionConfig {
+    fn queue_name(&self, partition: u16) -> ShortString {
         ShortString::truncated(format!("{}.{partition}", self.group))
     }
 
-    /// Those of all queues.
-    async fn arguments(&self, connection: &Connection) -> lapin::Result<FieldTable> {
+    /// Returns the arguments for declaring the queues.
+    ///
+    /// For quorum queues, declares the first queue to detect whether it already exists without a delivery limit.
+    async fn queue_arguments(&self, connection: &Connection) -> lapin::Result<FieldTable> {
         let mut arguments = FieldTable::default();
         arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-        if !self.is_replicated {
+        if !self.quorum_queues {
             return Ok(arguments);
         }
         arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-        // RabbitMQ 4 deletes what was delivered 20 times, also to runs that were gone before they had read it. It takes -1 for no limit,
-        // and RabbitMQ 3 takes that for less than none.
+        // RabbitMQ 4 drops a message after 20 deliveries, including prefetches that were never processed. It treats -1
+        // as unlimited, but RabbitMQ 3 treats -1 as already exceeded, so use the largest value instead.
         let mut unlimited = arguments.clone();
         unlimited.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
-        // A refusal is the end of the channel.
+        // Use a separate channel, because a failed declaration closes it.
         let channel = connection.create_channel().await?;
-        match answered(channel.queue_declare(self.queue(0), DURABLE, unlimited.clone())).await {
+        match with_timeout(channel.queue_declare(self.queue_name(0), DURABLE, unlimited.clone())).await {
             Ok(_) => {
                 channel.close(200, "the queue is there".into()).await?;
                 Ok(unlimited)
             }
-            Err(error) if is_precondition(&error) => {
+            Err(error) if is_precondition_failed(&error) => {
                 tracing::info!(
-                    queue = %self.queue(0),
-                    "the queue was declared without `x-delivery-limit`: from RabbitMQ 4 on, events that were delivered 20 times in \
-                     vain are deleted, unless a policy sets `delivery-limit` higher"
+                    queue = %self.queue_name(0),
+                    "the queue was declared without `x-delivery-limit`: from RabbitMQ 4 on, events that were \
+                     delivered 20 times in vain are deleted, unless a policy sets `delivery-limit` higher"
                 );
                 Ok(arguments)
             }
@@ -141,51 +146,52 @@ impl Queues {
         }
     }
 
-    async fn consume(self) -> lapin::Result<Link> {
-        let mut link = Link { connection: self.broker.connect().await?, deliveries: SelectAll::new() };
-        let channel = link.connection.create_channel().await?;
+    async fn subscribe(self) -> lapin::Result<Subscription> {
+        let mut subscription =
+            Subscription { connection: self.connector.connect().await?, deliveries: SelectAll::new() };
+        let channel = subscription.connection.create_channel().await?;
         channel.basic_qos(self.prefetch, BasicQosOptions::default()).await?;
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
         channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()).await?;
-        let arguments = self.arguments(&link.connection).await?;
+        let arguments = self.queue_arguments(&subscription.connection).await?;
         for partition in 0..PARTITIONS {
-            let name = self.queue(partition);
+            let name = self.queue_name(partition);
             let subscribing = async {
                 channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
-                let key = ShortString::truncated(partition.to_string());
-                let (options, none) = (QueueBindOptions::default(), FieldTable::default());
-                channel.queue_bind(name.clone(), exchange.clone(), key, options, none).await?;
-                let (options, none) = (BasicConsumeOptions::default(), FieldTable::default());
-                channel.basic_consume(name.clone(), ShortString::default(), options, none).await
+                let routing_key = ShortString::truncated(partition.to_string());
+                let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
+                channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
+                let (options, no_arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+                channel.basic_consume(name.clone(), ShortString::default(), options, no_arguments).await
             };
-            // A replicated queue without a leader says nothing.
-            let deliveries = answered(subscribing).await?;
-            link.deliveries.push(deliveries.map(Some).chain(stream::iter([None])).boxed());
+            // A quorum queue without a leader never responds.
+            let deliveries = with_timeout(subscribing).await?;
+            subscription.deliveries.push(deliveries.map(Some).chain(stream::iter([None])).boxed());
         }
-        Ok(link)
+        Ok(subscription)
     }
 }
 
 impl Source for RabbitSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let link = if let Some(link) = &mut self.link {
-            link
+        let subscription = if let Some(subscription) = &mut self.subscription {
+            subscription
         } else {
-            let link = self.connecting.end(|| self.queues.clone().consume()).await;
-            self.link.insert(link.map_err(SourceError::unavailable)?)
+            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
+            self.subscription.insert(subscription.map_err(SourceError::unavailable)?)
         };
-        match link.deliveries.next().await {
+        match subscription.deliveries.next().await {
             Some(Some(Ok(delivery))) => {
-                let (envelope, acker) = (event(&delivery), delivery.acker);
-                let done = async move || match acker.ack(BasicAckOptions::default()).await {
+                let (envelope, acker) = (decode_message(&delivery), delivery.acker);
+                let acknowledge = async move || match acker.ack(BasicAckOptions::default()).await {
                     Ok(_) => Ok(()),
                     Err(error) => Err(SourceError::unavailable(error)),
                 };
-                Ok(Some(Incoming::new(envelope, done)))
+                Ok(Some(Incoming::new(envelope, acknowledge)))
             }
             ended => {
-                self.link = None;
+                self.subscription = None;
                 Err(match ended {
                     Some(Some(Err(error))) => SourceError::unavailable(error),
                     _ => SourceError::unavailable("the broker has ended the subscription"),
@@ -195,16 +201,16 @@ impl Source for RabbitSource {
     }
 }
 
-fn event(delivery: &Delivery) -> Envelope {
+fn decode_message(delivery: &Delivery) -> Envelope {
     let mut attributes = BTreeMap::new();
     let headers = delivery.properties.headers().as_ref();
     for (name, value) in headers.into_iter().flat_map(FieldTable::inner) {
-        if let (Some(name), AMQPValue::LongString(value)) = (decode::without("ce-", name.as_str()), value) {
+        if let (Some(name), AMQPValue::LongString(value)) = (decode::attribute_name("ce-", name.as_str()), value) {
             attributes.insert(name, String::from_utf8_lossy(value.as_bytes()).into_owned());
         }
     }
     let content_type = delivery.properties.content_type().as_ref().map_or("", ShortString::as_str);
-    // A message has no place of its own here: two that are the same count as one.
-    let place = format!("rabbitmq {:032x} {attributes:?}", xxh3_128(&delivery.data));
-    decode::event(attributes, content_type, &delivery.data, &place)
+    // RabbitMQ messages have no offset, so use the content. Identical unreadable messages count as duplicates.
+    let location = format!("rabbitmq {:032x} {attributes:?}", xxh3_128(&delivery.data));
+    decode::envelope(attributes, content_type, &delivery.data, &location)
 }

@@ -1,5 +1,6 @@
 //! The Redis Streams adapter.
 
+mod keys;
 mod publisher;
 mod reader;
 mod source;

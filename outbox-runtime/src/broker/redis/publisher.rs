@@ -1,4 +1,4 @@
-//! Redis streams.
+//! Publishes to Redis Streams.
 
 use std::{
     fmt,
@@ -11,111 +11,130 @@ use redis::{
     aio::{ConnectionManager, ConnectionManagerConfig},
 };
 
+use super::keys::stream_key;
 use crate::{
-    broker::{BrokerError, destination::Destination, partition_of, redis_key},
+    broker::{destination::Destination, error::BrokerError, partition::partition_of},
     event::{BoxError, CloudEvents, Envelope},
     transport::{PublishError, Publisher},
 };
 
-/// To connect, and to answer: together below the relay's publish time-out of 10 s.
+/// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
+/// timeout of 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// What the server takes at most unless set otherwise (`proto-max-bulk-len`).
-const LARGEST: usize = 512 << 20;
+/// The server's default `proto-max-bulk-len`.
+const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 
-/// Publishes to Redis streams, one for each [partition](partition_of): `{outbox}:0` to `{outbox}:31`. The braces keep them together
-/// in a cluster.
+/// Publishes events to one Redis stream per [partition](partition_of), named `{outbox}:0` to `{outbox}:31`.
 ///
-/// An event is acknowledged when the server has it in memory. What that is worth is up to the server: `appendfsync always` writes it
-/// to disk first, and [`replicas`](Self::replicas) waits for others to have it. A failover may lose what no replica had.
+/// The braces are a hash tag that keeps the streams in one cluster slot. Streams are not trimmed by default; see
+/// [`max_len`](Self::max_len).
 ///
-/// Streams grow until somebody trims them: see [`keep`](Self::keep).
+/// By default, an event is acknowledged once it is in the server's memory, so a crash or failover can lose it.
+/// Configure `appendfsync always` to wait for the disk, and [`min_replicas`](Self::min_replicas) to wait for
+/// replication.
 ///
-/// | the server says | the relay |
+/// | Failure | [`PublishError`] |
 /// | --- | --- |
-/// | message too large (512 MB unless told by [`largest`](Self::largest)) | quarantines the event |
-/// | anything else: not reachable, out of memory, read-only, not authorized, no answer in 3 s | waits for the server |
+/// | Body exceeds [`max_message_size`](Self::max_message_size) | `Rejected`, permanent |
+/// | Any other, such as unreachable, out of memory, read-only, not authorized or 3-second timeout | `Unavailable` |
 ///
 /// ```
 /// use outbox_runtime::{BrokerError, RedisPublisher, redis::Client};
 ///
 /// async fn publisher() -> Result<RedisPublisher, BrokerError> {
-///     RedisPublisher::new(Client::open("redis://127.0.0.1/")?) // it connects when there is something to send
+///     RedisPublisher::new(Client::open("redis://127.0.0.1/")?)
 /// }
 /// ```
 #[derive(Clone)]
 pub struct RedisPublisher {
     client: Client,
-    connection: Arc<Mutex<Numbered>>,
+    connection: Arc<Mutex<VersionedConnection>>,
     stream: Destination,
-    form: CloudEvents,
-    keep: Option<usize>,
-    replicas: usize,
-    largest: usize,
+    format: CloudEvents,
+    max_len: Option<usize>,
+    min_replicas: usize,
+    max_message_size: usize,
 }
 
 impl RedisPublisher {
-    /// Publishes through this client. To be called inside a tokio runtime.
+    /// Creates a publisher that connects on the first publish. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BrokerError::Client`] if the client's settings cannot be used.
+    /// Returns [`BrokerError::Client`] if the client's configuration is invalid.
     pub fn new(client: Client) -> Result<Self, BrokerError> {
-        let connection = Arc::new(Mutex::new(Numbered { number: 0, connection: connect(&client)? }));
-        let (stream, form) = (Destination::default(), CloudEvents::default());
-        Ok(Self { client, connection, stream, form, keep: None, replicas: 0, largest: LARGEST })
+        let connection = Arc::new(Mutex::new(VersionedConnection { generation: 0, connection: connect(&client)? }));
+        let (stream, format) = (Destination::default(), CloudEvents::default());
+        Ok(Self {
+            client,
+            connection,
+            stream,
+            format,
+            max_len: None,
+            min_replicas: 0,
+            max_message_size: DEFAULT_MAX_MESSAGE_SIZE,
+        })
     }
 
-    fn current(&self) -> MutexGuard<'_, Numbered> {
+    fn lock_connection(&self) -> MutexGuard<'_, VersionedConnection> {
         self.connection.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The connection renews itself after few errors only. It keeps one that the server gave while it was made, for ever, and after a
-    /// failover it stays with a server that has become a replica. A new one costs nothing until it is used.
-    fn failed(&self, number: u64, error: impl Into<BoxError>) -> PublishError {
-        let mut current = self.current();
-        if current.number == number
+    /// Replaces the failed connection, unless a concurrent publish already has, and wraps `error` as `Unavailable`.
+    ///
+    /// `ConnectionManager` reconnects only after certain errors. It caches a handshake error indefinitely and stays
+    /// connected to a primary that a failover has demoted. Replacing it is cheap because it connects lazily.
+    fn reconnect_after_error(&self, generation: u64, error: impl Into<BoxError>) -> PublishError {
+        let mut current = self.lock_connection();
+        if current.generation == generation
             && let Ok(connection) = connect(&self.client)
         {
-            *current = Numbered { number: number + 1, connection };
+            *current = VersionedConnection { generation: generation + 1, connection };
         }
         PublishError::unavailable(error)
     }
 
-    /// The name of an event's streams, without braces and partition; `outbox` for all unless told. It should depend on the event's
-    /// aggregate only.
+    /// Sets a function that selects the stream name for each event, without braces or partition. Defaults to `outbox`
+    /// for all events.
+    ///
+    /// The result should depend only on the aggregate, because order is not preserved across streams.
     pub fn stream(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.stream = Destination::each(name);
+        self.stream = Destination::per_event(name);
         self
     }
 
-    /// Keeps about this many messages in each of the 32 streams and deletes older ones, **also those that a consumer has not read
-    /// yet**. Nothing is deleted unless told: delete by time instead (`XTRIM … MINID`), when all consumers are past it.
-    pub fn keep(mut self, messages: usize) -> Self {
-        self.keep = Some(messages);
+    /// Trims each partition's stream to approximately `entries` entries (`MAXLEN ~`). Disabled by default.
+    ///
+    /// **Trimming also deletes unread events.** It is safer to run `XTRIM` with a `MINID` that all consumers have
+    /// passed.
+    pub fn max_len(mut self, entries: usize) -> Self {
+        self.max_len = Some(entries);
         self
     }
 
-    /// Waits until so many replicas have each event.
-    pub fn replicas(mut self, count: usize) -> Self {
-        self.replicas = count;
+    /// Sets how many replicas must confirm an event before it is acknowledged (`WAIT`). Defaults to 0.
+    pub fn min_replicas(mut self, count: usize) -> Self {
+        self.min_replicas = count;
         self
     }
 
-    /// The largest payload in bytes that the server takes: its `proto-max-bulk-len`. It hangs up on larger ones.
-    pub fn largest(mut self, bytes: usize) -> Self {
-        self.largest = bytes;
+    /// Sets the maximum size of a message body in bytes. Larger events are rejected without being sent.
+    ///
+    /// Should match `proto-max-bulk-len`, above which the server closes the connection. Defaults to 512 MiB.
+    pub fn max_message_size(mut self, bytes: usize) -> Self {
+        self.max_message_size = bytes;
         self
     }
 
-    /// The form of messages.
-    pub fn form(mut self, form: CloudEvents) -> Self {
-        self.form = form;
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
         self
     }
 }
 
 #[derive(Clone)]
-struct Numbered {
-    number: u64,
+struct VersionedConnection {
+    generation: u64,
     connection: ConnectionManager,
 }
 
@@ -129,35 +148,46 @@ fn connect(client: &Client) -> RedisResult<ConnectionManager> {
 
 impl Publisher for RedisPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let message = self.form.encode(event);
-        if message.body.len() > self.largest {
-            let text = format!("{} bytes are more than the {} that Redis takes", message.body.len(), self.largest);
-            return Err(PublishError::rejected(text));
+        let message = self.format.encode(event);
+        if message.body.len() > self.max_message_size {
+            let reason =
+                format!("{} bytes are more than the {} that Redis takes", message.body.len(), self.max_message_size);
+            return Err(PublishError::rejected(reason));
         }
-        let mut add = redis::cmd("XADD");
-        add.arg(redis_key(&self.stream.of(event), partition_of(&event.context.aggregate_id)));
-        if let Some(keep) = self.keep {
-            add.arg("MAXLEN").arg("~").arg(keep);
+        let mut xadd = redis::cmd("XADD");
+        xadd.arg(stream_key(&self.stream.resolve(event), partition_of(&event.context.aggregate_id)));
+        if let Some(max_len) = self.max_len {
+            xadd.arg("MAXLEN").arg("~").arg(max_len);
         }
-        add.arg("*").arg("content-type").arg(&*message.content_type);
+        xadd.arg("*").arg("content-type").arg(&*message.content_type);
         for (name, value) in &message.attributes {
-            add.arg(format!("ce_{name}")).arg(value);
+            xadd.arg(format!("ce_{name}")).arg(value);
         }
-        add.arg("data").arg(message.body);
-        let Numbered { number, mut connection } = self.current().clone();
-        if self.replicas == 0 {
-            return add.query_async::<()>(&mut connection).await.map_err(|error| self.failed(number, error));
+        xadd.arg("data").arg(message.body);
+        let VersionedConnection { generation, mut connection } = self.lock_connection().clone();
+        if self.min_replicas == 0 {
+            return xadd
+                .query_async::<()>(&mut connection)
+                .await
+                .map_err(|error| self.reconnect_after_error(generation, error));
         }
-        // Together, so that WAIT stands for this write.
-        let wait = TIMEOUT.as_millis() / 2;
-        let mut both = redis::pipe();
-        both.add_command(add).ignore().cmd("WAIT").arg(self.replicas).arg(u64::try_from(wait).unwrap_or(u64::MAX));
-        let (reached,): (usize,) =
-            both.query_async(&mut connection).await.map_err(|error| self.failed(number, error))?;
-        if reached < self.replicas {
-            let text = format!("{reached} of {} replicas have the event", self.replicas);
-            // Its replicas may follow another server by now.
-            return Err(self.failed(number, text));
+        // `WAIT` covers only writes made on the same connection, so send both commands in one pipeline.
+        let wait_ms = TIMEOUT.as_millis() / 2;
+        let mut pipeline = redis::pipe();
+        pipeline
+            .add_command(xadd)
+            .ignore()
+            .cmd("WAIT")
+            .arg(self.min_replicas)
+            .arg(u64::try_from(wait_ms).unwrap_or(u64::MAX));
+        let (confirmed,): (usize,) = pipeline
+            .query_async(&mut connection)
+            .await
+            .map_err(|error| self.reconnect_after_error(generation, error))?;
+        if confirmed < self.min_replicas {
+            let reason = format!("{confirmed} of {} replicas have the event", self.min_replicas);
+            // Reconnect, because the replicas may be following a new primary.
+            return Err(self.reconnect_after_error(generation, reason));
         }
         Ok(())
     }
@@ -166,14 +196,17 @@ impl Publisher for RedisPublisher {
         Some(2 * TIMEOUT)
     }
 
-    /// Whoever waits for replicas keeps the connection to itself meanwhile.
+    /// Limits concurrency when waiting for replicas, because each `WAIT` blocks the shared connection.
     fn max_in_flight(&self) -> Option<usize> {
-        (self.replicas > 0).then_some(16)
+        (self.min_replicas > 0).then_some(16)
     }
 }
 
 impl fmt::Debug for RedisPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RedisPublisher").field("stream", &self.stream).field("keep", &self.keep).finish_non_exhaustive()
+        f.debug_struct("RedisPublisher")
+            .field("stream", &self.stream)
+            .field("max_len", &self.max_len)
+            .finish_non_exhaustive()
     }
 }

@@ -1,7 +1,9 @@
--- Reads what this member still owns: nobody reads a partition that somebody else has taken meanwhile.
--- KEYS: owners, then streams. ARGV: member, group, most entries per stream, then for each stream its partition and where to read on.
--- All members read under one name, so what one of them has not acknowledged is found by the next.
--- Gives the entries and, if there are none, up to where each stream was read.
+-- Reads from the streams that the member still owns. Checking ownership in the script makes it atomic with the read.
+-- All members use the same Redis consumer name, so a new owner inherits the previous owner's pending entries.
+--
+-- KEYS: owners (hash from partition to member), then the streams
+-- ARGV: member, group, maximum entries per stream, then a partition and a start ID for each stream
+-- Returns the entries and, if there are none, the group's last delivered ID for each stream.
 local streams, ids = {}, {}
 for i = 2, #KEYS do
   if redis.call('HGET', KEYS[1], ARGV[2 * i]) == ARGV[1] then
@@ -15,15 +17,15 @@ for _, stream in ipairs(streams) do command[#command + 1] = stream end
 for _, id in ipairs(ids) do command[#command + 1] = id end
 local entries = redis.call(unpack(command))
 if entries then return { entries, {} } end
-local reached = {}
+local last_delivered = {}
 for _, stream in ipairs(streams) do
   for _, group in ipairs(redis.call('XINFO', 'GROUPS', stream)) do
     local fields = {}
     for i = 1, #group, 2 do fields[group[i]] = group[i + 1] end
     if fields['name'] == ARGV[2] then
-      reached[#reached + 1] = stream
-      reached[#reached + 1] = fields['last-delivered-id']
+      last_delivered[#last_delivered + 1] = stream
+      last_delivered[#last_delivered + 1] = fields['last-delivered-id']
     end
   end
 end
-return { {}, reached }
+return { {}, last_delivered }

@@ -1,4 +1,4 @@
-//! One run's part of the streams, and how far each was read.
+//! Group membership, partition ownership and read positions for one consumer instance.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,191 +8,183 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::broker::{PARTITIONS, redis_key};
+use super::keys::{GroupKeys, stream_key};
+use crate::broker::partition::PARTITIONS;
 
-/// Entries that one read brings of each stream.
-const MOST: usize = 16;
-/// For everything but waiting.
+/// Maximum number of entries fetched per stream in one read.
+const READ_COUNT: usize = 16;
+/// Timeout for connecting and for non-blocking commands.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The names of a group's keys.
-#[derive(Clone, Debug)]
-pub(super) struct Keys {
-    stream: String,
-    pub(super) group: String,
+/// Removes a member from the group, so that others can take over its partitions before its lease expires.
+pub(super) async fn leave_group(
+    keys: GroupKeys,
+    member: String,
+    mut connection: MultiplexedConnection,
+) -> RedisResult<()> {
+    redis::cmd("ZREM").arg(keys.members()).arg(member).query_async(&mut connection).await
 }
 
-impl Keys {
-    pub(super) fn new(stream: &str, group: String) -> Self {
-        Self { stream: stream.to_owned(), group }
-    }
-
-    fn members(&self) -> String {
-        format!("{{{}}}:{}:members", self.stream, self.group)
-    }
-
-    /// Others may have the streams of this member.
-    pub(super) async fn leave(self, member: String, mut commands: MultiplexedConnection) -> RedisResult<()> {
-        redis::cmd("ZREM").arg(self.members()).arg(member).query_async(&mut commands).await
-    }
-
-    fn owners(&self) -> String {
-        format!("{{{}}}:{}:owners", self.stream, self.group)
-    }
-}
-
-/// Renews the lease while nobody reads, because there is enough to do.
-async fn beat(mut commands: MultiplexedConnection, members: String, member: String, lease: Duration) {
-    let mut beats = time::interval(lease / 3);
+/// Renews the lease periodically, so that it does not expire while the consumer is too busy to read.
+async fn send_heartbeats(mut connection: MultiplexedConnection, members: String, member: String, lease: Duration) {
+    let mut interval = time::interval(lease / 3);
     loop {
-        beats.tick().await;
-        let beat = Script::new(include_str!("beat.lua"));
-        let mut beat = beat.prepare_invoke();
-        beat.key(&members).arg(&member).arg(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX));
-        // The reader hears of it if the server is away.
-        let _: RedisResult<()> = beat.invoke_async(&mut commands).await;
+        interval.tick().await;
+        let script = Script::new(include_str!("heartbeat.lua"));
+        let mut invocation = script.prepare_invoke();
+        invocation.key(&members).arg(&member).arg(u64::try_from(lease.as_millis()).unwrap_or(u64::MAX));
+        // Errors can be ignored here, because the next read reports an outage.
+        let _: RedisResult<()> = invocation.invoke_async(&mut connection).await;
     }
 }
 
-/// One message.
+/// A stream entry.
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) stream: String,
     pub(super) id: String,
-    /// Names and values in turn. `None`: deleted.
+    /// Alternating field names and values, or `None` if the entry was deleted while pending.
     pub(super) fields: Option<Vec<Vec<u8>>>,
 }
 
-/// Entries of each stream, and up to where each was read if there are none.
-type Answer = (Vec<(String, Vec<(String, Option<Vec<Vec<u8>>>)>)>, Vec<(String, String)>);
+/// The reply of `read.lua`: entries by stream and, if there are none, the last delivered ID by stream.
+type ReadReply = (Vec<(String, Vec<(String, Option<Vec<Vec<u8>>>)>)>, Vec<(String, String)>);
 
 #[derive(Debug)]
-struct Stream {
+struct OwnedStream {
     partition: u16,
-    /// The last entry read among those that somebody has not acknowledged; `None`: there are no more.
-    unacknowledged: Option<String>,
-    /// The last entry delivered to anybody.
-    reached: String,
+    /// The last ID read from the group's pending (delivered but unacknowledged) entries. `None` once they have all been
+    /// read and the reader has moved on to new entries.
+    pending_cursor: Option<String>,
+    /// The last ID delivered to any member of the group.
+    last_delivered: String,
 }
 
+/// Reads the streams owned by one group member. The source replaces it after any error.
 #[derive(Debug)]
 pub(super) struct Reader {
-    keys: Keys,
+    keys: GroupKeys,
     member: String,
     lease: Duration,
-    commands: MultiplexedConnection,
-    /// Its answers may take as long as they like.
-    waiting: MultiplexedConnection,
-    streams: BTreeMap<String, Stream>,
-    renew_at: Instant,
-    /// Ends with the reader.
-    _beating: JoinSet<()>,
+    connection: MultiplexedConnection,
+    /// A separate connection for blocking commands, which would otherwise delay acknowledgements and heartbeats.
+    blocking_connection: MultiplexedConnection,
+    streams: BTreeMap<String, OwnedStream>,
+    rebalance_at: Instant,
+    /// Aborts the heartbeat task when the reader is dropped.
+    _heartbeat: JoinSet<()>,
 }
 
 impl Reader {
-    pub(super) async fn connect(client: &Client, keys: Keys, member: String, lease: Duration) -> RedisResult<Self> {
+    pub(super) async fn connect(
+        client: &Client,
+        keys: GroupKeys,
+        member: String,
+        lease: Duration,
+    ) -> RedisResult<Self> {
         let config = AsyncConnectionConfig::new().set_connection_timeout(Some(TIMEOUT));
-        let commands = config.clone().set_response_timeout(Some(TIMEOUT));
-        let commands = client.get_multiplexed_async_connection_with_config(&commands).await?;
-        let waiting = config.set_response_timeout(Some(lease + TIMEOUT));
-        let waiting = client.get_multiplexed_async_connection_with_config(&waiting).await?;
-        let mut beating = JoinSet::new();
-        beating.spawn(beat(commands.clone(), keys.members(), member.clone(), lease));
-        let (streams, renew_at) = (BTreeMap::new(), Instant::now());
-        Ok(Self { keys, member, lease, commands, waiting, streams, renew_at, _beating: beating })
+        let config = config.set_response_timeout(Some(TIMEOUT));
+        let connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let config = config.set_response_timeout(Some(lease + TIMEOUT));
+        let blocking_connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+        let mut heartbeat = JoinSet::new();
+        heartbeat.spawn(send_heartbeats(connection.clone(), keys.members(), member.clone(), lease));
+        let (streams, rebalance_at) = (BTreeMap::new(), Instant::now());
+        Ok(Self { keys, member, lease, connection, blocking_connection, streams, rebalance_at, _heartbeat: heartbeat })
     }
 
-    pub(super) fn commands(&self) -> MultiplexedConnection {
-        self.commands.clone()
+    pub(super) fn connection(&self) -> MultiplexedConnection {
+        self.connection.clone()
     }
 
-    /// Waits until there is something.
+    /// Waits for at least one entry, rebalancing when due. Takes `self` by value so that the future is `'static`.
     pub(super) async fn read(mut self) -> RedisResult<(Self, Vec<Entry>)> {
         loop {
-            if Instant::now() >= self.renew_at {
-                self.share().await?;
+            if Instant::now() >= self.rebalance_at {
+                self.rebalance().await?;
             }
-            let entries = self.next().await?;
+            let entries = self.fetch().await?;
             if !entries.is_empty() {
                 return Ok((self, entries));
             }
-            if self.streams.values().all(|stream| stream.unacknowledged.is_none()) {
-                self.wait().await?;
+            if self.streams.values().all(|stream| stream.pending_cursor.is_none()) {
+                self.wait_for_entries().await?;
             }
         }
     }
 
-    /// Renews the lease and learns which streams are ours.
-    async fn share(&mut self) -> RedisResult<()> {
-        let began = Instant::now();
-        let share = Script::new(include_str!("share.lua"));
-        let mut share = share.prepare_invoke();
-        share.key(self.keys.members()).key(self.keys.owners());
-        share.arg(&self.member).arg(u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)).arg(PARTITIONS);
-        let (kept, taken): (Vec<u16>, Vec<u16>) = share.invoke_async(&mut self.commands).await?;
+    /// Renews the lease and updates the set of owned streams.
+    async fn rebalance(&mut self) -> RedisResult<()> {
+        let started = Instant::now();
+        let script = Script::new(include_str!("rebalance.lua"));
+        let mut invocation = script.prepare_invoke();
+        invocation.key(self.keys.members()).key(self.keys.owners());
+        invocation.arg(&self.member).arg(u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)).arg(PARTITIONS);
+        let (kept, acquired): (Vec<u16>, Vec<u16>) = invocation.invoke_async(&mut self.connection).await?;
         self.streams.retain(|_, stream| kept.contains(&stream.partition));
-        // One that is lost from sight by an error on the way is begun anew, too.
-        let known: Vec<u16> = self.streams.values().map(|stream| stream.partition).collect();
-        for partition in taken.into_iter().chain(kept.into_iter().filter(|partition| !known.contains(partition))) {
-            let name = redis_key(&self.keys.stream, partition);
+        // After a reconnect, this member may own partitions that the new reader does not track yet. Treat them as newly
+        // acquired.
+        let tracked: Vec<u16> = self.streams.values().map(|stream| stream.partition).collect();
+        for partition in acquired.into_iter().chain(kept.into_iter().filter(|partition| !tracked.contains(partition))) {
+            let name = stream_key(&self.keys.stream, partition);
             let mut create = redis::cmd("XGROUP");
             create.arg("CREATE").arg(&name).arg(&self.keys.group).arg("0").arg("MKSTREAM");
-            match create.query_async::<()>(&mut self.commands).await {
+            match create.query_async::<()>(&mut self.connection).await {
                 Err(error) if error.code() != Some("BUSYGROUP") => return Err(error),
                 _ => {}
             }
-            let stream = Stream { partition, unacknowledged: Some("0".into()), reached: "0".into() };
+            let stream = OwnedStream { partition, pending_cursor: Some("0".into()), last_delivered: "0".into() };
             self.streams.insert(name, stream);
         }
-        self.renew_at = began + self.lease / 3;
+        self.rebalance_at = started + self.lease / 3;
         Ok(())
     }
 
-    async fn next(&mut self) -> RedisResult<Vec<Entry>> {
+    async fn fetch(&mut self) -> RedisResult<Vec<Entry>> {
         if self.streams.is_empty() {
             return Ok(Vec::new());
         }
-        let read = Script::new(include_str!("read.lua"));
-        let mut read = read.prepare_invoke();
-        read.key(self.keys.owners()).arg(&self.member).arg(&self.keys.group).arg(MOST);
+        let script = Script::new(include_str!("read.lua"));
+        let mut invocation = script.prepare_invoke();
+        invocation.key(self.keys.owners()).arg(&self.member).arg(&self.keys.group).arg(READ_COUNT);
         for (name, stream) in &self.streams {
-            read.key(name).arg(stream.partition).arg(stream.unacknowledged.as_deref().unwrap_or(">"));
+            invocation.key(name).arg(stream.partition).arg(stream.pending_cursor.as_deref().unwrap_or(">"));
         }
-        let (found, reached): Answer = read.invoke_async(&mut self.commands).await?;
-        for (name, id) in reached {
+        let (batches, last_delivered): ReadReply = invocation.invoke_async(&mut self.connection).await?;
+        for (name, id) in last_delivered {
             if let Some(stream) = self.streams.get_mut(&name) {
-                stream.reached = id;
+                stream.last_delivered = id;
             }
         }
         let mut entries = Vec::new();
-        for (name, found) in found {
+        for (name, batch) in batches {
             if let Some(stream) = self.streams.get_mut(&name) {
-                let last = found.last().map(|(id, _)| id.clone());
-                match &mut stream.unacknowledged {
-                    // An empty list: the next read is for what is new.
-                    unacknowledged @ Some(_) => *unacknowledged = last,
-                    None => stream.reached = last.unwrap_or_default(),
+                let last = batch.last().map(|(id, _)| id.clone());
+                match &mut stream.pending_cursor {
+                    // An empty batch ends the pending entries, so the next read requests new ones.
+                    pending_cursor @ Some(_) => *pending_cursor = last,
+                    None => stream.last_delivered = last.unwrap_or_default(),
                 }
             }
-            entries.extend(found.into_iter().map(|(id, fields)| Entry { stream: name.clone(), id, fields }));
+            entries.extend(batch.into_iter().map(|(id, fields)| Entry { stream: name.clone(), id, fields }));
         }
         Ok(entries)
     }
 
-    /// Until something is added, or it is time to renew.
-    async fn wait(&mut self) -> RedisResult<()> {
-        let left = self.renew_at.saturating_duration_since(Instant::now());
-        let millis = u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1);
-        let mut wait = redis::cmd("XREAD");
-        wait.arg("COUNT").arg(1).arg("BLOCK").arg(millis).arg("STREAMS");
+    /// Blocks until an owned stream has a new entry or the next rebalance is due.
+    async fn wait_for_entries(&mut self) -> RedisResult<()> {
+        let remaining = self.rebalance_at.saturating_duration_since(Instant::now());
+        let millis = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1);
+        let mut xread = redis::cmd("XREAD");
+        xread.arg("COUNT").arg(1).arg("BLOCK").arg(millis).arg("STREAMS");
         if self.streams.is_empty() {
-            // Others have them all. Nothing is ever added to the list of members as a stream would be.
-            let mut pause = redis::cmd("BLPOP");
-            pause.arg(format!("{}:idle", self.keys.owners())).arg(left.as_secs_f64().max(0.001));
-            return pause.query_async(&mut self.waiting).await;
+            // `XREAD` needs at least one stream, so block on a list that is always empty instead.
+            let mut blpop = redis::cmd("BLPOP");
+            blpop.arg(format!("{}:idle", self.keys.owners())).arg(remaining.as_secs_f64().max(0.001));
+            return blpop.query_async(&mut self.blocking_connection).await;
         }
-        wait.arg(self.streams.keys().collect::<Vec<_>>());
-        wait.arg(self.streams.values().map(|stream| &stream.reached).collect::<Vec<_>>());
-        wait.query_async(&mut self.waiting).await
+        xread.arg(self.streams.keys().collect::<Vec<_>>());
+        xread.arg(self.streams.values().map(|stream| &stream.last_delivered).collect::<Vec<_>>());
+        xread.query_async(&mut self.blocking_connection).await
     }
 }

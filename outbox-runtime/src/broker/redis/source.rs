@@ -1,4 +1,4 @@
-//! Redis streams.
+//! Consumes from Redis Streams.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,63 +10,67 @@ use redis::{Client, aio::MultiplexedConnection};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
-use super::reader::{Entry, Keys, Reader};
+use super::{
+    keys::GroupKeys,
+    reader::{Entry, Reader, leave_group},
+};
 use crate::{
-    broker::{OUTBOX, decode, resumable::ResumableFuture},
+    broker::{decode, destination::DEFAULT_DESTINATION, resumable::ResumableFuture},
     event::Envelope,
     transport::{Incoming, Source, SourceError},
 };
 
-/// Delivers events from Redis streams to the runs of one consumer.
+/// Receives events from Redis Streams. Sources with the same group name share the events.
 ///
-/// The runs share the 32 streams ([partitions](crate::partition_of)) evenly. Each stream belongs to one run at a time, by a lease on the
-/// server's clock; the server refuses to let anybody else read it. When a run is gone, or another joins, streams change hands together
-/// with everything that was not acknowledged, in order.
+/// The 32 streams, one per [partition](crate::partition_of), are divided evenly among the group's instances. Ownership
+/// is based on a [lease](Self::lease) that uses the server's clock, and every read checks it atomically. When a stream
+/// moves to another instance, its unacknowledged events are redelivered first, in order.
 ///
-/// A group that is new begins with the oldest event.
+/// A new group starts at the oldest event.
 ///
 /// ```
 /// use outbox_runtime::{RedisSource, redis::Client};
 ///
-/// // It connects when the first delivery is asked for.
 /// let source = RedisSource::new(Client::open("redis://127.0.0.1/")?, "billing");
 /// # Ok::<(), outbox_runtime::BoxError>(())
 /// ```
 pub struct RedisSource {
     client: Client,
-    keys: Keys,
+    keys: GroupKeys,
     member: String,
     lease: Duration,
-    ready: VecDeque<Entry>,
+    buffered: VecDeque<Entry>,
     reader: Option<Reader>,
-    /// Of the last reader.
-    commands: Option<MultiplexedConnection>,
-    /// A read that is dropped half-way would lose what it was given until the next takeover.
+    /// The latest reader's connection, used to acknowledge entries and to leave the group.
+    connection: Option<MultiplexedConnection>,
+    /// Survives cancellation. Entries fetched by a dropped read would stay pending until the stream changed owner.
     reading: ResumableFuture<redis::RedisResult<(Reader, Vec<Entry>)>>,
 }
 
 impl RedisSource {
-    /// Reads the streams `{outbox}:0` to `{outbox}:31` for this group.
+    /// Creates a source that reads `{outbox}:0` to `{outbox}:31` as `group`. Connects on the first read.
     pub fn new(client: Client, group: impl Into<String>) -> Self {
         Self {
             client,
-            keys: Keys::new(OUTBOX, group.into()),
+            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: group.into() },
             member: Uuid::now_v7().to_string(),
             lease: Duration::from_secs(15),
-            ready: VecDeque::new(),
+            buffered: VecDeque::new(),
             reader: None,
-            commands: None,
+            connection: None,
             reading: ResumableFuture::default(),
         }
     }
 
-    /// Other streams: the name that their publisher gives them.
+    /// Sets the stream name, which must match [the publisher's](crate::RedisPublisher::stream). Defaults to `outbox`.
     pub fn stream(mut self, name: &str) -> Self {
-        self.keys = Keys::new(name, std::mem::take(&mut self.keys.group));
+        self.keys.stream = name.into();
         self
     }
 
-    /// After so long without a sign of life others take over the streams of a run; 15 s unless told, at least 1 s.
+    /// Sets how long after this instance's last heartbeat other instances may take over its streams.
+    ///
+    /// Defaults to 15 seconds. Values below 1 second are treated as 1 second.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease.max(Duration::from_secs(1));
         self
@@ -76,15 +80,15 @@ impl RedisSource {
 impl Source for RedisSource {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         loop {
-            while let Some(entry) = self.ready.pop_front() {
-                let Some(commands) = &self.commands else { break };
-                if let Some(incoming) = incoming(entry, &self.keys, commands.clone()).await {
+            while let Some(entry) = self.buffered.pop_front() {
+                let Some(connection) = &self.connection else { break };
+                if let Some(incoming) = into_incoming(entry, &self.keys, connection.clone()).await {
                     return Ok(Some(incoming));
                 }
             }
             let (client, keys, member, lease) = (&self.client, &self.keys, &self.member, self.lease);
             let reader = &mut self.reader;
-            let read = self.reading.end(|| {
+            let read = self.reading.resume_or_start(|| {
                 let (reader, client, keys, member) = (reader.take(), client.clone(), keys.clone(), member.clone());
                 async move {
                     let reader = match reader {
@@ -95,15 +99,15 @@ impl Source for RedisSource {
                 }
             });
             let (reader, entries) = read.await.map_err(SourceError::unavailable)?;
-            self.commands = Some(reader.commands());
+            self.connection = Some(reader.connection());
             self.reader = Some(reader);
-            self.ready.extend(entries);
+            self.buffered.extend(entries);
         }
     }
 }
 
-/// `None`: the server has deleted the event before anybody had read it.
-async fn incoming(entry: Entry, keys: &Keys, mut commands: MultiplexedConnection) -> Option<Incoming> {
+/// Converts an entry to a delivery. Returns `None` if the entry was trimmed while pending.
+async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: MultiplexedConnection) -> Option<Incoming> {
     let Entry { stream, id, fields } = entry;
     let Some(fields) = fields else {
         tracing::error!(
@@ -111,19 +115,19 @@ async fn incoming(entry: Entry, keys: &Keys, mut commands: MultiplexedConnection
             id,
             "an event was trimmed from its stream before it was read: it is lost for this consumer"
         );
-        // Else it would be reported again and again; if this fails, it is.
-        let _ = redis::cmd("XACK").arg(stream).arg(&keys.group).arg(id).query_async::<()>(&mut commands).await;
+        // Acknowledge the entry so that the loss is not logged again. A failure only repeats the log message.
+        let _ = redis::cmd("XACK").arg(stream).arg(&keys.group).arg(id).query_async::<()>(&mut connection).await;
         return None;
     };
-    let envelope = event(&fields, &format!("redis {stream}/{id}"));
+    let envelope = decode_fields(&fields, &format!("redis {stream}/{id}"));
     let group = keys.group.clone();
     Some(Incoming::new(envelope, async move || {
-        let acknowledged = redis::cmd("XACK").arg(stream).arg(group).arg(id).query_async::<()>(&mut commands).await;
-        acknowledged.map_err(SourceError::unavailable)
+        let result = redis::cmd("XACK").arg(stream).arg(group).arg(id).query_async::<()>(&mut connection).await;
+        result.map_err(SourceError::unavailable)
     }))
 }
 
-fn event(fields: &[Vec<u8>], place: &str) -> Envelope {
+fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
     let (mut attributes, mut content_type, mut body) = (BTreeMap::new(), String::new(), &[][..]);
     for pair in fields.chunks_exact(2) {
         let [name, value] = pair else { continue };
@@ -132,20 +136,20 @@ fn event(fields: &[Vec<u8>], place: &str) -> Envelope {
             b"content-type" => content_type = text(),
             b"data" => body = value,
             name => {
-                if let Some(name) = decode::without("ce_", &String::from_utf8_lossy(name)) {
+                if let Some(name) = decode::attribute_name("ce_", &String::from_utf8_lossy(name)) {
                     attributes.insert(name, text());
                 }
             }
         }
     }
-    decode::event(attributes, &content_type, body, place)
+    decode::envelope(attributes, &content_type, body, location)
 }
 
 impl Drop for RedisSource {
-    /// Leaves at once what it had to others.
+    /// Leaves the group in the background, so that other instances need not wait for the lease to expire.
     fn drop(&mut self) {
-        if let (Some(commands), Ok(runtime)) = (self.commands.take(), Handle::try_current()) {
-            runtime.spawn(self.keys.clone().leave(self.member.clone(), commands));
+        if let (Some(connection), Ok(runtime)) = (self.connection.take(), Handle::try_current()) {
+            runtime.spawn(leave_group(self.keys.clone(), self.member.clone(), connection));
         }
     }
 }

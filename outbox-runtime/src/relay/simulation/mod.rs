@@ -31,7 +31,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::Dialect,
-    fault::{Breakage, THREAD_MUTATION},
+    fault::{Mutation, THREAD_MUTATION},
     transport::PublishError,
 };
 
@@ -362,11 +362,11 @@ fn a_seed_determines_the_whole_run() {
 
 #[test]
 fn removing_a_rule_violates_an_invariant() {
-    use Breakage::{
-        AcceptStaleResults, ClaimWhilePublishing, MarkBeforePublish, NoFence, NoPolling, NoPredecessorCheck,
+    use Mutation::{
+        AcceptStaleResults, ClaimWhilePublishing, CompleteBeforePublish, NoFence, NoPolling, NoPredecessorCheck,
     };
     for mutation in
-        [MarkBeforePublish, NoFence, NoPolling, NoPredecessorCheck, AcceptStaleResults, ClaimWhilePublishing]
+        [CompleteBeforePublish, NoFence, NoPolling, NoPredecessorCheck, AcceptStaleResults, ClaimWhilePublishing]
     {
         THREAD_MUTATION.set(Some(mutation));
         let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation:?} was not detected") };

@@ -1,6 +1,7 @@
-//! `schemas/aggregates.txt`: the names under which events are counted.
+//! Locks the sequence names of aggregates in `aggregates.txt`.
 //!
-//! An aggregate that is renamed without `formerly` begins to count anew, and consumers take its events for duplicates.
+//! Renaming an aggregate without `formerly` restarts its sequences, so consumers would discard its new events as
+//! duplicates.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,30 +9,30 @@ use std::{
     path::Path,
 };
 
-use super::problem::LockProblem;
+use super::error::LockProblem;
 use crate::aggregate::AggregateDescriptor;
 
-const FILE: &str = "aggregates.txt";
+const FILE_NAME: &str = "aggregates.txt";
 
-pub(super) fn compare(directory: &Path, adds: bool, problems: &mut Vec<LockProblem>) {
-    let path = directory.join(FILE);
-    let failed = |source| LockProblem::File { path: path.clone(), source };
+pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problems: &mut Vec<LockProblem>) {
+    let path = directory.join(FILE_NAME);
+    let io_error = |source| LockProblem::Io { path: path.clone(), source };
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
-        Err(source) => return problems.push(failed(source)),
+        Err(source) => return problems.push(io_error(source)),
     };
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    share_a_name(AggregateDescriptor::all(), &lines, &path, problems);
+    check_shared_names(AggregateDescriptor::all(), &lines, &path, problems);
     let locked: BTreeSet<&str> = lines.iter().copied().collect();
-    let known: BTreeSet<&str> = AggregateDescriptor::all().map(|aggregate| aggregate.sequence_name).collect();
-    let gone = locked.difference(&known);
-    problems.extend(gone.map(|name| LockProblem::AggregateRenamed { name: (*name).to_owned(), path: path.clone() }));
-    let missing: Vec<&str> = known.difference(&locked).copied().collect();
+    let declared: BTreeSet<&str> = AggregateDescriptor::all().map(|aggregate| aggregate.sequence_name).collect();
+    let removed = locked.difference(&declared);
+    problems.extend(removed.map(|name| LockProblem::AggregateRenamed { name: (*name).to_owned(), path: path.clone() }));
+    let missing: Vec<&str> = declared.difference(&locked).copied().collect();
     if missing.is_empty() {
         return;
     }
-    if !adds {
+    if !add_missing {
         let missing = missing.into_iter().map(str::to_owned);
         problems.extend(missing.map(|name| LockProblem::AggregateNotLocked { name, path: path.clone() }));
         return;
@@ -40,13 +41,14 @@ pub(super) fn compare(directory: &Path, adds: bool, problems: &mut Vec<LockProbl
     lines.sort_unstable();
     let lines: String = lines.into_iter().flat_map(|name| [name, "\n"]).collect();
     if let Err(source) = fs::create_dir_all(directory).and_then(|()| fs::write(&path, lines)) {
-        problems.push(failed(source));
+        problems.push(io_error(source));
     }
 }
 
-/// As many may count under one name as the file has lines of it. Only people add a second line, since they know whether ids
-/// can be equal.
-fn share_a_name(
+/// Reports sequence names that are used by more aggregates than the file has lines for.
+///
+/// Duplicate lines must be added manually, because only the user knows whether the aggregates' IDs can collide.
+fn check_shared_names(
     aggregates: impl Iterator<Item = &'static AggregateDescriptor>,
     lines: &[&str],
     path: &Path,
@@ -70,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_may_share_a_name_as_there_are_lines_of_it() {
+    fn shared_name_requires_one_line_per_aggregate() {
         static ROOTS: [AggregateDescriptor; 4] = [
             AggregateDescriptor { name: "bill", sequence_name: "bill", rust_path: "a::Bill" },
             AggregateDescriptor { name: "invoice", sequence_name: "bill", rust_path: "b::Invoice" },
@@ -79,11 +81,11 @@ mod tests {
         ];
         for lines in 0..=3 {
             let mut problems = Vec::new();
-            share_a_name(ROOTS.iter(), &vec!["bill"; lines], Path::new(FILE), &mut problems);
-            let texts: Vec<String> = problems.iter().map(ToString::to_string).collect();
-            assert_eq!(texts.len(), usize::from(lines < 3), "{lines}: {texts:?}");
+            check_shared_names(ROOTS.iter(), &vec!["bill"; lines], Path::new(FILE_NAME), &mut problems);
+            let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
+            assert_eq!(messages.len(), usize::from(lines < 3), "{lines}: {messages:?}");
             let all = "`a::Bill` and `b::Invoice` and `d::Bill` count";
-            assert!(texts.iter().all(|text| text.starts_with(all)), "{texts:?}");
+            assert!(messages.iter().all(|text| text.starts_with(all)), "{messages:?}");
         }
     }
 }

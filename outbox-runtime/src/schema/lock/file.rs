@@ -1,4 +1,4 @@
-//! `schemas/<event type>.json`: each version's schema, and payloads to try.
+//! Reading and writing of `<event type>.json`, which holds the schema and example payloads of each version.
 
 use std::{
     collections::BTreeMap,
@@ -9,41 +9,42 @@ use std::{
 
 use serde_json::{Map, Value};
 
-use super::problem::LockProblem;
-use crate::schema::normalize::sorted;
+use super::error::LockProblem;
+use crate::schema::normalize::sort_keys;
 
-/// Payloads that the user has given, by the keyword that JSON Schema has for it.
-const EXAMPLES: &str = "examples";
-/// A payload made from the schema. It is not tried any more once there are others.
-const GENERATED: &str = "x-generated-example";
-/// Files that this process has written: each begins under a name of its own.
-static WRITTEN: AtomicU32 = AtomicU32::new(0);
+/// The standard JSON Schema keyword, used for examples provided by the user.
+const EXAMPLES_KEY: &str = "examples";
+/// Holds a generated example, which is used only if the user provides none.
+const GENERATED_EXAMPLE_KEY: &str = "x-generated-example";
+const FROM_CHANGELOG_KEY: &str = "x-from-changelog";
 
-/// The version was not the newest when it was locked.
-const FROM_CHANGELOG: &str = "x-from-changelog";
+/// Keeps temporary file names unique within the process.
+static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
 
+/// One version in a lock file.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Locked {
+pub(super) struct LockEntry {
     pub(super) schema: Value,
     pub(super) examples: Vec<Value>,
     pub(super) generated: Option<Value>,
-    /// It is what the changelog said, not what was stored.
+    /// Whether the schema was reconstructed from the changelog because a newer version existed when it was locked. Such
+    /// a schema may not match the stored payloads.
     pub(super) from_changelog: bool,
 }
 
-impl Locked {
+impl LockEntry {
     pub(super) fn payloads(&self) -> &[Value] {
         if self.examples.is_empty() { self.generated.as_slice() } else { &self.examples }
     }
 
-    fn of(mut keywords: Map<String, Value>) -> Result<Self, serde_json::Error> {
-        let examples = match keywords.remove(EXAMPLES) {
+    fn from_keywords(mut keywords: Map<String, Value>) -> Result<Self, serde_json::Error> {
+        let examples = match keywords.remove(EXAMPLES_KEY) {
             Some(Value::Array(examples)) => examples,
             Some(_) => return Err(serde::de::Error::custom("`examples` is a list of payloads")),
             None => Vec::new(),
         };
-        let generated = keywords.remove(GENERATED);
-        let from_changelog = keywords.remove(FROM_CHANGELOG) == Some(Value::Bool(true));
+        let generated = keywords.remove(GENERATED_EXAMPLE_KEY);
+        let from_changelog = keywords.remove(FROM_CHANGELOG_KEY) == Some(Value::Bool(true));
         Ok(Self { schema: Value::Object(keywords), examples, generated, from_changelog })
     }
 
@@ -51,22 +52,22 @@ impl Locked {
         let mut value = self.schema.clone();
         if let Value::Object(keywords) = &mut value {
             if !self.examples.is_empty() {
-                keywords.insert(EXAMPLES.into(), self.examples.clone().into());
+                keywords.insert(EXAMPLES_KEY.into(), self.examples.clone().into());
             }
             if self.from_changelog {
-                keywords.insert(FROM_CHANGELOG.into(), true.into());
+                keywords.insert(FROM_CHANGELOG_KEY.into(), true.into());
             }
-            keywords.extend(self.generated.clone().map(|payload| (GENERATED.to_owned(), payload)));
+            keywords.extend(self.generated.clone().map(|payload| (GENERATED_EXAMPLE_KEY.to_owned(), payload)));
         }
         value
     }
 }
 
-/// One file; empty if there is none yet.
+/// The lock file of one event type. A missing file is treated as empty.
 #[derive(Clone, Debug)]
 pub(super) struct LockFile {
     pub(super) path: PathBuf,
-    pub(super) versions: BTreeMap<u16, Locked>,
+    pub(super) versions: BTreeMap<u16, LockEntry>,
 }
 
 impl LockFile {
@@ -77,48 +78,48 @@ impl LockFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { path, versions: BTreeMap::new() });
             }
-            Err(source) => return Err(LockProblem::File { path, source }),
+            Err(source) => return Err(LockProblem::Io { path, source }),
         };
         match parse(&text) {
             Ok(versions) => Ok(Self { path, versions }),
-            Err(source) => Err(LockProblem::File { path, source: source.into() }),
+            Err(source) => Err(LockProblem::Io { path, source: source.into() }),
         }
     }
 
-    /// All at once: a test that reads it meanwhile sees the old file or the new one.
+    /// Replaces the file atomically, so that concurrent tests never read a partial file.
     pub(super) fn write(&self) -> Result<(), LockProblem> {
-        let failed = |source| LockProblem::File { path: self.path.clone(), source };
-        // Version 10 stands behind version 9.
+        let io_error = |source| LockProblem::Io { path: self.path.clone(), source };
+        // Format the outer object manually to keep the versions in numeric order.
         let mut versions = Vec::new();
-        for (version, locked) in &self.versions {
+        for (version, entry) in &self.versions {
             let schema =
-                serde_json::to_string_pretty(&sorted(locked.to_value())).map_err(|error| failed(error.into()))?;
+                serde_json::to_string_pretty(&sort_keys(entry.to_value())).map_err(|error| io_error(error.into()))?;
             versions.push(format!("  \"{version}\": {}", schema.replace('\n', "\n  ")));
         }
         let text = format!("{{\n{}\n}}\n", versions.join(",\n"));
-        let number = WRITTEN.fetch_add(1, Ordering::Relaxed);
-        let unfinished = self.path.with_extension(format!("json.{}-{number}", std::process::id()));
-        let written = self.path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&unfinished, text));
-        written.and_then(|()| fs::rename(&unfinished, &self.path)).map_err(failed)
+        let temp_id = NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed);
+        let temp_path = self.path.with_extension(format!("json.{}-{temp_id}", std::process::id()));
+        let written = self.path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&temp_path, text));
+        written.and_then(|()| fs::rename(&temp_path, &self.path)).map_err(io_error)
     }
 }
 
-pub(super) fn parse(text: &str) -> Result<BTreeMap<u16, Locked>, serde_json::Error> {
+pub(super) fn parse(text: &str) -> Result<BTreeMap<u16, LockEntry>, serde_json::Error> {
     let versions: BTreeMap<u16, Map<String, Value>> = serde_json::from_str(text)?;
-    versions.into_iter().map(|(version, schema)| Ok((version, Locked::of(schema)?))).collect()
+    versions.into_iter().map(|(version, schema)| Ok((version, LockEntry::from_keywords(schema)?))).collect()
 }
 
-/// The event types that have a file.
-pub(super) fn types_in(directory: &Path) -> Result<Vec<String>, LockProblem> {
-    let failed = |source| LockProblem::File { path: directory.to_owned(), source };
+/// Returns the event types that have a lock file, in sorted order.
+pub(super) fn list_event_types(directory: &Path) -> Result<Vec<String>, LockProblem> {
+    let io_error = |source| LockProblem::Io { path: directory.to_owned(), source };
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(io_error(error)),
     };
     let mut types = Vec::new();
     for entry in entries {
-        let name = entry.map_err(failed)?.file_name();
+        let name = entry.map_err(io_error)?.file_name();
         types.extend(name.to_str().and_then(|name| name.strip_suffix(".json")).map(str::to_owned));
     }
     types.sort_unstable();

@@ -1,13 +1,13 @@
-//! The lock: the files in the repository, what is compared, and what is wrong.
+//! Lock files and the checks that compare them with the code.
 
-mod against;
 mod aggregates;
-mod check;
-mod compare;
+mod error;
+mod event_type;
 mod file;
-mod problem;
+mod git;
 mod report;
+mod schema_lock;
 
-pub use check::SchemaLock;
-pub use problem::{LockError, LockProblem};
+pub use error::{LockError, LockProblem};
 pub use report::{LockReport, LockedVersion};
+pub use schema_lock::SchemaLock;

@@ -1,10 +1,10 @@
-//! What a check has found when nothing is wrong.
+//! Reports of successful checks.
 
 use std::fmt;
 
-use crate::schema::Compatibility;
+use crate::schema::compatibility::Compatibility;
 
-/// All events agree with their lock files.
+/// The result of a successful schema lock check.
 ///
 /// ```
 /// use outbox_runtime::{EventDescriptor, schema::SchemaLock, prelude::*};
@@ -26,21 +26,21 @@ use crate::schema::Compatibility;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockReport {
-    /// How many event types were compared.
+    /// The number of event types checked.
     pub event_types: usize,
-    /// The versions that were added to the files by this check.
+    /// The versions that this check added to the lock files.
     pub added: Vec<LockedVersion>,
 }
 
-/// A version that was added to its file. See [`LockReport`].
+/// A version that a check added to a lock file. See [`LockReport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LockedVersion {
-    /// The wire name.
+    /// The event type.
     pub event_type: String,
-    /// The version.
+    /// The schema version.
     pub version: u16,
-    /// What it means for others; `None` for the first version.
+    /// The compatibility with the previous version, if there is one.
     pub compatibility: Option<Compatibility>,
 }
 

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
 };
 
 /// Tables whose rows are deleted with their event.
@@ -113,7 +113,7 @@ pub(crate) async fn scan(
 /// Deletes no events if the lease has been lost.
 pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]) -> Result<u64, StoreError> {
     let (db, dialect) = (lease.db(), lease.dialect());
-    if is_broken(Breakage::CleanupByAge) {
+    if is_mutated(Mutation::CleanupByAge) {
         let ids = ids.iter().map(|id| dialect.uuid(*id));
         db.execute(Query::delete().from_table("outbox_pending").and_where(Expr::col("event_id").is_in(ids))).await?;
     }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::{
     db::Dialect,
-    fault::{Breakage, is_broken},
+    fault::{Mutation, is_mutated},
 };
 
 /// A position in a table's age index. The default precedes every row.
@@ -44,7 +44,7 @@ impl ExpiredBatch {
     pub(super) fn decode(dialect: Dialect, rows: &[QueryResult], limit: u32) -> Result<Self, DbErr> {
         let mut deletable = Vec::with_capacity(rows.len());
         for row in rows {
-            if row.try_get::<bool>("", "deletable")? || is_broken(Breakage::CleanupByAge) {
+            if row.try_get::<bool>("", "deletable")? || is_mutated(Mutation::CleanupByAge) {
                 deletable.push(dialect.get_uuid(row, "event_id")?);
             }
         }

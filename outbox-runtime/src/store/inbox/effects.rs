@@ -138,7 +138,7 @@ impl EffectJournal {
         );
         let values: [Value; 2] = [response.as_ref().ok().cloned().into(), response.as_ref().err().cloned().into()];
         autocommit::execute(db, &self.step_statement(sql, step, values)).await?;
-        metrics::count_call(self.scope.consumer(), EffectState::Succeeded.as_str());
+        metrics::count_effect(self.scope.consumer(), EffectState::Succeeded.as_str());
         Ok(())
     }
 
@@ -159,7 +159,7 @@ impl EffectJournal {
         );
         let values = [dialect.uuid(call_id), state.as_str().into(), error.into()];
         autocommit::execute(db, &self.step_statement(sql, step, values)).await?;
-        metrics::count_call(self.scope.consumer(), state.as_str());
+        metrics::count_effect(self.scope.consumer(), state.as_str());
         Ok(())
     }
 

@@ -78,6 +78,18 @@ pub(crate) async fn list(
     rows.iter().map(|row| ParkedRow::decode(scope.dialect(), row)).collect()
 }
 
+/// Returns the event if it is parked and not merely blocked by an earlier one.
+pub(crate) async fn find(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+) -> Result<Option<ParkedRow>, StoreError> {
+    let scope = ConsumerScope::new(db, consumer)?;
+    let statement = scope.event_statement(format!("{SELECT_REPAIRABLE} AND event_id = $2"), event_id, []);
+    let row = autocommit::query_one(db, &statement).await?;
+    row.map(|row| ParkedRow::decode(scope.dialect(), &row)).transpose()
+}
+
 /// Makes all quarantined events due, or only those of `aggregate_type`. Returns the number of events.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,

@@ -96,9 +96,12 @@ pub fn inbox_migrations() -> Vec<Box<dyn MigrationTrait>> {
 }
 
 /// A set of tables that is migrated and versioned as a unit. A database may contain either or both.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Schema {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Schema {
+    /// The tables that producers and relays use.
     Outbox,
+    /// The tables that consumers use.
     Inbox,
 }
 

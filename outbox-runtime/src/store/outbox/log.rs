@@ -1,5 +1,7 @@
 //! Read-only queries on the event log and the publication state of its events.
 
+use std::fmt;
+
 use chrono::{DateTime, Utc};
 use sea_orm::{
     DatabaseConnection, ExprTrait as _, JoinType, QueryResult,
@@ -16,61 +18,126 @@ pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Res
     Ok(autocommit::query_one(db, &dialect.statement(sql, [dialect.uuid(event_id)])).await?.is_some())
 }
 
+/// Whether an event has been published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PublicationState {
-    Pending,
+#[non_exhaustive]
+pub enum Publication {
+    /// The broker has acknowledged the event, or its skip marker.
     Published,
-    /// The event has not been committed, or cleanup has deleted it.
-    Absent,
+    /// The event is committed and is waiting for a relay or a [repair](crate::admin::repair).
+    Pending,
+    /// The event has not been committed, or was published and then deleted from the log.
+    Unknown,
 }
 
 /// Returns the event's state. An event is published if it is in the log and has no pending row.
-pub(crate) async fn publication_state(db: &DatabaseConnection, event_id: Uuid) -> Result<PublicationState, StoreError> {
+pub(crate) async fn publication_state(db: &DatabaseConnection, event_id: Uuid) -> Result<Publication, StoreError> {
     let dialect = Dialect::of(db)?;
     // In the opposite order, an event that commits between the two queries would appear published.
     let is_logged = event_exists(db, event_id).await?;
     let statement = dialect.statement("SELECT 1 FROM outbox_pending WHERE event_id = $1", [dialect.uuid(event_id)]);
     let is_pending = autocommit::query_one(db, &statement).await?.is_some();
     Ok(match (is_pending, is_logged) {
-        (true, _) => PublicationState::Pending,
-        (false, true) => PublicationState::Published,
-        (false, false) => PublicationState::Absent,
+        (true, _) => Publication::Pending,
+        (false, true) => Publication::Published,
+        (false, false) => Publication::Unknown,
     })
 }
 
-/// Filters and pagination for [`list`].
-#[derive(Debug)]
-pub(crate) struct StatusFilter<'a> {
-    pub(crate) aggregate_type: Option<&'a str>,
-    pub(crate) aggregate_id: Option<&'a str>,
-    pub(crate) event_type: Option<&'a str>,
+/// The state of an event in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EventState {
+    /// The event is ready for a relay to publish.
+    Pending,
+    /// The event is blocked by an earlier event of its aggregate.
+    Waiting,
+    /// Publishing failed and will be retried.
+    Retrying,
+    /// The event is held until its scheduled time.
+    Scheduled,
+    /// The event needs a [repair](crate::admin::repair).
+    Quarantined,
+    /// The broker has acknowledged the event.
+    Published,
+    /// A state introduced by a newer version of this library.
+    Other(String),
+}
+
+impl EventState {
+    /// Returns the value of `outbox_status.state`.
+    fn as_str(&self) -> &str {
+        match self {
+            Self::Pending => "pending",
+            Self::Waiting => "waiting",
+            Self::Retrying => "retrying",
+            Self::Scheduled => "scheduled",
+            Self::Quarantined => "quarantined",
+            Self::Published => "published",
+            Self::Other(state) => state,
+        }
+    }
+
+    fn parse(text: String) -> Self {
+        let known = [Self::Pending, Self::Waiting, Self::Retrying, Self::Scheduled, Self::Quarantined, Self::Published];
+        let state = known.into_iter().find(|state| state.as_str() == text);
+        state.unwrap_or(Self::Other(text))
+    }
+}
+
+impl fmt::Display for EventState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// Selects events from the log. The default matches all events.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EventFilter<'a> {
+    /// Matches [`LoggedEvent::aggregate_type`].
+    pub aggregate_type: Option<&'a str>,
+    /// Matches [`LoggedEvent::aggregate_id`].
+    pub aggregate_id: Option<&'a str>,
+    /// Matches [`LoggedEvent::event_type`].
+    pub event_type: Option<&'a str>,
     /// Lists only unpublished events, oldest first. Otherwise the newest events come first.
-    pub(crate) only_unpublished: bool,
-    /// A value of `outbox_status.state`.
-    pub(crate) state: Option<String>,
+    pub only_unpublished: bool,
+    /// Matches [`LoggedEvent::state`]. Any state but [`EventState::Published`] implies `only_unpublished`.
+    pub state: Option<&'a EventState>,
     /// The last event of the previous page.
-    pub(crate) after: Option<Uuid>,
-    pub(crate) limit: u32,
+    pub after: Option<Uuid>,
 }
 
-/// A row of the `outbox_status` view.
-#[derive(Debug)]
-pub(crate) struct StatusRow {
-    pub(crate) event_id: Uuid,
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
-    pub(crate) aggregate_sequence: i64,
-    pub(crate) event_type: String,
-    pub(crate) schema_version: i32,
-    pub(crate) recorded_at: DateTime<Utc>,
-    pub(crate) state: String,
-    pub(crate) attempts: i32,
-    pub(crate) last_error: Option<String>,
-    pub(crate) relay: Option<String>,
+/// The metadata and state of an event in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LoggedEvent {
+    /// Unique ID of the event.
+    pub event_id: Uuid,
+    /// Name of the aggregate at the time the event was emitted.
+    pub aggregate_type: String,
+    /// ID of the aggregate.
+    pub aggregate_id: String,
+    /// Sequence number within the aggregate, starting at 1.
+    pub aggregate_sequence: i64,
+    /// Wire name of the event.
+    pub event_type: String,
+    /// Schema version of the payload.
+    pub schema_version: u16,
+    /// When the event was stored, by the database clock.
+    pub recorded_at: DateTime<Utc>,
+    /// The current state.
+    pub state: EventState,
+    /// The number of publish attempts recorded in the event's hold.
+    pub attempts: u32,
+    /// The last error from the publisher.
+    pub error: Option<String>,
+    /// The live relay that owns the event's lane, if the event is unpublished.
+    pub relay: Option<String>,
 }
 
-impl StatusRow {
-    /// Starts a query on the view, aliased as `s`.
+impl LoggedEvent {
+    /// Starts a query on the `outbox_status` view, aliased as `s`.
     fn select() -> SelectStatement {
         let columns = "s.event_id, s.aggregate_type, s.aggregate_id, s.aggregate_sequence, s.event_type,
                        s.schema_version, s.recorded_at, s.state, s.attempts, s.last_error, s.relay";
@@ -86,30 +153,34 @@ impl StatusRow {
             aggregate_id: row.try_get("", "aggregate_id")?,
             aggregate_sequence: row.try_get("", "aggregate_sequence")?,
             event_type: row.try_get("", "event_type")?,
-            schema_version: row.try_get("", "schema_version")?,
+            schema_version: u16::try_from(row.try_get::<i32>("", "schema_version")?).unwrap_or(0),
             recorded_at: dialect.get_timestamp(row, "recorded_at")?,
-            state: row.try_get("", "state")?,
-            attempts: row.try_get("", "attempts")?,
-            last_error: row.try_get("", "last_error")?,
+            state: EventState::parse(row.try_get("", "state")?),
+            attempts: u32::try_from(row.try_get::<i32>("", "attempts")?).unwrap_or(0),
+            error: row.try_get("", "last_error")?,
             relay: row.try_get("", "relay")?,
         })
     }
 }
 
 /// Returns a page of events ordered by ID, which approximates creation order.
-pub(crate) async fn list(db: &DatabaseConnection, filter: &StatusFilter<'_>) -> Result<Vec<StatusRow>, StoreError> {
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    filter: &EventFilter<'_>,
+    limit: u32,
+) -> Result<Vec<LoggedEvent>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let mut query = StatusRow::select();
+    let mut query = LoggedEvent::select();
     for (column, value) in [
         ("aggregate_type", filter.aggregate_type),
         ("aggregate_id", filter.aggregate_id),
         ("event_type", filter.event_type),
-        ("state", filter.state.as_deref()),
+        ("state", filter.state.map(EventState::as_str)),
     ] {
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
     let after = filter.after.map(|id| dialect.uuid(id));
-    if filter.only_unpublished {
+    if filter.only_unpublished || filter.state.is_some_and(|state| *state != EventState::Published) {
         // Drive the query from the pending table to avoid scanning the whole log for a few events.
         query
             .join_as(JoinType::InnerJoin, "outbox_pending", "p", Expr::col(("p", "event_id")).equals(("s", "event_id")))
@@ -120,19 +191,19 @@ pub(crate) async fn list(db: &DatabaseConnection, filter: &StatusFilter<'_>) -> 
             .and_where_option(after.map(|id| Expr::col(("s", "event_id")).lt(id)))
             .order_by(("s", "event_id"), Order::Desc);
     }
-    query.limit(u64::from(filter.limit));
+    query.limit(u64::from(limit));
     let statement = db.get_database_backend().build(&query);
     let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| StatusRow::decode(dialect, row)).collect()
+    rows.iter().map(|row| LoggedEvent::decode(dialect, row)).collect()
 }
 
 /// Returns the event's status, or `None` if it is not in the log.
-pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<StatusRow>, StoreError> {
+pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<LoggedEvent>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let mut query = StatusRow::select();
+    let mut query = LoggedEvent::select();
     query.and_where(Expr::col(("s", "event_id")).eq(dialect.uuid(event_id)));
     let row = autocommit::query_one(db, &db.get_database_backend().build(&query)).await?;
-    row.map(|row| StatusRow::decode(dialect, &row)).transpose()
+    row.map(|row| LoggedEvent::decode(dialect, &row)).transpose()
 }
 
 /// Returns the number of events recorded in the last minute, up to `limit`, and how many of those are pending.

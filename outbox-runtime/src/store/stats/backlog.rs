@@ -14,24 +14,43 @@ const COUNT_LIMIT: u32 = 20_000;
 /// Rows sampled at the front of each lane to find its oldest ready event. Scheduled events may precede that event.
 const LANE_SAMPLE: i64 = 8;
 
-#[derive(Debug)]
-pub(crate) struct BacklogStats {
-    pub(crate) pending: u64,
-    pub(crate) is_estimated: bool,
-    /// Pending events per lane, or `None` if the backlog exceeds [`COUNT_LIMIT`].
-    pub(crate) lanes: Option<BTreeMap<u16, u64>>,
-    /// The age of the oldest due event of each aggregate type, including failing and quarantined events.
-    pub(crate) oldest_by_type: BTreeMap<String, Duration>,
-    /// The age of the oldest event that a relay could publish now.
-    pub(crate) oldest_ready: Option<Duration>,
+/// The size and age of the backlog of unpublished events.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// The number of committed but unpublished events, including those of held aggregates.
+    pub pending: u64,
+    /// Whether `pending` is an estimate, which is the case above 20,000 events except on SQLite. The estimate lags by
+    /// a few seconds and is accurate within a few percent on PostgreSQL and within a factor of two on MariaDB.
+    pub is_estimated: bool,
+    /// Pending events per non-empty lane, or `None` above 20,000 events.
+    pub lanes: Option<BTreeMap<u16, u64>>,
+    /// The age of the oldest due event, including failing and quarantined events. It is measured by the database clock
+    /// from the time the event was recorded or scheduled for.
+    ///
+    /// Only the front of each lane and the oldest holds are sampled, so an event that committed late may be missed.
+    pub oldest: Option<Duration>,
+    /// The age of the oldest event that a relay could publish now. A healthy relay keeps this at milliseconds.
+    pub oldest_ready: Option<Duration>,
+    /// `oldest` per aggregate type. Types without a sampled event are omitted.
+    pub oldest_by_type: BTreeMap<String, Duration>,
     /// The number of held aggregates, including scheduled and quarantined ones.
-    pub(crate) held: u64,
-    pub(crate) scheduled: u64,
-    pub(crate) quarantined: u64,
+    pub held: u64,
+    /// The number of aggregates held by a scheduled event.
+    pub scheduled: u64,
+    /// The number of aggregates held by an event that needs a [repair](crate::admin::repair).
+    pub quarantined: u64,
+}
+
+impl Backlog {
+    /// Returns the number of held aggregates that are being retried or released.
+    pub fn retrying(&self) -> u64 {
+        self.held.saturating_sub(self.scheduled + self.quarantined)
+    }
 }
 
 /// Measures the backlog. The queries share no snapshot, so the numbers may be inconsistent while a relay runs.
-pub(crate) async fn measure(db: &DatabaseConnection) -> Result<BacklogStats, StoreError> {
+pub(crate) async fn measure(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     let dialect = Dialect::of(db)?;
     let lanes = count_by_lane(db).await?;
     let counted: u64 = lanes.values().sum();
@@ -53,12 +72,13 @@ pub(crate) async fn measure(db: &DatabaseConnection) -> Result<BacklogStats, Sto
     }
 
     let hold_counts = count_holds(db, dialect).await?;
-    Ok(BacklogStats {
+    Ok(Backlog {
         pending,
         is_estimated: !is_complete && dialect != Dialect::Sqlite,
         lanes: is_complete.then_some(lanes),
-        oldest_by_type,
+        oldest: oldest_by_type.values().max().copied(),
         oldest_ready,
+        oldest_by_type,
         held: get_unsigned(&hold_counts, "held")?,
         scheduled: get_unsigned(&hold_counts, "scheduled")?,
         quarantined: get_unsigned(&hold_counts, "quarantined")?,

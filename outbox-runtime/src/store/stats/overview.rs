@@ -175,18 +175,22 @@ pub(crate) async fn parked_groups(db: &DatabaseConnection) -> Result<Vec<ParkedG
     rows.iter().map(decode).collect()
 }
 
-/// An unfinished rebuild of a consumer.
-#[derive(Debug)]
-pub(crate) struct RebuildRow {
-    pub(crate) consumer: String,
-    pub(crate) replay_id: Uuid,
-    pub(crate) age: Duration,
-    /// `None` if the replay is recorded in another database or the role cannot read it.
-    pub(crate) is_running: Option<bool>,
+/// An unfinished [rebuild](crate::replay::Replay::rebuild). The consumer parks all events until it completes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RebuildInfo {
+    /// The name of the consumer.
+    pub consumer: String,
+    /// The ID of the replay that performs the rebuild.
+    pub replay_id: Uuid,
+    /// The time since the rebuild was requested.
+    pub age: Duration,
+    /// Whether a process is running the replay. `None` if it is in another database or the role cannot read it.
+    pub is_running: Option<bool>,
 }
 
 /// Returns the unfinished rebuilds, oldest first, or none if the role cannot read them.
-pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<RebuildRow>, StoreError> {
+pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<RebuildInfo>, StoreError> {
     let tables = table_names(db).await?;
     if !tables.contains("consumer_rebuilds") {
         return Ok(Vec::new());
@@ -203,7 +207,7 @@ pub(crate) async fn rebuilds(db: &DatabaseConnection) -> Result<Vec<RebuildRow>,
             .map_err(|_| StoreError::Corrupt { table: "consumer_rebuilds", found: format!("replay_id: {id}") })?;
         let is_running = if tables.contains("outbox_replays") { replay_liveness(db, replay_id).await? } else { None };
         let consumer = row.try_get("", "consumer_name")?;
-        rebuilds.push(RebuildRow { consumer, replay_id, age: get_age(&row)?, is_running });
+        rebuilds.push(RebuildInfo { consumer, replay_id, age: get_age(&row)?, is_running });
     }
     Ok(rebuilds)
 }

@@ -1,4 +1,4 @@
-//! One publisher and one group of a broker, with events that no other case has.
+//! Publishing and consuming helpers for the conformance cases.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,66 +10,69 @@ use tokio::{
 };
 use uuid::Uuid;
 
-use super::Broker;
+use super::broker::Broker;
 use crate::{
     event::{BoxError, Envelope, RawEvent},
     transport::{Incoming, PublishError, Publisher, Source, SourceError},
 };
 
-/// For everything that a working broker does.
-pub(super) const PATIENCE: Duration = Duration::from_mins(1);
+/// Maximum duration of one step of a case.
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct Session<'b, B: Broker> {
     broker: &'b B,
-    pub(super) publisher: B::Publisher,
-    group: String,
-    /// Events of other cases may be on the same server.
-    mark: String,
+    publisher: B::Publisher,
+    /// The unique name used as both consumer group and aggregate type, since cases may share a server.
+    name: String,
 }
 
 impl<'b, B: Broker> Session<'b, B> {
     pub(super) async fn new(broker: &'b B) -> Result<Self, BoxError> {
-        let mark = format!("conformance-{}", Uuid::now_v7().simple());
-        Ok(Self { broker, publisher: broker.publisher().await?, group: mark.clone(), mark })
+        let name = format!("conformance-{}", Uuid::now_v7().simple());
+        Ok(Self { broker, publisher: broker.publisher().await?, name })
+    }
+
+    pub(super) fn publisher(&self) -> &B::Publisher {
+        &self.publisher
     }
 
     pub(super) fn event(&self, aggregate: &str, sequence: i64) -> Envelope {
         let mut event =
             RawEvent::new("conformance.tried", 1, serde_json::json!({ "of": aggregate, "number": sequence }));
         event.context.event_id = Uuid::now_v7();
-        event.context.aggregate_type.clone_from(&self.mark);
+        event.context.aggregate_type.clone_from(&self.name);
         aggregate.clone_into(&mut event.context.aggregate_id);
         event.context.aggregate_sequence = sequence;
         event.into()
     }
 
-    /// As a relay does: again and again while the broker is unavailable.
+    /// Publishes an event, retrying like a relay while the broker is unavailable.
     pub(super) async fn publish(&self, event: &Envelope) -> Result<(), BoxError> {
-        let waits =
+        let backoff =
             ExponentialBuilder::new().with_min_delay(Duration::from_millis(20)).with_max_delay(Duration::from_secs(1));
-        let is_away = |error: &PublishError| matches!(error, PublishError::Unavailable { .. });
-        let publishing = (|| self.publisher.publish(event)).retry(waits.without_max_times()).when(is_away);
-        match timeout_at(Instant::now() + PATIENCE, publishing).await {
+        let is_unavailable = |error: &PublishError| matches!(error, PublishError::Unavailable { .. });
+        let publishing = (|| self.publisher.publish(event)).retry(backoff.without_max_times()).when(is_unavailable);
+        match timeout_at(Instant::now() + STEP_TIMEOUT, publishing).await {
             Ok(published) => Ok(published?),
-            Err(_) => Err(format!("an event was not acknowledged within {PATIENCE:?}").into()),
+            Err(_) => Err(format!("an event was not acknowledged within {STEP_TIMEOUT:?}").into()),
         }
     }
 
-    /// As a relay does with events of one aggregate: what was not acknowledged is sent again, at most so many at a time.
-    pub(super) async fn publish_runs(&self, events: &[Envelope], most: usize) -> Result<(), BoxError> {
-        let deadline = Instant::now() + PATIENCE;
-        let mut left = events;
-        while !left.is_empty() {
-            let run = left.get(..most).unwrap_or(left);
-            let Ok((acknowledged, answer)) = timeout_at(deadline, self.publisher.publish_batch(run)).await else {
-                return Err(format!("events were not acknowledged within {PATIENCE:?}").into());
+    /// Publishes one aggregate's events in batches, resending the unacknowledged ones like a relay.
+    pub(super) async fn publish_batches(&self, events: &[Envelope], batch_size: usize) -> Result<(), BoxError> {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        let mut remaining = events;
+        while !remaining.is_empty() {
+            let batch = remaining.get(..batch_size).unwrap_or(remaining);
+            let Ok((acknowledged, result)) = timeout_at(deadline, self.publisher.publish_batch(batch)).await else {
+                return Err(format!("events were not acknowledged within {STEP_TIMEOUT:?}").into());
             };
-            if acknowledged > run.len() {
+            if acknowledged > batch.len() {
                 return Err("more events were acknowledged than were sent".into());
             }
-            left = left.get(acknowledged..).unwrap_or_default();
-            match answer {
-                Ok(()) if acknowledged < run.len() => {
+            remaining = remaining.get(acknowledged..).unwrap_or_default();
+            match result {
+                Ok(()) if acknowledged < batch.len() => {
                     return Err("a run ended before its last event, without saying why".into());
                 }
                 Err(error @ PublishError::Rejected { .. }) => return Err(error.into()),
@@ -80,16 +83,16 @@ impl<'b, B: Broker> Session<'b, B> {
         Ok(())
     }
 
-    /// Starts a run of the group.
-    pub(super) async fn run(&self) -> Result<Run, BoxError> {
-        let mut source = self.broker.source(&self.group).await?;
+    /// Starts reading from a new source in this session's consumer group.
+    pub(super) async fn subscribe(&self) -> Result<Subscription, BoxError> {
+        let mut source = self.broker.source(&self.name).await?;
         let (sender, deliveries) = mpsc::channel(1);
-        let mark = self.mark.clone();
+        let name = self.name.clone();
         let task = tokio::spawn(async move {
             loop {
                 match source.next().await {
-                    Ok(Some(incoming)) if incoming.envelope().context.aggregate_type != mark => {
-                        // If it comes again, it is passed over again.
+                    Ok(Some(incoming)) if incoming.envelope().context.aggregate_type != name => {
+                        // The event belongs to another case. If this fails, its redelivery is skipped too.
                         drop(incoming.acknowledge().await);
                     }
                     Ok(Some(incoming)) => {
@@ -103,26 +106,28 @@ impl<'b, B: Broker> Session<'b, B> {
                 }
             }
         });
-        Ok(Run { deliveries, task, last: BTreeMap::new(), seen: BTreeMap::new() })
+        Ok(Subscription { deliveries, task, positions: BTreeMap::new(), seen: BTreeMap::new() })
     }
 }
 
-/// A source that is read, and the order in which its events came.
-pub(super) struct Run {
+/// Reads from a source, removing duplicates and checking the order of events.
+pub(super) struct Subscription {
     deliveries: mpsc::Receiver<Incoming>,
     task: JoinHandle<Result<(), SourceError>>,
-    /// The last new event of each aggregate.
-    last: BTreeMap<String, i64>,
+    /// The last sequence number received, by aggregate ID.
+    positions: BTreeMap<String, i64>,
     seen: BTreeMap<Uuid, Envelope>,
 }
 
-impl Run {
-    /// The next event that this run has not had yet. Its copies are acknowledged.
+impl Subscription {
+    /// Returns the next event that this subscription has not seen, without acknowledging it. Acknowledges duplicates.
     pub(super) async fn next(&mut self) -> Result<Incoming, BoxError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let Ok(delivery) = timeout_at(deadline, self.deliveries.recv()).await else {
-                return Err(format!("nothing was delivered within {PATIENCE:?}; so far {:?}", self.last).into());
+                return Err(
+                    format!("nothing was delivered within {STEP_TIMEOUT:?}; so far {:?}", self.positions).into()
+                );
             };
             let incoming = delivery.ok_or("the source has ended")?;
             let envelope = incoming.envelope();
@@ -134,7 +139,7 @@ impl Run {
                 incoming.acknowledge().await?;
                 continue;
             }
-            let last = self.last.entry(context.aggregate_id.clone()).or_default();
+            let last = self.positions.entry(context.aggregate_id.clone()).or_default();
             if *last > 0 && context.aggregate_sequence != *last + 1 {
                 let id = &context.aggregate_id;
                 return Err(format!("event {} of {id} came after event {last}", context.aggregate_sequence).into());
@@ -144,29 +149,35 @@ impl Run {
         }
     }
 
-    /// Takes and acknowledges the next new event. `false`: it was this one.
-    pub(super) async fn next_is_not(&mut self, event: &Envelope) -> Result<bool, BoxError> {
-        let incoming = self.next().await?;
-        let is_other = incoming.envelope().context.event_id != event.context.event_id;
-        incoming.acknowledge().await?;
-        Ok(is_other)
+    /// Acknowledges new events up to and including `sentinel`, and returns how many preceded it.
+    pub(super) async fn drain_until(&mut self, sentinel: &Envelope) -> Result<usize, BoxError> {
+        let mut preceding = 0;
+        loop {
+            let incoming = self.next().await?;
+            let is_sentinel = incoming.envelope().context.event_id == sentinel.context.event_id;
+            incoming.acknowledge().await?;
+            if is_sentinel {
+                return Ok(preceding);
+            }
+            preceding += 1;
+        }
     }
 
-    /// Takes and acknowledges so many new events.
-    pub(super) async fn take(&mut self, events: usize) -> Result<Vec<Envelope>, BoxError> {
-        let mut taken = Vec::with_capacity(events);
-        for _ in 0..events {
+    /// Receives and acknowledges `count` new events.
+    pub(super) async fn receive(&mut self, count: usize) -> Result<Vec<Envelope>, BoxError> {
+        let mut received = Vec::with_capacity(count);
+        for _ in 0..count {
             let incoming = self.next().await?;
-            taken.push(incoming.envelope().clone());
+            received.push(incoming.envelope().clone());
             incoming.acknowledge().await?;
         }
-        Ok(taken)
+        Ok(received)
     }
 
-    /// Ends the run, with whatever it has not acknowledged.
-    pub(super) async fn end(self) {
+    /// Closes the source without acknowledging outstanding deliveries.
+    pub(super) async fn close(self) {
         self.task.abort();
-        // It was cancelled, and its source dropped.
+        // Wait until the task has dropped the source.
         drop(self.task.await);
     }
 }

@@ -5,7 +5,7 @@ use std::{env, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
     CloudEventMessage, CloudEvents, Envelope, KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, PARTITIONS,
-    Publisher, RabbitBroker, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, Source,
+    Publisher, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, Source,
     async_nats::{self, HeaderMap, jetstream},
     lapin::{
         self, BasicProperties, Channel, ExchangeKind, options as with,
@@ -167,12 +167,12 @@ impl Wire for Rabbit {
 
     async fn publisher(&self) -> Result<RabbitPublisher> {
         let exchange = self.exchange.clone();
-        Ok(RabbitPublisher::new(RabbitBroker::at(self.address.clone())).exchange(move |_| exchange.clone()))
+        Ok(RabbitPublisher::new(RabbitConnector::new(self.address.clone())).exchange(move |_| exchange.clone()))
     }
 
     async fn source(&self) -> Result<RabbitSource> {
         // Its queues bear the name of the group.
-        Ok(RabbitSource::new(RabbitBroker::at(self.address.clone()), &self.exchange).exchange(&self.exchange))
+        Ok(RabbitSource::new(RabbitConnector::new(self.address.clone()), &self.exchange).exchange(&self.exchange))
     }
 
     async fn send(&self, message: &Message) -> Result<()> {

@@ -1,0 +1,266 @@
+//! Reverts the field changes of one `#[changed]` attribute to reconstruct the previous version.
+
+use syn::{Attribute, Expr, Ident, Type, Visibility};
+
+use super::{
+    changed::{Added, Conversion, Removed, Renamed, Retyped},
+    model::{FieldOrigin, FieldSource, PayloadField},
+    serde_attrs::{find_serde_key, retain_keys},
+};
+use crate::{
+    diagnostics::Diagnostics,
+    syntax::{source_text, ungroup},
+};
+
+type FieldChanges = (Vec<Added>, Vec<Renamed>, Vec<Removed>, Vec<Retyped>);
+
+/// Serde keys that determine a field's JSON name and do not depend on its type.
+const NAMING_KEYS: [&str; 3] = ["rename", "alias", "flatten"];
+
+/// Serde keys that determine how or whether a field is encoded.
+const ENCODING_KEYS: [&str; 5] = ["with", "deserialize_with", "skip", "skip_serializing", "skip_deserializing"];
+
+struct Reverter<'a> {
+    /// The version that introduced the changes. `fields` belongs to this version.
+    version: u16,
+    fields: &'a [PayloadField],
+    /// One entry per element of `fields`.
+    histories: Vec<FieldHistory>,
+    /// Whether a `with` function upcasts the whole payload.
+    has_upcaster: bool,
+    errors: &'a Diagnostics,
+}
+
+/// The relation of a field to the previous version.
+struct FieldHistory {
+    /// The previous definition, or `None` if the field was added.
+    old: Option<PayloadField>,
+    is_renamed: bool,
+    /// Whether `retyped` specifies the previous attributes explicitly.
+    has_own_attributes: bool,
+    conversion: Conversion,
+    default: Option<Expr>,
+}
+
+/// Returns the source of each field of `version`, and the fields of the previous version.
+pub(super) fn revert_fields(
+    version: u16,
+    fields: &[PayloadField],
+    vis: &Visibility,
+    (added, renamed, removed, retyped): FieldChanges,
+    has_upcaster: bool,
+    errors: &Diagnostics,
+) -> (Vec<FieldSource>, Vec<PayloadField>) {
+    let unchanged = |definition: &PayloadField| FieldHistory {
+        old: Some(definition.clone()),
+        is_renamed: false,
+        has_own_attributes: false,
+        conversion: Conversion::None,
+        default: None,
+    };
+    let mut reverter =
+        Reverter { version, fields, histories: fields.iter().map(unchanged).collect(), has_upcaster, errors };
+    for change in retyped {
+        reverter.retype(change);
+    }
+    for change in renamed {
+        reverter.rename(change);
+    }
+    for change in added {
+        reverter.add(change);
+    }
+    let previous_fields = reverter.previous_fields(removed, vis);
+    (reverter.sources(), previous_fields)
+}
+
+impl Reverter<'_> {
+    fn find(&mut self, field: &Ident) -> Option<&mut FieldHistory> {
+        let found = self.fields.iter().position(|definition| definition.name == *field);
+        if found.is_none() {
+            self.errors.push_spanned(field, unknown_field_message(self.version, field, self.fields));
+        }
+        self.histories.get_mut(found?)
+    }
+
+    fn retype(&mut self, Retyped { attributes, field, old, conversion }: Retyped) {
+        let (errors, has_upcaster) = (self.errors, self.has_upcaster);
+        let Some(history) = self.find(&field) else { return };
+        if !matches!(history.conversion, Conversion::None) {
+            errors.push_spanned(
+                &field,
+                format!("`{field}` is retyped twice: a line names the one type that it had before"),
+            );
+            return;
+        }
+        if let Conversion::With(path) | Conversion::TryWith(path) = &conversion
+            && has_upcaster
+        {
+            errors.push_spanned(
+                path,
+                "the whole payload is converted by the line's own `with`: this one is never called",
+            );
+        }
+        if let Some(definition) = &mut history.old {
+            if !attributes.is_empty() {
+                definition.attributes = attributes;
+                history.has_own_attributes = true;
+            } else if ungroup(&definition.ty) != ungroup(&old) {
+                // Other attributes may reference functions that only work with the new type.
+                definition.attributes =
+                    definition.attributes.iter().filter_map(|attribute| retain_keys(attribute, &NAMING_KEYS)).collect();
+            } else if let Some(key) = find_serde_key(&definition.attributes, &ENCODING_KEYS) {
+                // The attribute itself may be the change, in which case inheriting it would misread old payloads.
+                errors.push_spanned(&field, unchanged_type_message(&field, &key));
+            }
+            definition.ty = old;
+        }
+        history.conversion = conversion;
+    }
+
+    fn rename(&mut self, Renamed { old, new }: Renamed) {
+        let errors = self.errors;
+        let Some(history) = self.find(&new) else { return };
+        let Some(definition) = &mut history.old else { return };
+        if history.is_renamed {
+            let first = &definition.name;
+            errors.push_spanned(
+                &new,
+                format!(
+                    "`{new}` was `{first}`, so it was not `{old}` too: if it is made of both, say `removed({old}: \
+                     …)` and convert the whole payload, `with = path`"
+                ),
+            );
+            return;
+        }
+        if !history.has_own_attributes && find_serde_key(&definition.attributes, &["rename"]).is_some() {
+            // The serde name may be new too, in which case old payloads do not contain it.
+            let ty = source_text(&definition.ty);
+            errors.push_spanned(
+                &old,
+                format!(
+                    "`{old}` would be read under the name that `rename` gives to `{new}` now: give the attributes \
+                     that it had, as in `retyped(#[serde()] {new}: {ty}), renamed({old} => {new})` if it had none"
+                ),
+            );
+        }
+        definition.name = old;
+        history.is_renamed = true;
+    }
+
+    fn add(&mut self, Added { field, default }: Added) {
+        let (errors, version, has_upcaster) = (self.errors, self.version, self.has_upcaster);
+        let Some(history) = self.find(&field) else { return };
+        if let (true, Some(old_field)) = (history.is_renamed, &history.old) {
+            let old_field = &old_field.name;
+            errors.push_spanned(
+                &field,
+                format!("`{field}` was `{old_field}`, so it is not new: say `renamed` or `added`, not both"),
+            );
+            return;
+        }
+        match (&default, has_upcaster) {
+            (None, false) => errors.push_spanned(
+                &field,
+                format!(
+                    "old payloads have no `{field}`: give a default, `added({field} = …)`, or convert the whole \
+                     payload, `with = path`"
+                ),
+            ),
+            (Some(default), true) => {
+                errors.push_spanned(default, "the whole payload is converted by `with`: this default is never used");
+            }
+            _ => {}
+        }
+        if history.old.take().is_none() {
+            errors.push_spanned(&field, format!("`{field}` is added twice"));
+        } else if !matches!(history.conversion, Conversion::None) {
+            errors.push_spanned(&field, format!("`{field}` is new in version {version}, so it had no other type"));
+        }
+        history.default = default;
+    }
+
+    fn previous_fields(&self, removed: Vec<Removed>, vis: &Visibility) -> Vec<PayloadField> {
+        let version = self.version;
+        let mut previous_fields: Vec<PayloadField> = Vec::new();
+        for definition in self.histories.iter().filter_map(|history| history.old.as_ref()) {
+            if previous_fields.iter().any(|other| other.name == definition.name) {
+                let previous = version - 1;
+                self.errors.push_spanned(
+                    &definition.name,
+                    format!("version {previous} would have two fields `{}`", definition.name),
+                );
+            } else {
+                previous_fields.push(definition.clone());
+            }
+        }
+        for Removed { attributes, field, ty, is_redacted } in removed {
+            if previous_fields.iter().any(|definition| definition.name == field) {
+                let message = match self.fields.iter().find(|definition| definition.name == field) {
+                    Some(definition) => not_removed_message(version, definition, &attributes, &ty),
+                    None => format!("version {} would have two fields `{field}`", version - 1),
+                };
+                self.errors.push_spanned(&field, message);
+            } else {
+                previous_fields.push(PayloadField {
+                    attributes,
+                    visibility: vis.clone(),
+                    name: field,
+                    ty,
+                    is_redacted,
+                });
+            }
+        }
+        previous_fields
+    }
+
+    fn sources(self) -> Vec<FieldSource> {
+        let source = |(definition, history): (&PayloadField, FieldHistory)| {
+            let origin = match (history.default, history.old) {
+                (Some(default), _) => FieldOrigin::Default(default),
+                (None, old) => {
+                    let PayloadField { name, ty, .. } = old?;
+                    FieldOrigin::Old(Box::new((name, ty, history.conversion)))
+                }
+            };
+            Some(FieldSource { field: definition.name.clone(), ty: definition.ty.clone(), origin })
+        };
+        self.fields.iter().zip(self.histories).filter_map(source).collect()
+    }
+}
+
+fn unchanged_type_message(field: &Ident, key: &Ident) -> String {
+    let (effect, example) = if key == "with" || key == "deserialize_with" {
+        ("how it is read now", format!("#[serde({key} = \"…\")] #[schemars(…)]"))
+    } else {
+        ("that it is left out now", "#[serde(default)]".to_owned())
+    };
+    format!(
+        "`{field}` keeps its type, and `{key}` says {effect}: give all attributes that it had before, those of \
+         schemars too, as in `retyped({example} {field}: …)`, or `#[serde()]` if it had none"
+    )
+}
+
+/// Formats the error for a `removed` field that still exists, suggesting `retyped` if the field is now skipped.
+fn not_removed_message(version: u16, definition: &PayloadField, attributes: &[Attribute], ty: &Type) -> String {
+    let field = &definition.name;
+    let Some(key) = find_serde_key(&definition.attributes, &["skip", "skip_serializing"]) else {
+        return format!("`{field}` is still a field in version {version}, so it was not removed");
+    };
+    let (arguments, ty) = (if attributes.is_empty() { "" } else { "…" }, source_text(ty));
+    format!(
+        "`{field}` is still a field in version {version}, but not written any more (`{key}`): say what it was, \
+         `retyped(#[serde({arguments})] {field}: {ty})`"
+    )
+}
+
+fn unknown_field_message(version: u16, field: &Ident, fields: &[PayloadField]) -> String {
+    let names: Vec<String> = fields.iter().map(|definition| format!("`{}`", definition.name)).collect();
+    if names.is_empty() {
+        return format!("version {version} has no field `{field}`; it has none at all");
+    }
+    let flattened = fields.iter().find(|definition| find_serde_key(&definition.attributes, &["flatten"]).is_some());
+    let hint = flattened.map_or_else(String::new, |PayloadField { name, .. }| {
+        format!("; those within `{name}` change with its type: `retyped({name}: OldType, with = path)`")
+    });
+    format!("version {version} has no field `{field}`; its fields are {}{hint}", names.join(", "))
+}

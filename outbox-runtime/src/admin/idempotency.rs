@@ -1,0 +1,31 @@
+//! Cleanup of expired idempotency keys.
+
+use std::time::Duration;
+
+use sea_orm::DatabaseConnection;
+
+use crate::{db::StoreError, store::outbox::idempotency};
+
+/// The recommended minimum retention of idempotency keys: 24 hours.
+pub const IDEMPOTENCY_KEY_RETENTION: Duration = Duration::from_hours(24);
+
+/// Deletes up to 1,000 idempotency keys older than `age` by the database clock, and returns the number deleted.
+///
+/// The keys and responses stored by [`transact_once`](crate::transact_once) are never deleted automatically. Call this
+/// periodically, repeating until it returns 0. A request whose key was deleted runs again if it is retried, so `age`
+/// must exceed the clients' retry window.
+///
+/// # Errors
+/// Returns [`StoreError`] if the table is missing or a statement fails.
+///
+/// ```
+/// use outbox_runtime::{StoreError, admin::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys}};
+///
+/// async fn hourly_cleanup(db: &sea_orm::DatabaseConnection) -> Result<(), StoreError> {
+///     while delete_expired_idempotency_keys(db, IDEMPOTENCY_KEY_RETENTION).await? > 0 {}
+///     Ok(())
+/// }
+/// ```
+pub async fn delete_expired_idempotency_keys(db: &DatabaseConnection, age: Duration) -> Result<u64, StoreError> {
+    idempotency::delete_expired(db, age).await
+}

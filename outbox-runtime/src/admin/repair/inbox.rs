@@ -1,0 +1,209 @@
+//! Repairs of events that a consumer has parked.
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{
+    error::RepairError,
+    types::{Action, Audit, Reason, RepairFilter, StuckEvent},
+};
+use crate::{
+    event::{Envelope, EventContext, SKIPPED_EVENT},
+    store::{
+        inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
+        outbox::repair::SKIP_MARKER_VERSION,
+    },
+};
+
+pub(super) async fn list(
+    db: &DatabaseConnection,
+    consumer: &str,
+    after: Option<Uuid>,
+    limit: u32,
+) -> Result<Vec<StuckEvent>, RepairError> {
+    Ok(repair::list(db, consumer, after, limit).await?.into_iter().map(stuck_event).collect())
+}
+
+pub(super) async fn find(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+) -> Result<Option<StuckEvent>, RepairError> {
+    Ok(repair::find(db, consumer, event_id).await?.map(stuck_event))
+}
+
+pub(super) async fn check(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    action: Action,
+) -> Result<(), RepairError> {
+    let tx = begin(db, consumer, event_id, action).await?;
+    Ok(tx.rollback().await?)
+}
+
+pub(super) async fn retry(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<(), RepairError> {
+    let tx = begin(db, consumer, event_id, Action::Retry).await?;
+    Ok(tx.retry().await?)
+}
+
+pub(super) async fn retry_all(
+    db: &DatabaseConnection,
+    consumer: &str,
+    filter: &RepairFilter<'_>,
+) -> Result<u64, RepairError> {
+    Ok(repair::retry_all(db, consumer, filter.aggregate_type).await?)
+}
+
+pub(super) async fn replace(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    audit: Audit<'_>,
+    make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
+) -> Result<(), RepairError> {
+    let tx = begin(db, consumer, event_id, Action::Replace).await?;
+    let replacement = stored_envelope(tx.row()).and_then(|envelope| {
+        let (payload, schema_version) = make_payload(&envelope.event_type)?;
+        Ok(Envelope { schema_version, payload, ..envelope.clone() })
+    });
+    match replacement {
+        Ok(envelope) => Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?),
+        Err(error) => {
+            tx.rollback().await?;
+            Err(error)
+        }
+    }
+}
+
+pub(super) async fn skip(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    let tx = begin(db, consumer, event_id, Action::Skip).await?;
+    let marker = skip_marker(tx.row(), audit.reason);
+    if tx.row().aggregate_sequence <= tx.position() || tx.has_duplicate_sequence().await? {
+        return Ok(tx.discard(&marker, audit.actor, audit.reason).await?);
+    }
+    Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
+}
+
+pub(super) async fn accept_gap(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    let tx = begin(db, consumer, event_id, Action::AcceptGap).await?;
+    Ok(tx.accept_gap(audit.actor, audit.reason).await?)
+}
+
+/// Locks the aggregate's position and checks that the event's state allows `action`.
+async fn begin(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    action: Action,
+) -> Result<ParkedRepair, RepairError> {
+    let tx = ParkedRepair::begin(db, consumer, event_id).await?.map_err(|cause| match cause {
+        NotRepairable::NotParked => RepairError::NotParked { consumer: consumer.to_owned(), event_id },
+        NotRepairable::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer.to_owned() },
+    })?;
+    let result = match action {
+        Action::Retry => check_applicable(&tx),
+        Action::Replace => check_applicable(&tx).and_then(|()| stored_envelope(tx.row()).map(drop)),
+        Action::Skip => check_skippable(&tx).await,
+        Action::AcceptGap => check_gap(&tx, consumer).await,
+    };
+    if let Err(error) = result {
+        tx.rollback().await?;
+        return Err(error);
+    }
+    Ok(tx)
+}
+
+/// Checks that the event can still be passed to a handler.
+fn check_applicable(tx: &ParkedRepair) -> Result<(), RepairError> {
+    let row = tx.row();
+    // The sequence alone is not enough: an unordered consumer advances past failed events and can still retry them.
+    if row.aggregate_sequence <= tx.position() && Reason::from_stored(&row.reason) == Reason::SequenceConflict {
+        return Err(RepairError::SequenceConflict(row.event_id));
+    }
+    Ok(())
+}
+
+/// Rejects skipping an event that follows a gap. The marker would be blocked too, so the skip would only lose data.
+async fn check_skippable(tx: &ParkedRepair) -> Result<(), RepairError> {
+    let (row, missing) = (tx.row(), tx.position().saturating_add(1));
+    let is_out_of_order = match Reason::from_stored(&row.reason) {
+        Reason::Gap => true,
+        // `OrderPolicy::Reject` quarantines such an event without calling the handler.
+        Reason::Quarantined => row.attempts == 0 && row.envelope.is_ok(),
+        _ => false,
+    };
+    let follows_gap = is_out_of_order && row.aggregate_sequence > missing;
+    if follows_gap && tx.is_head().await? && !tx.has_duplicate_sequence().await? {
+        return Err(RepairError::BlockedByGap { event_id: row.event_id, missing });
+    }
+    Ok(())
+}
+
+/// Checks that the event is the first parked event after a gap.
+async fn check_gap(tx: &ParkedRepair, consumer: &str) -> Result<(), RepairError> {
+    let event_id = tx.row().event_id;
+    if tx.row().aggregate_sequence <= tx.position().saturating_add(1) {
+        return Err(RepairError::NoGap(event_id));
+    }
+    if !tx.is_head().await? {
+        return Err(RepairError::NotParked { consumer: consumer.to_owned(), event_id });
+    }
+    Ok(())
+}
+
+fn stored_envelope(row: &ParkedRow) -> Result<&Envelope, RepairError> {
+    row.envelope.as_ref().map_err(|_| RepairError::Corrupt(row.event_id))
+}
+
+fn skip_marker(row: &ParkedRow, reason: &str) -> Envelope {
+    let (event_type, version, context) = match &row.envelope {
+        Ok(envelope) => (envelope.event_type.as_str(), envelope.schema_version, envelope.context.clone()),
+        Err(_) => (
+            "",
+            0,
+            EventContext {
+                event_id: row.event_id,
+                aggregate_type: row.aggregate_type.clone(),
+                aggregate_id: row.aggregate_id.clone(),
+                aggregate_sequence: row.aggregate_sequence,
+                occurred_at: row.since,
+                ..EventContext::default()
+            },
+        ),
+    };
+    let payload = json!({ "event_type": event_type, "schema_version": version, "reason": reason });
+    Envelope { context, event_type: SKIPPED_EVENT.to_owned(), schema_version: SKIP_MARKER_VERSION, payload }
+}
+
+fn stuck_event(row: ParkedRow) -> StuckEvent {
+    let (event_type, schema_version, payload, decode_error) = match row.envelope {
+        Ok(envelope) => (envelope.event_type, envelope.schema_version, envelope.payload, None),
+        Err(error) => (String::new(), 0, Value::Null, Some(error)),
+    };
+    StuckEvent {
+        event_id: row.event_id,
+        aggregate_type: row.aggregate_type,
+        aggregate_id: row.aggregate_id,
+        aggregate_sequence: row.aggregate_sequence,
+        event_type,
+        schema_version,
+        payload,
+        reason: Reason::from_stored(&row.reason),
+        attempts: row.attempts,
+        error: row.error.or(decode_error),
+        since: row.since,
+        last_applied_sequence: row.position,
+    }
+}

@@ -1,0 +1,288 @@
+//! Repairs of events that a relay could not publish or a consumer could not apply.
+//!
+//! A stuck event blocks only the later events of its own aggregate, which follow in order once it is repaired. A repair
+//! keeps the event's ID and sequence. It is stored in the database and does not wait for a relay or consumer.
+//!
+//! - [`Target::Outbox`]: a relay picks up the repair immediately if it runs in the same process, and otherwise within
+//!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
+//!   the original followed by the repaired event.
+//! - [`Target::Consumer`]: the consumer picks up the repair within a second. Other consumers are not affected.
+//!   `consumer_repairs` keeps the original, and a rebuild of the consumer applies the same repairs again.
+//!
+//! ```
+//! use outbox_runtime::admin::repair::{self, RepairError, RepairFilter, Target};
+//!
+//! async fn retry_billing(db: &sea_orm::DatabaseConnection) -> Result<u64, RepairError> {
+//!     let target = Target::Consumer("billing");
+//!     for event in repair::list(db, target, None, 100).await? {
+//!         println!("{} ({}): {:?}", event.event_id, event.reason, event.error);
+//!     }
+//!     repair::retry_all(db, target, &RepairFilter::default()).await
+//! }
+//! ```
+//!
+//! # Common errors
+//!
+//! Any repair of a single event can fail with:
+//!
+//! - [`RepairError::NotHeld`] or [`RepairError::NotParked`] if the event is not stuck,
+//! - [`RepairError::BeingRebuilt`] during a rebuild of the consumer,
+//! - [`RepairError::InvalidAudit`] if the [`Audit`] is invalid,
+//! - [`RepairError::Store`] if a database operation fails.
+
+mod error;
+mod inbox;
+mod outbox;
+mod types;
+
+use sea_orm::DatabaseConnection;
+use serde_json::Value;
+use uuid::Uuid;
+
+pub use self::{
+    error::RepairError,
+    types::{Action, Audit, Reason, RepairFilter, StuckEvent, Target},
+};
+use crate::{
+    event::{self, DecodeError, DomainEvent, EventDescriptor, RawEvent, to_payload, to_validated_json},
+    store::stats::backlog,
+};
+
+const COUNT_PAGE_SIZE: u32 = 1_000;
+
+/// Returns up to `limit` stuck events with IDs greater than `after`, ordered by ID.
+///
+/// These are the quarantined events of the outbox or the parked events of a consumer. Events that are only blocked by
+/// an earlier event are omitted.
+///
+/// # Errors
+/// Returns [`RepairError::Store`] if the query fails.
+pub async fn list(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    after: Option<Uuid>,
+    limit: u32,
+) -> Result<Vec<StuckEvent>, RepairError> {
+    match target {
+        Target::Outbox => outbox::list(db, after, limit).await,
+        Target::Consumer(consumer) => inbox::list(db, consumer, after, limit).await,
+    }
+}
+
+/// Returns the event if it is stuck.
+///
+/// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too.
+///
+/// # Errors
+/// Returns [`RepairError::Store`] if the query fails.
+pub async fn find(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+) -> Result<Option<StuckEvent>, RepairError> {
+    match target {
+        Target::Outbox => outbox::find(db, event_id).await,
+        Target::Consumer(consumer) => inbox::find(db, consumer, event_id).await,
+    }
+}
+
+/// Resets the event's attempt count and makes it due immediately.
+///
+/// # Errors
+/// Returns [`RepairError::SequenceConflict`] if the consumer can no longer apply the event, or one of the
+/// [common errors](self#common-errors).
+pub async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<(), RepairError> {
+    match target {
+        Target::Outbox => outbox::retry(db, event_id).await,
+        Target::Consumer(consumer) => inbox::retry(db, consumer, event_id).await,
+    }
+}
+
+/// Retries all quarantined events that match `filter` and returns their number.
+///
+/// # Errors
+/// Returns [`RepairError::UnsupportedFilter`] or [`RepairError::Store`].
+pub async fn retry_all(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+) -> Result<u64, RepairError> {
+    filter.validate(target)?;
+    match target {
+        Target::Outbox => outbox::retry_all(db, filter).await,
+        Target::Consumer(consumer) => inbox::retry_all(db, consumer, filter).await,
+    }
+}
+
+/// Counts the events that [`retry_all`] would retry. This may read every stuck event of `target`.
+///
+/// # Errors
+/// Returns [`RepairError::UnsupportedFilter`] or [`RepairError::Store`].
+pub async fn count_quarantined(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+) -> Result<u64, RepairError> {
+    filter.validate(target)?;
+    if target == Target::Outbox && filter.aggregate_type.is_none() && filter.event_type.is_none() {
+        return Ok(backlog::measure(db).await?.quarantined);
+    }
+    let (mut after, mut count) = (None, 0);
+    loop {
+        let page = list(db, target, after, COUNT_PAGE_SIZE).await?;
+        count += page.iter().filter(|event| filter.matches(event)).count() as u64;
+        if page.len() < COUNT_PAGE_SIZE as usize {
+            return Ok(count);
+        }
+        after = page.last().map(|event| event.event_id);
+    }
+}
+
+/// Replaces the event's payload with `event` and retries it.
+///
+/// # Errors
+/// In addition to the errors of [`retry`], returns:
+///
+/// - [`RepairError::TypeMismatch`] if `E` is not the type of the original,
+/// - [`RepairError::NotInLog`] or [`RepairError::Corrupt`] if that type cannot be determined,
+/// - [`RepairError::Payload`] if `event` cannot be stored.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// # fn main() {}
+/// use order::OrderPlaced;
+/// use outbox_runtime::admin::repair::{self, Audit, RepairError, Target};
+///
+/// async fn fix_total(db: &sea_orm::DatabaseConnection, event_id: uuid::Uuid) -> Result<(), RepairError> {
+///     let audit = Audit { actor: "ada", reason: "the total was negative" };
+///     repair::replace(db, Target::Outbox, event_id, &OrderPlaced { total_cents: 0 }, audit).await
+/// }
+/// ```
+pub async fn replace<E: DomainEvent>(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    event: &E,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    let payload = to_payload(event).map_err(RepairError::Payload)?;
+    replace_with(db, target, event_id, audit, |stored| {
+        if stored == E::TYPE || E::FORMERLY.contains(&stored) {
+            Ok((payload, E::VERSION))
+        } else {
+            Err(RepairError::TypeMismatch { event_id, stored: stored.to_owned(), given: E::TYPE.to_owned() })
+        }
+    })
+    .await
+}
+
+/// Replaces the event's payload with JSON and retries it.
+///
+/// The event type must be linked into this program, and `payload` must match its current version.
+///
+/// # Errors
+/// Returns the errors of [`validate_payload`] and [`replace`].
+pub async fn replace_json(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    payload: Value,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    let payload = to_validated_json(&payload).map_err(RepairError::Payload)?;
+    replace_with(db, target, event_id, audit, |event_type| {
+        let version = validate_payload(event_type, &payload)?;
+        Ok((payload, version))
+    })
+    .await
+}
+
+/// Locks the event and stores the payload and schema version that `make_payload` returns for its event type.
+async fn replace_with(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    audit: Audit<'_>,
+    make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
+) -> Result<(), RepairError> {
+    audit.validate()?;
+    match target {
+        Target::Outbox => outbox::replace(db, event_id, audit, make_payload).await,
+        Target::Consumer(consumer) => inbox::replace(db, consumer, event_id, audit, make_payload).await,
+    }
+}
+
+/// Replaces the event with a [`SKIPPED_EVENT`](crate::SKIPPED_EVENT) marker that contains its type and the reason.
+///
+/// Consumers advance past the marker without calling a handler. A parked event is removed instead if the consumer is
+/// already past its sequence, or if another parked event has the same sequence. Retry or skip that event next.
+///
+/// # Errors
+/// Returns [`RepairError::BlockedByGap`] if the consumer is waiting for an earlier event, or one of the
+/// [common errors](self#common-errors).
+pub async fn skip(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    audit.validate()?;
+    match target {
+        Target::Outbox => outbox::skip(db, event_id, audit).await,
+        Target::Consumer(consumer) => inbox::skip(db, consumer, event_id, audit).await,
+    }
+}
+
+/// Makes `consumer` apply the event without waiting for the missing events before it. The outbox has no equivalent.
+///
+/// If the missing events arrive later, they are parked as [`Reason::SequenceConflict`].
+///
+/// # Errors
+/// Returns [`RepairError::NoGap`] if no event is missing, [`RepairError::NotParked`] if an earlier event of the
+/// aggregate is parked, or one of the [common errors](self#common-errors).
+pub async fn accept_gap(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    audit.validate()?;
+    inbox::accept_gap(db, consumer, event_id, audit).await
+}
+
+/// Checks that the event's current state allows `action`, without changing the event.
+///
+/// For a dry run, combine this with [`Audit::validate`] and [`validate_payload`]. Checking a consumer's event briefly
+/// takes the same locks as the repair.
+///
+/// # Errors
+/// Returns the error with which the repair would be rejected.
+pub async fn check(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    action: Action,
+) -> Result<(), RepairError> {
+    match target {
+        Target::Outbox => outbox::check(db, event_id, action).await,
+        Target::Consumer(consumer) => inbox::check(db, consumer, event_id, action).await,
+    }
+}
+
+/// Checks that `payload` deserializes as the current version of `event_type`, and returns that version.
+///
+/// # Errors
+/// Returns [`RepairError::UnknownType`], [`RepairError::Redacted`] or [`RepairError::Undecodable`].
+pub fn validate_payload(event_type: &str, payload: &Value) -> Result<u16, RepairError> {
+    let descriptor =
+        EventDescriptor::find(event_type).ok_or_else(|| RepairError::UnknownType(event_type.to_owned()))?;
+    let version = descriptor.latest_version;
+    if let Some(field) = event::find_redaction_placeholder(event_type, version, payload) {
+        return Err(RepairError::Redacted(field));
+    }
+    event::check_decodable(&RawEvent::new(event_type, version, payload.clone())).map_err(|error| match error {
+        DecodeError::UnknownType { event_type } => RepairError::UnknownType(event_type),
+        error => RepairError::Undecodable(error),
+    })?;
+    Ok(version)
+}

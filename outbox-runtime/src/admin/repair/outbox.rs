@@ -1,0 +1,109 @@
+//! Repairs of events that a relay could not publish.
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{
+    error::RepairError,
+    types::{Action, Audit, Reason, RepairFilter, StuckEvent},
+};
+use crate::{
+    notify::signal,
+    store::outbox::repair::{self, QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+};
+
+pub(super) async fn list(
+    db: &DatabaseConnection,
+    after: Option<Uuid>,
+    limit: u32,
+) -> Result<Vec<StuckEvent>, RepairError> {
+    Ok(repair::list(db, after, limit).await?.into_iter().map(stuck_event).collect())
+}
+
+pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<StuckEvent>, RepairError> {
+    Ok(repair::find(db, event_id).await?.map(stuck_event))
+}
+
+pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, action: Action) -> Result<(), RepairError> {
+    let row = repair::find(db, event_id).await?.ok_or(RepairError::NotHeld(event_id))?;
+    match action {
+        Action::Replace if row.event.is_none() => Err(RepairError::NotInLog(event_id)),
+        Action::AcceptGap => Err(RepairError::NoGap(event_id)),
+        Action::Retry | Action::Replace | Action::Skip => Ok(()),
+    }
+}
+
+pub(super) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<(), RepairError> {
+    if !repair::retry(db, event_id).await? {
+        return Err(RepairError::NotHeld(event_id));
+    }
+    signal::repaired();
+    Ok(())
+}
+
+pub(super) async fn retry_all(db: &DatabaseConnection, filter: &RepairFilter<'_>) -> Result<u64, RepairError> {
+    let count = repair::retry_all(db, filter.aggregate_type, filter.event_type).await?;
+    signal::repaired();
+    Ok(count)
+}
+
+pub(super) async fn replace(
+    db: &DatabaseConnection,
+    event_id: Uuid,
+    Audit { actor, reason }: Audit<'_>,
+    make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
+) -> Result<(), RepairError> {
+    let tx = begin(db, event_id).await?;
+    let replacement = match tx.original() {
+        Some((event_type, _)) => make_payload(event_type),
+        None => Err(RepairError::NotInLog(event_id)),
+    };
+    match replacement {
+        Ok((payload, schema_version)) => {
+            tx.commit(&Repair { event_id, kind: "replace", payload: &payload, schema_version, actor, reason }).await?;
+            signal::repaired();
+            Ok(())
+        }
+        Err(error) => {
+            tx.rollback().await?;
+            Err(error)
+        }
+    }
+}
+
+pub(super) async fn skip(
+    db: &DatabaseConnection,
+    event_id: Uuid,
+    Audit { actor, reason }: Audit<'_>,
+) -> Result<(), RepairError> {
+    let tx = begin(db, event_id).await?;
+    let (event_type, version) = tx.original().unwrap_or_default();
+    let marker = json!({ "event_type": event_type, "schema_version": version, "reason": reason });
+    let schema_version = SKIP_MARKER_VERSION;
+    tx.commit(&Repair { event_id, kind: "skip", payload: &marker, schema_version, actor, reason }).await?;
+    signal::repaired();
+    Ok(())
+}
+
+async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<RepairTransaction, RepairError> {
+    RepairTransaction::begin(db, event_id).await?.ok_or(RepairError::NotHeld(event_id))
+}
+
+fn stuck_event(row: QuarantinedRow) -> StuckEvent {
+    let (event_type, version, payload) = row.event.unwrap_or_default();
+    StuckEvent {
+        event_id: row.event_id,
+        aggregate_type: row.aggregate_type,
+        aggregate_id: row.aggregate_id,
+        aggregate_sequence: row.aggregate_sequence,
+        event_type,
+        schema_version: u16::try_from(version).unwrap_or(0),
+        payload,
+        reason: if row.is_replaced { Reason::ReplacementRejected } else { Reason::Rejected },
+        attempts: row.attempts,
+        error: row.error,
+        since: row.since,
+        last_applied_sequence: None,
+    }
+}

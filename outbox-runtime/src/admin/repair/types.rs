@@ -1,0 +1,160 @@
+//! Arguments and results of repairs.
+
+use std::fmt;
+
+use chrono::{DateTime, Utc};
+use serde_json::Value;
+use uuid::Uuid;
+
+use super::error::RepairError;
+use crate::event::redacted;
+
+/// The side on which an event is stuck.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target<'a> {
+    /// Events that a relay could not publish.
+    Outbox,
+    /// Events that the named consumer has parked.
+    Consumer(&'a str),
+}
+
+/// A kind of repair to [`check`](super::check).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Action {
+    /// See [`retry`](super::retry).
+    Retry,
+    /// See [`replace`](super::replace).
+    Replace,
+    /// See [`skip`](super::skip).
+    Skip,
+    /// See [`accept_gap`](super::accept_gap).
+    AcceptGap,
+}
+
+/// The actor and reason of a repair, stored permanently in `outbox_audit` or `consumer_repairs`.
+#[derive(Clone, Copy, Debug)]
+pub struct Audit<'a> {
+    /// The person or process that makes the repair.
+    pub actor: &'a str,
+    /// The reason for the repair.
+    pub reason: &'a str,
+}
+
+impl Audit<'_> {
+    /// Checks that both fields can be stored. Repairs do this automatically.
+    ///
+    /// # Errors
+    /// Returns [`RepairError::InvalidAudit`] if a field is blank or contains U+0000.
+    pub fn validate(&self) -> Result<(), RepairError> {
+        let is_valid = |text: &str| !text.trim().is_empty() && !text.contains('\0');
+        if is_valid(self.actor) && is_valid(self.reason) { Ok(()) } else { Err(RepairError::InvalidAudit) }
+    }
+}
+
+/// Selects quarantined events for [`retry_all`](super::retry_all). The default matches all of them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RepairFilter<'a> {
+    /// Matches [`StuckEvent::aggregate_type`].
+    pub aggregate_type: Option<&'a str>,
+    /// Matches [`StuckEvent::event_type`]. Only supported for [`Target::Outbox`].
+    pub event_type: Option<&'a str>,
+}
+
+impl RepairFilter<'_> {
+    pub(super) fn validate(&self, target: Target<'_>) -> Result<(), RepairError> {
+        // `consumer_parked` has no event type column.
+        if target != Target::Outbox && self.event_type.is_some() {
+            return Err(RepairError::UnsupportedFilter);
+        }
+        Ok(())
+    }
+
+    pub(super) fn matches(&self, event: &StuckEvent) -> bool {
+        matches!(event.reason, Reason::Rejected | Reason::ReplacementRejected | Reason::Quarantined)
+            && self.aggregate_type.is_none_or(|name| name == event.aggregate_type)
+            && self.event_type.is_none_or(|name| name == event.event_type)
+    }
+}
+
+/// An event that a relay could not publish or a consumer could not apply.
+#[derive(Clone, derive_more::Debug, PartialEq)]
+#[non_exhaustive]
+pub struct StuckEvent {
+    /// Unique ID of the event.
+    pub event_id: Uuid,
+    /// The name under which the aggregate's sequence is tracked.
+    pub aggregate_type: String,
+    /// ID of the aggregate.
+    pub aggregate_id: String,
+    /// Sequence number within the aggregate.
+    pub aggregate_sequence: i64,
+    /// Wire name of the event. Empty if the event is missing from the log or its parked envelope is corrupt.
+    pub event_type: String,
+    /// Schema version of `payload`.
+    pub schema_version: u16,
+    /// The payload, with any earlier repair applied.
+    #[debug("{}", redacted(event_type, *schema_version, payload))]
+    pub payload: Value,
+    /// Why the event is stuck.
+    pub reason: Reason,
+    /// The number of attempts since the last repair.
+    pub attempts: u32,
+    /// The last error from publishing, decoding or handling the event.
+    pub error: Option<String>,
+    /// When the event was held or parked, by the database clock.
+    pub since: DateTime<Utc>,
+    /// The last sequence of the aggregate that the consumer has applied, if any. Always `None` for the outbox.
+    pub last_applied_sequence: Option<i64>,
+}
+
+/// Why an event is stuck. The first two variants apply to the outbox, the others to consumers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// The relay could not publish the event.
+    Rejected,
+    /// The event has been replaced or skipped before, and the result is still unpublished.
+    ReplacementRejected,
+    /// The consumer must be upgraded to decode the event, and then applies it automatically.
+    NewerVersion,
+    /// An earlier event of the aggregate has not arrived.
+    Gap,
+    /// The handler failed and will be retried.
+    Failing,
+    /// The consumer cannot decode the event, has rejected it or has no attempts left.
+    Quarantined,
+    /// The event is new, but its sequence is already taken. The producer may have been restored from a backup.
+    SequenceConflict,
+    /// A reason stored by a newer version of this library.
+    Other(String),
+}
+
+impl Reason {
+    /// Parses a value of `consumer_parked.reason`.
+    pub(crate) fn from_stored(stored: &str) -> Self {
+        match stored {
+            "newer_version" => Self::NewerVersion,
+            "gap" => Self::Gap,
+            "failing" => Self::Failing,
+            "quarantined" => Self::Quarantined,
+            "sequence_conflict" => Self::SequenceConflict,
+            _ => Self::Other(stored.to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rejected => "rejected",
+            Self::ReplacementRejected => "rejected, and its replacement too",
+            Self::NewerVersion => "newer version",
+            Self::Gap => "gap",
+            Self::Failing => "failing",
+            Self::Quarantined => "quarantined",
+            Self::SequenceConflict => "sequence conflict",
+            Self::Other(reason) => reason,
+        })
+    }
+}

@@ -1,0 +1,79 @@
+//! Command output and formatting helpers.
+
+use std::time::Duration;
+
+use chrono::{DateTime, SecondsFormat, Utc};
+use comfy_table::{Table, presets::NOTHING};
+use serde_json::Value;
+
+use crate::redacted;
+
+/// The result of a command in both output formats.
+#[derive(Debug)]
+pub(super) struct Output {
+    pub(super) text: String,
+    pub(super) json: Value,
+    pub(super) exit_code: u8,
+}
+
+impl Output {
+    pub(super) fn new(text: impl Into<String>, json: Value) -> Self {
+        Self { text: text.into(), json, exit_code: 0 }
+    }
+}
+
+/// Replaces control characters other than newlines, so that stored text cannot inject terminal escape sequences.
+pub(super) fn sanitize(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n', " ")
+}
+
+/// Returns the payload, redacted unless `reveal` is set.
+pub(super) fn visible_payload(event_type: &str, version: u16, payload: &Value, reveal: bool) -> Value {
+    if reveal { payload.clone() } else { redacted(event_type, version, payload) }
+}
+
+/// Adds `fields` to a JSON object.
+pub(super) fn with_fields<const N: usize>(mut json: Value, fields: [(&str, Value); N]) -> Value {
+    if let Value::Object(object) = &mut json {
+        object.extend(fields.map(|(name, value)| (name.to_owned(), value)));
+    }
+    json
+}
+
+/// Renders a borderless table with one line per row.
+pub(super) fn table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let mut table = Table::new();
+    table.load_style(NOTHING).set_header(header.iter().copied());
+    for row in rows {
+        table.add_row(row.into_iter().map(|cell| cell.replace(['\n', '\r', '\t'], " ")));
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats a duration with its two largest units, such as `3m 5s`.
+pub(super) fn format_age(age: Duration) -> String {
+    let text = humantime::format_duration(Duration::from_secs(age.as_secs())).to_string();
+    text.split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
+pub(super) fn format_elapsed(since: DateTime<Utc>) -> String {
+    format_age((Utc::now() - since).to_std().unwrap_or_default())
+}
+
+pub(super) fn format_time(time: DateTime<Utc>) -> String {
+    time.to_rfc3339_opts(SecondsFormat::Millis, true)
+}
+
+pub(super) fn truncate(text: &str, max_chars: usize) -> String {
+    if text.chars().count() <= max_chars {
+        return text.to_owned();
+    }
+    text.chars().take(max_chars.saturating_sub(1)).chain(['…']).collect()
+}
+
+pub(super) fn plural(count: u64, one: &str, many: &str) -> String {
+    format!("{count} {}", if count == 1 { one } else { many })
+}

@@ -1,0 +1,22 @@
+//! Confirmation of destructive commands.
+
+use std::io::IsTerminal as _;
+
+use dialoguer::Confirm;
+
+use super::error::CliError;
+
+/// Prompts for confirmation unless `yes` is set. Fails if the user declines or standard input is not a terminal.
+pub(super) fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
+    if yes {
+        return Ok(());
+    }
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::NotConfirmed(format!("{question} There is nobody to ask: say --yes to confirm.")));
+    }
+    match Confirm::new().with_prompt(question).default(false).interact_opt() {
+        Ok(Some(true)) => Ok(()),
+        Ok(_) => Err(CliError::NotConfirmed("not confirmed, so nothing was changed".into())),
+        Err(error) => Err(CliError::Failed(error.into())),
+    }
+}

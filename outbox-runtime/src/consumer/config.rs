@@ -1,0 +1,166 @@
+//! Consumer settings and policies.
+
+use std::{fmt, pin::Pin, sync::Arc, time::Duration};
+
+use super::{error::HandlerError, retention::InboxRetention};
+use crate::{backoff::RetryPolicy, db::Tx};
+
+/// The settings of a consumer, documented on its builder methods.
+#[derive(Debug)]
+pub(super) struct Config {
+    pub(super) retries: RetryPolicy,
+    pub(super) gap_alert_after: Duration,
+    pub(super) upgrade_retry_interval: Duration,
+    pub(super) unknown_types: UnknownTypes,
+    pub(super) order: OrderPolicy,
+    pub(super) concurrency: usize,
+    pub(super) batch_size: usize,
+    pub(super) retention: InboxRetention,
+}
+
+impl Config {
+    pub(super) fn is_ordered(&self) -> bool {
+        self.order != OrderPolicy::Ignore
+    }
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            retries: RetryPolicy::default(),
+            gap_alert_after: Duration::from_mins(1),
+            upgrade_retry_interval: Duration::from_mins(1),
+            unknown_types: UnknownTypes::default(),
+            order: OrderPolicy::default(),
+            concurrency: 16,
+            batch_size: 1,
+            retention: InboxRetention::default(),
+        }
+    }
+}
+
+/// How a consumer treats events that arrive out of order.
+///
+/// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
+///
+/// The first event that a consumer receives for an aggregate initializes its position, so it never follows a gap. All
+/// policies except `Ignore` park an unknown event at or below the position as a sequence conflict.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OrderPolicy {
+    /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
+    /// Reports the gap after [`Consumer::gap_alert_after`](crate::Consumer::gap_alert_after).
+    #[default]
+    Ordered,
+    /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
+    /// applied if they arrive, but the quarantined event needs a [repair](crate::admin::repair).
+    Reject,
+    /// Lets a callback decide. See [`OrderPolicy::reconcile`].
+    Reconcile(Reconciler),
+    /// Applies events as they arrive, with **no ordering guarantee**. A failed event does not block later ones. Use
+    /// this only for commutative handlers, such as counters.
+    ///
+    /// Duplicates are detected by event ID alone, so a duplicate that arrives after the
+    /// [`inbox_retention`](crate::Consumer::inbox_retention) **is applied again**. Batching is disabled. After a switch
+    /// to another policy, parked events that were overtaken become sequence conflicts.
+    Ignore,
+}
+
+impl OrderPolicy {
+    /// Creates a policy that calls `callback` for each event that follows a gap.
+    ///
+    /// The callback runs in the event's transaction, with the aggregate locked. It can compensate for the missing
+    /// events, for example by writing state fetched from the producer. Its writes commit only if the event is applied.
+    /// An error counts as a failed attempt of the event.
+    ///
+    /// The callback may run more than once for a gap: on each attempt, and both before and after the event's
+    /// [`effects`](crate::Consumer::effects).
+    ///
+    /// ```
+    /// use outbox_runtime::{Consumer, GapAction, OrderPolicy};
+    /// use sea_orm::{ConnectionTrait as _, sea_query::{Expr, ExprTrait as _, Query}};
+    ///
+    /// fn build(db: sea_orm::DatabaseConnection) -> Consumer {
+    ///     Consumer::builder(db, "stock").order(OrderPolicy::reconcile(|gap, tx| {
+    ///         Box::pin(async move {
+    ///             let Some(count) = fetch_count(&gap.aggregate_id).await? else { return Ok(GapAction::Wait) };
+    ///             let by_id = Expr::col("id").eq(gap.aggregate_id.as_str());
+    ///             tx.execute(Query::update().table("stock").value("count", count).and_where(by_id)).await?;
+    ///             Ok(GapAction::Apply)
+    ///         })
+    ///     }))
+    /// }
+    /// # async fn fetch_count(_: &str) -> Result<Option<i64>, std::io::Error> { Ok(None) }
+    /// ```
+    pub fn reconcile(callback: impl for<'t> Fn(Gap, &'t Tx) -> ReconcileFuture<'t> + Send + Sync + 'static) -> Self {
+        Self::Reconcile(Reconciler(Arc::new(callback)))
+    }
+}
+
+/// The missing events of an aggregate: those between `last_applied` and `found`, both exclusive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Gap {
+    /// The aggregate's `name`.
+    pub aggregate_type: String,
+    /// The aggregate's encoded primary key.
+    pub aggregate_id: String,
+    /// The sequence of the last applied event.
+    pub last_applied: i64,
+    /// The sequence of the event that follows the gap.
+    pub found: i64,
+}
+
+/// How to proceed with an event that follows a [`Gap`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GapAction {
+    /// Applies the event in the same transaction. Missing events that arrive later are sequence conflicts.
+    Apply,
+    /// Parks the event, like [`OrderPolicy::Ordered`]. The callback runs again before the gap is reported as overdue.
+    Wait,
+    /// Quarantines the event, like [`OrderPolicy::Reject`].
+    Quarantine,
+}
+
+/// The future returned by the callback of [`OrderPolicy::reconcile`].
+pub type ReconcileFuture<'t> = Pin<Box<dyn Future<Output = Result<GapAction, HandlerError>> + Send + 't>>;
+
+type ReconcileFn = dyn for<'t> Fn(Gap, &'t Tx) -> ReconcileFuture<'t> + Send + Sync;
+
+/// The callback passed to [`OrderPolicy::reconcile`]. Compares equal only to its clones.
+#[derive(Clone)]
+pub struct Reconciler(Arc<ReconcileFn>);
+
+impl Reconciler {
+    pub(super) fn call<'t>(&self, gap: Gap, tx: &'t Tx) -> ReconcileFuture<'t> {
+        (self.0)(gap, tx)
+    }
+}
+
+impl PartialEq for Reconciler {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Reconciler {}
+
+impl fmt::Debug for Reconciler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reconciler").finish_non_exhaustive()
+    }
+}
+
+/// How a consumer treats an event whose type is in none of its event sets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UnknownTypes {
+    /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::ConsumerStatus::ignored). A handler that is
+    /// added later does not receive it.
+    #[default]
+    Skip,
+    /// Parks the event, which blocks its aggregate until an instance that handles the type is deployed. Use this if the
+    /// consumer must handle every event from its source. See
+    /// [`Consumer::upgrade_retry_interval`](crate::Consumer::upgrade_retry_interval).
+    Park,
+}

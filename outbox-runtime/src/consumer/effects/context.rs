@@ -1,0 +1,210 @@
+//! Journals the steps of one event.
+
+use std::{
+    collections::HashSet,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::error::{CallError, EffectError};
+use crate::{
+    consumer::{
+        instance::Instance,
+        retry::{rejection_backoff, try_with_retry},
+        types::{AttemptError, aggregate_of},
+    },
+    db::{StoreError, is_invalid_data},
+    event::RawEvent,
+    store::inbox::effects::{EffectJournal, EffectState, StoredResponse},
+    telemetry::chain,
+};
+
+/// How many times the database may reject a response before the success is recorded without it.
+const MAX_RESPONSE_REJECTIONS: u32 = 10;
+
+/// Whether a call may start while another instance is making it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Overlap {
+    Allow,
+    Forbid,
+}
+
+pub(super) enum StepStart {
+    AlreadySucceeded(StoredResponse),
+    Claimed(Claim),
+}
+
+/// A journaled intent to make a call.
+pub(super) struct Claim {
+    call_id: Uuid,
+    pub(super) deadline: Instant,
+    /// Whether an earlier call may have taken effect.
+    pub(super) is_in_doubt: bool,
+}
+
+/// The state shared by all steps during one attempt of an event.
+#[derive(derive_more::Debug)]
+pub struct EffectContext {
+    #[debug(skip)]
+    instance: Arc<Instance>,
+    #[debug(skip)]
+    event: Arc<RawEvent>,
+    journal: EffectJournal,
+    used_names: Mutex<HashSet<(i32, String)>>,
+    /// The cause of the first [`EffectError::Interrupted`].
+    interruption: Mutex<Option<AttemptError>>,
+}
+
+impl EffectContext {
+    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<RawEvent>) -> Self {
+        let journal = instance.store.effects(event.context.event_id);
+        Self { instance, event, journal, used_names: Mutex::default(), interruption: Mutex::default() }
+    }
+
+    pub(in crate::consumer) fn take_interruption(&self) -> Option<AttemptError> {
+        self.interruption.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
+    pub(super) fn key(&self, part: i32, step: &str) -> Uuid {
+        idempotency_key(self.event.context.event_id, part, step, &self.instance.name)
+    }
+
+    /// Records that a call is about to be made, unless the step has already succeeded.
+    pub(super) async fn start(
+        &self,
+        part: i32,
+        step: &str,
+        timeout: Duration,
+        overlap: Overlap,
+    ) -> Result<StepStart, EffectError> {
+        self.reserve_name(part, step)?;
+        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
+        let call_id = Uuid::now_v7();
+        // Each write computes a new deadline, because an outage may outlast the timeout. It does so before the database
+        // reads its clock, so that the call is cancelled before other instances see the claim expire.
+        loop {
+            let start = || async move {
+                let deadline = Instant::now() + timeout;
+                Ok(journal.start(db, key, call_id, timeout).await?.then_some(deadline))
+            };
+            if let Some(deadline) = self.with_retry(step, start).await? {
+                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: false }));
+            }
+            let queried_at = Instant::now();
+            let Some(row) = self.with_retry(step, || journal.get(db, key)).await? else { continue };
+            if row.state == EffectState::Succeeded {
+                return Ok(StepStart::AlreadySucceeded(row.response));
+            }
+            if row.call_id == call_id && !row.busy_for.is_zero() {
+                // An earlier write committed although it returned an error, so part of the timeout has elapsed.
+                let deadline = queried_at + row.busy_for;
+                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt: row.attempts > 1 }));
+            }
+            if overlap == Overlap::Forbid && row.state == EffectState::Started && !row.busy_for.is_zero() {
+                return Err(self.interrupt(step, AttemptError::Contended(row.busy_for)));
+            }
+            let restart = || async move {
+                let deadline = Instant::now() + timeout;
+                Ok(journal.restart(db, key, call_id, timeout, row.call_id).await?.then_some(deadline))
+            };
+            if let Some(deadline) = self.with_retry(step, restart).await? {
+                let is_in_doubt = row.state != EffectState::Failed;
+                return Ok(StepStart::Claimed(Claim { call_id, deadline, is_in_doubt }));
+            }
+        }
+    }
+
+    /// Records a successful call and returns the response as stored.
+    ///
+    /// Retries until shutdown, because an unrecorded call would be repeated. Discards the response if the database does
+    /// not accept it.
+    pub(super) async fn record_success(
+        &self,
+        part: i32,
+        step: &str,
+        mut response: StoredResponse,
+    ) -> Result<StoredResponse, EffectError> {
+        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
+        let (mut delays, mut rejections) = (rejection_backoff(), 0);
+        loop {
+            let error = match try_with_retry(&self.instance, || journal.record_success(db, key, &response)).await {
+                Ok(Ok(())) => return Ok(response),
+                Ok(Err(error)) => error,
+                Err(halt) => return Err(self.interrupt(step, AttemptError::Halt(halt))),
+            };
+            rejections += 1;
+            // Other errors, such as a statement timeout, may be unrelated to the response.
+            let is_invalid = error.database_error().is_some_and(is_invalid_data);
+            if response.is_ok() && (is_invalid || rejections == MAX_RESPONSE_REJECTIONS) {
+                response = Err(format!("the database refused it: {}", chain(&error)));
+                continue;
+            }
+            self.instance.status.record_write_error(aggregate_of(&self.event), &error);
+            self.instance.sleep(delays.next()).await.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
+        }
+    }
+
+    pub(super) async fn record_failure(
+        &self,
+        part: i32,
+        step: &str,
+        claim: &Claim,
+        error: &CallError,
+    ) -> Result<(), EffectError> {
+        let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
+        let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
+        let message = error.message();
+        self.with_retry(step, || journal.record_failure(db, key, claim.call_id, state, &message)).await
+    }
+
+    fn reserve_name(&self, part: i32, step: &str) -> Result<(), EffectError> {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+        let reason = if step.is_empty() || step.len() > 64 || !step.chars().all(is_allowed) {
+            "it has 1 to 64 of the characters a-z, A-Z, 0-9, `-`, `_`, `.` and `:`"
+        } else if !self.used_names.lock().unwrap_or_else(PoisonError::into_inner).insert((part, step.to_owned())) {
+            "another step of this event has it, and one of them would be given the other's response"
+        } else {
+            return Ok(());
+        };
+        Err(EffectError::InvalidName { step: step.to_owned(), reason })
+    }
+
+    /// Runs `operation`, retrying conflicts and outages. Any other error interrupts the attempt.
+    async fn with_retry<T, F>(&self, step: &str, operation: impl Fn() -> F) -> Result<T, EffectError>
+    where
+        F: Future<Output = Result<T, StoreError>>,
+    {
+        match try_with_retry(&self.instance, operation).await {
+            Ok(Ok(value)) => Ok(value),
+            Ok(Err(error)) => Err(self.interrupt(step, AttemptError::Store(error))),
+            Err(halt) => Err(self.interrupt(step, AttemptError::Halt(halt))),
+        }
+    }
+
+    fn interrupt(&self, step: &str, cause: AttemptError) -> EffectError {
+        self.interruption.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(cause);
+        EffectError::Interrupted { step: step.to_owned() }
+    }
+}
+
+/// Derives a step's key. Changing the result would repeat calls, such as payments, after an upgrade.
+fn idempotency_key(event_id: Uuid, part: i32, step: &str, consumer: &str) -> Uuid {
+    Uuid::new_v5(&event_id, format!("{part}/{step}/{consumer}").as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected values come from Python: `uuid.uuid5(event_id, "0/charge/billing")`.
+    #[test]
+    fn idempotency_keys_are_stable() {
+        let event_id = Uuid::from_u128(0x0193_d7f0_0000_7000_8000_0000_0000_0001);
+        let key = |part| idempotency_key(event_id, part, "charge", "billing").to_string();
+        assert_eq!(key(0), "6ed7dacd-e91f-529d-97af-ad4e170d15ad");
+        assert_eq!(key(1), "d4863df4-6cab-5911-9373-e54da07c93ad");
+    }
+}

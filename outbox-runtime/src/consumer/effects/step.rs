@@ -1,0 +1,215 @@
+//! The API for making journaled external calls.
+
+use std::{sync::Arc, time::Duration};
+
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::time::timeout_at;
+use uuid::Uuid;
+
+use super::{
+    context::{Claim, EffectContext, Overlap, StepStart},
+    error::{CallError, EffectError},
+};
+use crate::{store::inbox::effects::StoredResponse, telemetry::chain};
+
+/// The maximum size of an effect's response as JSON, in bytes. A larger response is discarded, but the call still
+/// counts as successful.
+pub const MAX_EFFECT_RESPONSE: usize = 64 * 1024;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_TIMEOUT: Duration = Duration::from_hours(24);
+
+/// Makes the external calls of one event. Passed to the closure of [`Consumer::effects`](crate::Consumer::effects).
+///
+/// Each call is a named *step*, which is recorded in `consumer_effects` before it starts and after it ends. A step that
+/// has succeeded returns its stored response instead of running again. A crash or timeout can leave the outcome
+/// unknown, so choose the method that fits the remote service:
+///
+/// | The service supports | Method | After an unknown outcome |
+/// | --- | --- | --- |
+/// | Idempotency keys | [`idempotent`](Self::idempotent) | Calls again with the same key |
+/// | Lookup by key | [`reconciled`](Self::reconciled) | Calls again only if the lookup finds nothing |
+/// | Neither | [`at_least_once`](Self::at_least_once) | Calls again, possibly repeating the effect |
+///
+/// Responses are stored as JSON of up to [`MAX_EFFECT_RESPONSE`] bytes. Return a final negative result, such as a
+/// declined card, as `Ok`, so that it is stored instead of retried.
+///
+/// # Step names
+///
+/// A name consists of 1 to 64 ASCII letters, digits, `-`, `_`, `.` or `:`. It must be unique for the event across all
+/// effects closures of the consumer, and must not change while events may still be retried. Number the steps of a loop:
+///
+/// ```
+/// use outbox_runtime::{Effects, HandlerError};
+///
+/// async fn notify(effects: &Effects, addresses: &[String]) -> Result<(), HandlerError> {
+///     for (index, address) in addresses.iter().enumerate() {
+///         effects.idempotent(&format!("mail-{index}"), async |key| Ok(send(key, address).await?)).await?;
+///     }
+///     Ok(())
+/// }
+/// # async fn send(_: uuid::Uuid, _: &str) -> Result<(), std::io::Error> { Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Effects {
+    context: Arc<EffectContext>,
+    part: i32,
+    timeout: Duration,
+}
+
+impl Effects {
+    pub(in crate::consumer) fn new(context: Arc<EffectContext>, part: i32) -> Self {
+        Self { context, part, timeout: DEFAULT_TIMEOUT }
+    }
+
+    /// Returns a copy with a different timeout per step. Defaults to 30 seconds and is capped at one day.
+    ///
+    /// A call that times out is cancelled and fails with [`EffectError::Unknown`].
+    pub fn timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: timeout.min(MAX_TIMEOUT), ..self.clone() }
+    }
+
+    /// Returns a step's idempotency key, which is stable across attempts, restarts and library versions.
+    ///
+    /// The key is a version 5 UUID with the event ID as its namespace and `{part}/{step}/{consumer}` as its name. The
+    /// part is 0, or the event's zero-based index if an upcast has split the stored event.
+    pub fn key(&self, step: &str) -> Uuid {
+        self.context.key(self.part, step)
+    }
+
+    /// Calls a service that deduplicates requests by the [key](Self::key) passed to `call`.
+    ///
+    /// The service must return the original response for a repeated key. It must retain keys through all retries,
+    /// including the time that an event may spend in quarantine.
+    ///
+    /// # Errors
+    ///
+    /// See [`EffectError`].
+    pub async fn idempotent<T, C>(&self, step: &str, call: C) -> Result<T, EffectError>
+    where
+        T: Serialize + DeserializeOwned,
+        C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
+    {
+        match self.context.start(self.part, step, self.timeout, Overlap::Allow).await? {
+            StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
+            StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
+        }
+    }
+
+    /// Calls a service that can look up an earlier request by its [key](Self::key).
+    ///
+    /// If an earlier call has an unknown outcome, `status` runs first. It must return that call's response, `None` if
+    /// the service never received it, or an error if the outcome is still unknown. Only `None` repeats the call.
+    ///
+    /// If another instance is making the call, the event waits until that call ends or times out.
+    ///
+    /// ```
+    /// use outbox_runtime::{CallError, EffectError, Effects};
+    ///
+    /// async fn ship(effects: &Effects) -> Result<String, EffectError> {
+    ///     effects.reconciled("ship", async |key| find(key).await, async |key| book(key).await).await
+    /// }
+    /// # async fn find(_: uuid::Uuid) -> Result<Option<String>, CallError> { Ok(None) }
+    /// # async fn book(key: uuid::Uuid) -> Result<String, CallError> { Ok(key.to_string()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// See [`EffectError`].
+    pub async fn reconciled<T, S, C>(&self, step: &str, status: S, call: C) -> Result<T, EffectError>
+    where
+        T: Serialize + DeserializeOwned,
+        S: AsyncFnOnce(Uuid) -> Result<Option<T>, CallError>,
+        C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
+    {
+        let claim = match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
+            StepStart::AlreadySucceeded(stored) => return decode_response(step, &stored),
+            StepStart::Claimed(claim) => claim,
+        };
+        let key = self.key(step);
+        let lookup_or_call = async {
+            // A rejected lookup leaves the outcome of the earlier call unknown.
+            if claim.is_in_doubt
+                && let Some(response) = status(key).await.map_err(|error| CallError::from(error.into_source()))?
+            {
+                return Ok(response);
+            }
+            call(key).await
+        };
+        self.execute(step, &claim, lookup_or_call).await
+    }
+
+    /// Calls a service that cannot deduplicate requests, so the effect **may happen more than once**.
+    ///
+    /// The call is repeated unless its success was recorded. A crash, a timeout, a lost connection or a shutdown during
+    /// a database outage can prevent that.
+    ///
+    /// If another instance is making the call, the event waits until that call ends or times out.
+    ///
+    /// # Errors
+    ///
+    /// See [`EffectError`].
+    pub async fn at_least_once<T, C>(&self, step: &str, call: C) -> Result<T, EffectError>
+    where
+        T: Serialize + DeserializeOwned,
+        C: AsyncFnOnce() -> Result<T, CallError>,
+    {
+        match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
+            StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
+            StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,
+        }
+    }
+
+    /// Awaits the call and records its outcome.
+    async fn execute<T: Serialize + DeserializeOwned>(
+        &self,
+        step: &str,
+        claim: &Claim,
+        call: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, EffectError> {
+        let error = match timeout_at(claim.deadline, call).await {
+            Ok(Ok(response)) => {
+                let stored = self.context.record_success(self.part, step, encode_response(&response)).await?;
+                // Decode the stored form, so that this attempt and later ones return the same result.
+                return decode_response(step, &stored);
+            }
+            Ok(Err(error)) => error,
+            Err(_) => format!("no answer within {:?}", self.timeout).into(),
+        };
+        self.context.record_failure(self.part, step, claim, &error).await?;
+        let (step, is_rejection, source) = (step.to_owned(), error.is_rejection(), error.into_source());
+        Err(if is_rejection { EffectError::Rejected { step, source } } else { EffectError::Unknown { step, source } })
+    }
+}
+
+fn encode_response(response: &impl Serialize) -> StoredResponse {
+    let json = serde_json::to_string(response).map_err(|error| chain(&error))?;
+    if json.len() > MAX_EFFECT_RESPONSE {
+        return Err(format!("it has {} bytes of JSON, and {MAX_EFFECT_RESPONSE} are kept at most", json.len()));
+    }
+    Ok(json)
+}
+
+pub(in crate::consumer) fn decode_response<T: DeserializeOwned>(
+    step: &str,
+    stored: &StoredResponse,
+) -> Result<T, EffectError> {
+    match stored {
+        Ok(json) => {
+            serde_json::from_str(json).map_err(|source| EffectError::InvalidResponse { step: step.to_owned(), source })
+        }
+        Err(reason) => Err(EffectError::ResponseNotStored { step: step.to_owned(), reason: reason.clone() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn response_size_limit_is_inclusive() {
+        let encode = |length: usize| encode_response(&"x".repeat(length - 2));
+        assert_eq!(encode(MAX_EFFECT_RESPONSE).map(|json| json.len()), Ok(MAX_EFFECT_RESPONSE));
+        assert!(encode(MAX_EFFECT_RESPONSE + 1).is_err_and(|reason| reason.contains("65537 bytes")));
+    }
+}

@@ -1,0 +1,274 @@
+//! Decodes events and calls the application's handlers.
+//!
+//! The handlers form a linked list of types. They cannot be boxed, because stable Rust cannot require the future of an
+//! async closure to be `Send`. With concrete types, the compiler infers `Send` where the consumer is spawned.
+
+use std::{
+    fmt,
+    marker::PhantomData,
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
+
+use futures_util::FutureExt as _;
+use tracing::Instrument as _;
+
+use super::{
+    delivery::Delivery,
+    effects::{EffectContext, Effects},
+    error::HandlerError,
+    types::Failure,
+};
+use crate::{
+    db::Tx,
+    event::{DecodeError, EventSet, REPLAY_HEADER, RawEvent, UNREADABLE_EVENT},
+    telemetry::{propagation::caused_by, span},
+};
+
+/// A non-empty list of handlers, built by [`Consumer::on`](crate::Consumer::on) and
+/// [`Consumer::effects`](crate::Consumer::effects). This trait is sealed.
+///
+/// The return type `Consumer<impl Handlers>` hides whether the handlers' futures are `Send`, so such a consumer can be
+/// awaited but not spawned. To spawn it, return the future of [`Consumer::run`](crate::Consumer::run) instead.
+#[diagnostic::on_unimplemented(
+    message = "this consumer handles no events",
+    label = "no handler",
+    note = "call `.on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| Ok(()))` before `run`"
+)]
+pub trait Handlers: Dispatch {}
+
+/// A possibly empty list of handlers. Seals [`Handlers`].
+#[allow(async_fn_in_trait, reason = "a `Send` bound would exclude async closures")]
+pub trait Dispatch {
+    /// Whether the list contains an effects closure.
+    const HAS_EFFECTS: bool;
+
+    /// Returns the work that must precede [`dispatch`](Self::dispatch) for this event.
+    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure>;
+
+    /// Calls each effects closure whose set contains the event.
+    async fn run_effects(
+        &self,
+        event: &RawEvent,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<(), Failure>;
+
+    /// Calls each handler whose set contains the event. Returns whether any set in the list contains it.
+    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure>;
+}
+
+/// The work that an event's external effects require. Each variant includes the previous one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EffectMode {
+    /// The event has no effects.
+    None,
+    /// The event is replayed, so only its stored responses are loaded.
+    LoadResponses,
+    /// The effects must run.
+    Run,
+}
+
+/// Calls [`Dispatch::effect_mode`], which may run the application's upcasts, and converts a panic to a failure.
+///
+/// Also fails for the placeholder of an unreadable message, which must not reach a handler.
+pub(super) fn effect_mode<H: Dispatch>(handlers: &H, event: &RawEvent) -> Result<EffectMode, Failure> {
+    if event.event_type == UNREADABLE_EVENT {
+        let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
+        return Err(Failure::Unreadable(problem.to_owned()));
+    }
+    let result = catch_unwind(AssertUnwindSafe(|| handlers.effect_mode(event)));
+    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+}
+
+/// Calls [`Dispatch::run_effects`] and converts a panic to a failure.
+pub(super) async fn run_effects<H: Dispatch>(
+    handlers: &H,
+    delivery: &Delivery,
+    context: &Arc<EffectContext>,
+) -> Result<(), Failure> {
+    let result = AssertUnwindSafe(handlers.run_effects(delivery.event(), delivery, context)).catch_unwind().await;
+    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+}
+
+/// Calls [`Dispatch::dispatch`] and converts a panic to a failure. Events that the handlers emit name the delivered
+/// event as their cause.
+pub(super) async fn dispatch<H: Dispatch>(handlers: &H, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
+    let event: &RawEvent = delivery.event();
+    let context = &event.context;
+    let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
+    let future = AssertUnwindSafe(handlers.dispatch(event, delivery, tx)).catch_unwind();
+    let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
+    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+}
+
+/// Decodes an event into its parts, or returns `None` if its type is not in the set `E`.
+fn decode<E: EventSet>(event: &RawEvent) -> Result<Option<Vec<E>>, Failure> {
+    match E::decode(event) {
+        Ok(parts) => Ok(Some(parts)),
+        Err(DecodeError::UnknownType { .. }) => Ok(None),
+        Err(error) => Err(Failure::Decode(error)),
+    }
+}
+
+/// The empty handler list of a new [`Consumer`](crate::Consumer).
+#[derive(Clone, Copy, Debug)]
+pub struct NoHandlers;
+
+impl Dispatch for NoHandlers {
+    const HAS_EFFECTS: bool = false;
+
+    fn effect_mode(&self, _: &RawEvent) -> Result<EffectMode, Failure> {
+        Ok(EffectMode::None)
+    }
+
+    async fn run_effects(&self, _: &RawEvent, _: &Delivery, _: &Arc<EffectContext>) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn dispatch(&self, _: &RawEvent, _: &Delivery, _: &Tx) -> Result<bool, Failure> {
+        Ok(false)
+    }
+}
+
+/// The handler list `Before`, followed by the handler `F` for the event set `E`.
+///
+/// Created by [`Consumer::on`](crate::Consumer::on).
+pub struct On<E, F, Before> {
+    handler: F,
+    before: Before,
+    set: PhantomData<fn() -> E>,
+}
+
+impl<E, F, Before> On<E, F, Before> {
+    pub(super) fn new(handler: F, before: Before) -> Self {
+        Self { handler, before, set: PhantomData }
+    }
+}
+
+impl<E, F, Before> fmt::Debug for On<E, F, Before> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("On").field("events", &std::any::type_name::<E>()).finish_non_exhaustive()
+    }
+}
+
+impl<E, F, Before> Dispatch for On<E, F, Before>
+where
+    E: EventSet,
+    // With a second reference parameter, or with `AsyncFn`, the compiler cannot prove that the future is `Send`.
+    F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
+    Before: Dispatch,
+{
+    const HAS_EFFECTS: bool = Before::HAS_EFFECTS;
+
+    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure> {
+        self.before.effect_mode(event)
+    }
+
+    async fn run_effects(
+        &self,
+        event: &RawEvent,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<(), Failure> {
+        self.before.run_effects(event, delivery, context).await
+    }
+
+    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
+        let was_handled = self.before.dispatch(event, delivery, tx).await?;
+        let Some(parts) = decode::<E>(event)? else { return Ok(was_handled) };
+        for (part, decoded) in (0..).zip(parts) {
+            self.handler.clone()(decoded, delivery.for_part(part), tx)
+                .await
+                .map_err(|error| Failure::Handler(error.into_inner()))?;
+        }
+        Ok(true)
+    }
+}
+
+impl<E, F, Before> Handlers for On<E, F, Before>
+where
+    E: EventSet,
+    F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
+    Before: Dispatch,
+{
+}
+
+/// The handler list `Before`, followed by the effects closure `F` for the event set `E`.
+///
+/// Created by [`Consumer::effects`](crate::Consumer::effects).
+pub struct OnEffects<E, F, Before> {
+    closure: F,
+    before: Before,
+    include_replays: bool,
+    set: PhantomData<fn() -> E>,
+}
+
+impl<E, F, Before> OnEffects<E, F, Before> {
+    pub(super) fn new(closure: F, before: Before, include_replays: bool) -> Self {
+        Self { closure, before, include_replays, set: PhantomData }
+    }
+
+    fn is_suppressed(&self, event: &RawEvent) -> bool {
+        !self.include_replays && event.context.headers.contains_key(REPLAY_HEADER)
+    }
+}
+
+impl<E, F, Before> fmt::Debug for OnEffects<E, F, Before> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OnEffects").field("events", &std::any::type_name::<E>()).finish_non_exhaustive()
+    }
+}
+
+impl<E, F, Before> Dispatch for OnEffects<E, F, Before>
+where
+    E: EventSet,
+    F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+    Before: Dispatch,
+{
+    const HAS_EFFECTS: bool = true;
+
+    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure> {
+        let mode = if decode::<E>(event)?.unwrap_or_default().is_empty() {
+            EffectMode::None
+        } else if self.is_suppressed(event) {
+            EffectMode::LoadResponses
+        } else {
+            EffectMode::Run
+        };
+        Ok(self.before.effect_mode(event)?.max(mode))
+    }
+
+    async fn run_effects(
+        &self,
+        event: &RawEvent,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<(), Failure> {
+        self.before.run_effects(event, delivery, context).await?;
+        if self.is_suppressed(event) {
+            return Ok(());
+        }
+        let parts = decode::<E>(event)?.unwrap_or_default();
+        for (part, decoded) in (0..).zip(parts) {
+            let effects = Effects::new(Arc::clone(context), part);
+            self.closure.clone()(decoded, delivery.for_part(part), effects)
+                .await
+                .map_err(|error| Failure::Handler(error.into_inner()))?;
+        }
+        Ok(())
+    }
+
+    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
+        // An event that only has effects still counts as handled.
+        Ok(self.before.dispatch(event, delivery, tx).await? || decode::<E>(event)?.is_some())
+    }
+}
+
+impl<E, F, Before> Handlers for OnEffects<E, F, Before>
+where
+    E: EventSet,
+    F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+    Before: Dispatch,
+{
+}

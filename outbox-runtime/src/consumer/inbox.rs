@@ -1,0 +1,642 @@
+//! The statements that run before and after a handler.
+//!
+//! [`InboxTx::plan`] takes the locks and completes any work item that needs no handler. Otherwise it returns the event
+//! to apply. The entry points return boxed futures, so that this code is compiled once instead of in every crate that
+//! defines handlers.
+
+use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+
+use futures_util::future::{BoxFuture, FutureExt as _};
+use sea_orm::{DbErr, SqlErr, TransactionSession as _};
+use uuid::Uuid;
+
+use super::{
+    config::{Gap, GapAction, OrderPolicy},
+    instance::Instance,
+    ordering::{self, DeliveryDecision, RetryDecision},
+    retry::{park_state_after, with_retry},
+    types::{
+        AttemptError, AttemptInfo, DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem,
+        aggregate_of,
+    },
+};
+use crate::{
+    db::{StoreError, Tx, default_options, is_outage},
+    event::{Envelope, REPLAY_HEADER, RawEvent},
+    fault::{Mutation, is_mutated},
+    store::{
+        inbox::{
+            AggregateRef, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
+            batch::{AggregatePosition, AggregateProgress},
+        },
+        migrations::check_inbox,
+    },
+    telemetry::chain,
+};
+
+const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
+
+/// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
+const BLOCKED_BY_REBUILD: ParkState =
+    ParkState { reason: ParkReason::BehindParked, attempts: 0, retry_after: Some(Duration::ZERO), error: None };
+
+/// The work that remains in a transaction after [`InboxTx::plan`].
+pub(super) enum Plan {
+    Commit(Outcome),
+    Apply(ReadyEvent),
+    Retry(ParkedRetry),
+}
+
+/// An event that can be passed to the handlers after [`InboxTx::record`]. Its position is locked.
+pub(super) struct ReadyEvent {
+    pub(super) event: Arc<RawEvent>,
+    pub(super) attempt: u32,
+    /// The aggregate's position before this event.
+    position: i64,
+    via: ReadyVia,
+}
+
+impl ReadyEvent {
+    pub(super) fn is_in_order(&self) -> bool {
+        ordering::is_next(self.position, self.event.context.aggregate_sequence)
+    }
+}
+
+/// How an event became ready, which determines the statements needed to record it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadyVia {
+    /// The event is already recorded.
+    FastPath,
+    Delivered {
+        has_blocked_events: bool,
+    },
+    Parked,
+}
+
+/// A parked event that is ready for another attempt.
+pub(super) struct ParkedRetry {
+    pub(super) ready: ReadyEvent,
+    /// Whether the transaction contains a reconciler's writes, which must not commit unless the event is applied.
+    pub(super) is_reconciled: bool,
+    info: AttemptInfo,
+    previous_reason: Option<ParkReason>,
+}
+
+/// The result of [`InboxTx::record`].
+pub(super) struct Recorded {
+    pub(super) is_duplicate: bool,
+    pub(super) more_due: bool,
+}
+
+/// Checks the schema version and the tables, and reschedules parked events that this deployment may be able to apply.
+pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<(), Halt>> {
+    Box::pin(async move {
+        let Instance { db, store, .. } = instance;
+        with_retry(instance, || check_inbox(db)).await?;
+        with_retry(instance, || store.rebuild_lock.ensure_exists(db)).await?;
+        if has_effects {
+            let journal = store.effects(Uuid::nil());
+            with_retry(instance, || journal.get(db, (0, ""))).await?;
+        }
+        with_retry(instance, || store.parked.reschedule_on_startup(db)).await
+    })
+}
+
+/// A consumer's inbox, accessed through one transaction or savepoint.
+#[derive(Clone, Copy)]
+pub(super) struct InboxTx<'a> {
+    instance: &'a Instance,
+    store: &'a Inbox,
+    tx: &'a Tx,
+}
+
+impl<'a> InboxTx<'a> {
+    pub(super) fn new(instance: &'a Instance, tx: &'a Tx) -> Self {
+        Self { instance, store: &instance.store, tx }
+    }
+
+    /// Locks the item's aggregate and decides how to proceed.
+    ///
+    /// A failure in `prior` is recorded in place of a new attempt, unless the event has been resolved in the meantime.
+    pub(super) fn plan(self, item: &'a WorkItem, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<Plan, AttemptError>> {
+        let failed = prior.failed();
+        match item {
+            WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps }) => {
+                Box::pin(self.plan_rebuild(event, *id, *accept_gaps, failed))
+            }
+            WorkItem::Delivery(event, origin) => Box::pin(self.plan_delivery(event, *origin, failed)),
+            WorkItem::Parked(_) => Box::pin(self.plan_parked(item.aggregate(), failed)),
+        }
+    }
+
+    /// Records an event as processed, advances the position and unblocks the next parked event.
+    ///
+    /// This must precede the handler. If the handler ignored a failed statement, these statements would fail too, and
+    /// the error would be attributed to the database.
+    pub(super) fn record(self, ready: &'a ReadyEvent) -> BoxFuture<'a, Result<Recorded, AttemptError>> {
+        Box::pin(async move {
+            if ready.via == ReadyVia::FastPath {
+                return Ok(Recorded { is_duplicate: false, more_due: false });
+            }
+            let Self { instance, store, tx } = self;
+            let (aggregate, event_id, sequence) = identify(&ready.event);
+            let is_new = if is_mutated(Mutation::SeparateInboxCommit) {
+                let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
+                let is_new = store.processed.insert(&separate, event_id).await?;
+                separate.finish().await?;
+                is_new
+            } else {
+                store.processed.insert(tx, event_id).await?
+            };
+            if ready.via == ReadyVia::Parked {
+                store.parked.remove(tx, event_id).await?;
+            }
+            // Without ordering, the position may already be past this event.
+            store.positions.advance(tx, aggregate, sequence.max(ready.position)).await?;
+            let more_due = match ready.via {
+                // Without ordering, any other parked event may be due.
+                ReadyVia::Parked if !instance.config.is_ordered() => true,
+                ReadyVia::Parked | ReadyVia::Delivered { has_blocked_events: true } => {
+                    store.parked.unblock_head(tx, aggregate, sequence).await?
+                }
+                ReadyVia::FastPath | ReadyVia::Delivered { has_blocked_events: false } => false,
+            };
+            Ok(Recorded { is_duplicate: !is_new, more_due })
+        })
+    }
+
+    /// Reschedules or quarantines a parked event after a failed attempt.
+    pub(super) fn record_failure(self, retry: ParkedRetry, failure: &Failure) -> BoxFuture<'a, Result<Outcome, DbErr>> {
+        let ParkedRetry { info, previous_reason, .. } = retry;
+        let state = park_state_after(failure, info.attempt, &self.instance.config);
+        Box::pin(async move {
+            self.store.parked.update(self.tx, info.event_id, &state).await?;
+            let is_failure = state.reason != ParkReason::NewerVersion;
+            if !is_failure && previous_reason == Some(ParkReason::NewerVersion) {
+                return Ok(Outcome::Unchanged);
+            }
+            Ok(Outcome::Parked { info, reason: state.reason, is_new: false, is_failure, error: state.error })
+        })
+    }
+
+    /// Locks the aggregate of each non-empty group and returns its progress, or `None` during a rebuild.
+    pub(super) fn lock_batch(
+        self,
+        groups: &'a [Vec<Arc<RawEvent>>],
+    ) -> BoxFuture<'a, Result<Option<Vec<AggregateProgress>>, DbErr>> {
+        let starts: Vec<AggregatePosition<'a>> = groups
+            .iter()
+            .filter_map(|events| events.first())
+            .map(|event| (aggregate_of(event), event.context.aggregate_sequence.saturating_sub(1)))
+            .collect();
+        Box::pin(async move {
+            if !self.try_share_rebuild_lock().await? {
+                return Ok(None);
+            }
+            self.store.batches.lock(self.tx, &starts).await.map(Some)
+        })
+    }
+
+    /// Records all events as processed and advances each aggregate to the last event of its group.
+    pub(super) fn record_batch(self, groups: &'a [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), DbErr>> {
+        let event_ids: Vec<Uuid> = groups.iter().flatten().map(|event| event.context.event_id).collect();
+        let ends: Vec<AggregatePosition<'a>> = groups
+            .iter()
+            .filter_map(|events| events.last())
+            .map(|event| (aggregate_of(event), event.context.aggregate_sequence))
+            .collect();
+        Box::pin(async move { self.store.batches.record(self.tx, event_ids, &ends).await })
+    }
+
+    async fn plan_delivery(
+        self,
+        event: &Arc<RawEvent>,
+        origin: DeliveryOrigin,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let is_ordered = self.instance.config.is_ordered();
+        if origin == DeliveryOrigin::Source
+            && is_ordered
+            && failed.is_none()
+            && !is_mutated(Mutation::SeparateInboxCommit)
+            && let Some(plan) = self.try_fast_path(event).await?
+        {
+            return Ok(plan);
+        }
+        if !self.try_share_rebuild_lock().await? {
+            return Ok(Plan::Commit(self.park(event, BLOCKED_BY_REBUILD).await?));
+        }
+        if is_ordered {
+            self.plan_ordered_delivery(event, origin, failed).await
+        } else {
+            self.plan_unordered_delivery(event, origin, failed).await
+        }
+    }
+
+    async fn try_fast_path(self, event: &Arc<RawEvent>) -> Result<Option<Plan>, DbErr> {
+        let (aggregate, event_id, sequence) = identify(event);
+        let plan = match self.store.positions.try_fast_path(self.tx, aggregate, sequence, event_id).await? {
+            FastPath::NotTaken => return Ok(None),
+            FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
+            FastPath::Recorded => {
+                let position = sequence.saturating_sub(1);
+                Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via: ReadyVia::FastPath })
+            }
+        };
+        self.instance.status.set_blocked_by_rebuild(None);
+        Ok(Some(plan))
+    }
+
+    async fn plan_ordered_delivery(
+        self,
+        event: &Arc<RawEvent>,
+        origin: DeliveryOrigin,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let Self { instance, store, tx } = self;
+        let (aggregate, event_id, sequence) = identify(event);
+        if store.positions.has_fast_path() {
+            // Few deliveries miss the fast path, so the extra statement is cheap. Those that do often belong to an
+            // aggregate that another instance is retrying.
+            self.try_lock_position(aggregate, failed).await?;
+        }
+        let position = store.positions.lock(tx, aggregate, ordering::initial_position(origin, sequence)).await?;
+        let head = store.parked.head(tx, aggregate).await?.map(|head| (head.event_id, head.sequence));
+        let reason = match ordering::on_delivery(position, head, event_id, sequence) {
+            DeliveryDecision::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
+            DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(Outcome::DUPLICATE)),
+            decision @ (DeliveryDecision::Stale | DeliveryDecision::Conflict) => {
+                // A conflicting event is recorded as processed if an operator has skipped it.
+                if store.processed.contains(tx, event_id).await? {
+                    return Ok(Plan::Commit(Outcome::DUPLICATE));
+                }
+                if decision == DeliveryDecision::Stale && matches!(origin, DeliveryOrigin::Redelivery { .. }) {
+                    return Ok(Plan::Commit(Outcome::Stale));
+                }
+                ParkReason::SequenceConflict
+            }
+            DeliveryDecision::Blocked => ParkReason::BehindParked,
+            DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
+                GapAction::Wait => ParkReason::Gap,
+                GapAction::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
+                GapAction::Quarantine => {
+                    return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
+                        Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
+                        duplicate => duplicate,
+                    }));
+                }
+            },
+        };
+        // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
+        let retry_after = (reason == ParkReason::Gap).then_some(instance.config.gap_alert_after);
+        Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error: None }).await?))
+    }
+
+    async fn plan_unordered_delivery(
+        self,
+        event: &Arc<RawEvent>,
+        origin: DeliveryOrigin,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let Self { store, tx, .. } = self;
+        let (aggregate, event_id, sequence) = identify(event);
+        // The lock serializes instances that received the same event.
+        let position = store.positions.lock(tx, aggregate, sequence.saturating_sub(1)).await?;
+        if store.parked.get(tx, event_id).await?.is_some() {
+            return Ok(Plan::Commit(Outcome::DUPLICATE));
+        }
+        // An old event from the log may have been applied even if it has no inbox row, because rows expire.
+        let is_stale = matches!(origin, DeliveryOrigin::Redelivery { .. }) && sequence <= position;
+        // Another instance may have applied the event since it failed here.
+        if (is_stale || failed.is_some()) && store.processed.contains(tx, event_id).await? {
+            return Ok(Plan::Commit(Outcome::DUPLICATE));
+        }
+        if is_stale {
+            return Ok(Plan::Commit(Outcome::Stale));
+        }
+        self.first_attempt(event, position, false, failed).await
+    }
+
+    /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.
+    async fn plan_rebuild(
+        self,
+        event: &Arc<RawEvent>,
+        rebuild: Uuid,
+        accept_gaps: bool,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let Self { store, tx, .. } = self;
+        let (aggregate, event_id, sequence) = identify(event);
+        let Some(history) = store.rebuild_lock.share_as_owner(tx, rebuild, aggregate, sequence, event_id).await? else {
+            return Ok(Plan::Commit(Outcome::Superseded));
+        };
+        let predecessor = sequence.saturating_sub(1);
+        let position = store.positions.lock(tx, aggregate, predecessor).await?;
+        if sequence <= position {
+            return Ok(Plan::Commit(Outcome::DUPLICATE));
+        }
+        let mut head = store.parked.head(tx, aggregate).await?;
+        // Discard parked live deliveries of events that the rebuild has applied.
+        while let Some(duplicate) = head.as_ref().filter(|head| head.sequence <= position)
+            && store.processed.contains(tx, duplicate.event_id).await?
+        {
+            store.parked.remove(tx, duplicate.event_id).await?;
+            head = store.parked.head(tx, aggregate).await?;
+        }
+        if head.as_ref().is_some_and(|head| head.sequence < sequence) {
+            if history.was_applied == Some(true) || history.replacement.is_some() {
+                // A parked live delivery of this event would lack the replay header or the repair.
+                store.parked.remove(tx, event_id).await?;
+            }
+            let replay = history.was_applied.unwrap_or(true).then_some(rebuild);
+            let event = rebuilt_event(event, history.replacement, replay);
+            let outcome = self.park(&event, BLOCKED_BY_REBUILD).await?;
+            if history.was_applied == Some(false) {
+                store.rebuild_lock.mark_unapplied(tx, event_id).await?;
+            }
+            return Ok(Plan::Commit(outcome));
+        }
+        if !ordering::is_next(position, sequence) {
+            if !accept_gaps {
+                return Ok(Plan::Commit(Outcome::MissingPredecessor(position.saturating_add(1))));
+            }
+            store.positions.advance(tx, aggregate, predecessor).await?;
+        }
+        let has_blocked_events = head.is_some();
+        let parked = head.filter(|head| head.event_id == event_id);
+        if let Some(entry) = &parked {
+            // Clearing reset all reasons, so any other reason comes from an attempt by this rebuild.
+            if entry.reason != Some(ParkReason::BehindParked) {
+                return Ok(Plan::Commit(Outcome::DUPLICATE));
+            }
+            store.parked.remove(tx, event_id).await?;
+        }
+        // If the history is inconclusive, only a parked event counts as new and runs its external effects.
+        let replay = history.was_applied.unwrap_or(parked.is_none()).then_some(rebuild);
+        if replay.is_none() && history.is_past_former_position && failed.is_none() {
+            store.rebuild_lock.set_former_position(tx, aggregate, sequence).await?;
+        }
+        let replacement = history.replacement.or(parked.and_then(|entry| entry.envelope.ok()));
+        let event = rebuilt_event(event, replacement, replay);
+        let plan = self.first_attempt(&event, predecessor, has_blocked_events, failed).await?;
+        if replay.is_none() && matches!(plan, Plan::Commit(Outcome::Parked { .. })) {
+            store.rebuild_lock.mark_unapplied(tx, event_id).await?;
+        }
+        Ok(plan)
+    }
+
+    /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
+    async fn first_attempt(
+        self,
+        event: &Arc<RawEvent>,
+        position: i64,
+        has_blocked_events: bool,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        if let Some(failed) = failed {
+            let state = park_state_after(&failed.failure, 1, &self.instance.config);
+            return Ok(Plan::Commit(self.park(event, state).await?));
+        }
+        let via = ReadyVia::Delivered { has_blocked_events };
+        Ok(Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via }))
+    }
+
+    async fn park(self, event: &Arc<RawEvent>, state: ParkState) -> Result<Outcome, DbErr> {
+        let envelope = Envelope::from(RawEvent::clone(event));
+        let inserted = self.store.parked.insert(self.tx, &envelope, &state).await;
+        if let Err(error) = &inserted
+            && matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_)))
+        {
+            // On MySQL, another instance parked the event concurrently. A retry will see its row.
+            self.tx.mark_transient();
+        }
+        if !inserted? {
+            return Ok(Outcome::DUPLICATE);
+        }
+        let ParkState { reason, attempts, error, .. } = state;
+        let info = AttemptInfo::new(event, attempts);
+        Ok(Outcome::Parked { info, reason, is_new: true, is_failure: attempts > 0, error })
+    }
+
+    async fn plan_parked(
+        self,
+        aggregate: AggregateRef<'_>,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        if !self.try_share_rebuild_lock().await? {
+            return Ok(Plan::Commit(Outcome::Unchanged));
+        }
+        // The first read only initializes a missing position. It must be repeated under the lock.
+        let Some(entry) = self.next_parked(aggregate, failed).await? else {
+            return Ok(Plan::Commit(Outcome::Unchanged));
+        };
+        self.try_lock_position(aggregate, failed).await?;
+        let position = self.store.positions.lock(self.tx, aggregate, entry.sequence.saturating_sub(1)).await?;
+        let Some(entry) = self.next_parked(aggregate, failed).await? else {
+            return Ok(Plan::Commit(Outcome::Unchanged));
+        };
+        if self.instance.config.is_ordered() {
+            self.plan_head(aggregate, entry, position, failed).await
+        } else {
+            self.next_attempt(aggregate, entry, position, failed).await
+        }
+    }
+
+    async fn next_parked(
+        self,
+        aggregate: AggregateRef<'_>,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        if self.instance.config.is_ordered() {
+            self.store.parked.head(self.tx, aggregate).await
+        } else if let Some(failed) = failed {
+            self.store.parked.get(self.tx, failed.info.event_id).await
+        } else {
+            self.store.parked.earliest_due(self.tx, aggregate).await
+        }
+    }
+
+    async fn plan_head(
+        self,
+        aggregate: AggregateRef<'_>,
+        head: ParkedEntry,
+        position: i64,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let Self { store, tx, .. } = self;
+        if head.sequence <= position && store.processed.contains(tx, head.event_id).await? {
+            store.parked.remove(tx, head.event_id).await?;
+            let more_due = store.parked.unblock_head(tx, aggregate, position).await?;
+            return Ok(Plan::Commit(Outcome::Duplicate { more_due }));
+        }
+        let outcome = match ordering::on_retry(position, head.sequence, head.reason, head.is_due) {
+            RetryDecision::Apply => return self.next_attempt(aggregate, head, position, failed).await,
+            RetryDecision::NotDue => Outcome::Unchanged,
+            RetryDecision::Conflict => self.keep_parked(aggregate, &head, ParkReason::SequenceConflict).await?,
+            RetryDecision::Gap => {
+                let info = AttemptInfo::parked(aggregate, &head, head.attempts.saturating_add(1));
+                if let Some(failed) = failed
+                    && (failed.info.event_id, failed.info.attempt) != (info.event_id, info.attempt)
+                {
+                    // Another instance or a repair has made the failure obsolete.
+                    return Ok(Plan::Commit(Outcome::Unchanged));
+                }
+                match self.resolve_gap(info, position, failed).await? {
+                    GapAction::Apply => return self.next_attempt(aggregate, head, position, failed).await,
+                    GapAction::Wait => self.keep_parked(aggregate, &head, ParkReason::Gap).await?,
+                    GapAction::Quarantine => {
+                        let state = gap_quarantine(position, head.sequence, head.attempts);
+                        store.parked.update(tx, head.event_id, &state).await?;
+                        let info = AttemptInfo::parked(aggregate, &head, head.attempts);
+                        Outcome::GapQuarantined { info, is_new: false, error: state.error }
+                    }
+                }
+            }
+        };
+        Ok(Plan::Commit(outcome))
+    }
+
+    /// Plans the next attempt of a parked event, or records the failure if that attempt has already been made.
+    async fn next_attempt(
+        self,
+        aggregate: AggregateRef<'_>,
+        entry: ParkedEntry,
+        position: i64,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<Plan, AttemptError> {
+        let attempt = entry.attempts.saturating_add(1);
+        let info = AttemptInfo::parked(aggregate, &entry, attempt);
+        let event = match entry.envelope {
+            Ok(envelope) => Arc::new(envelope.into_raw()),
+            Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
+        };
+        let retry = ParkedRetry {
+            ready: ReadyEvent { event, attempt, position, via: ReadyVia::Parked },
+            // With ordering, only a reconciler can admit an event that is not next.
+            is_reconciled: self.instance.config.is_ordered() && !ordering::is_next(position, entry.sequence),
+            info,
+            previous_reason: entry.reason,
+        };
+        let Some(failed) = failed else { return Ok(Plan::Retry(retry)) };
+        if !failed.info.matches(&retry.ready.event, attempt) {
+            return Ok(Plan::Commit(Outcome::Unchanged));
+        }
+        Ok(Plan::Commit(self.record_failure(retry, &failed.failure).await?))
+    }
+
+    /// Updates a due event that cannot be applied because of a gap or a conflict.
+    async fn keep_parked(
+        self,
+        aggregate: AggregateRef<'_>,
+        head: &ParkedEntry,
+        reason: ParkReason,
+    ) -> Result<Outcome, DbErr> {
+        // A newly detected gap gets one retry, which reports it. Further retries could not make progress.
+        let is_new_reason = head.reason != Some(reason);
+        let retry_after = (is_new_reason && reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
+        let state = ParkState { reason, attempts: head.attempts, retry_after, error: None };
+        self.store.parked.update(self.tx, head.event_id, &state).await?;
+        let info = AttemptInfo::parked(aggregate, head, head.attempts);
+        Ok(match reason {
+            _ if is_new_reason => Outcome::Parked { info, reason, is_new: false, is_failure: false, error: None },
+            ParkReason::Gap => Outcome::GapOverdue(info),
+            _ => Outcome::Unchanged,
+        })
+    }
+
+    /// Quarantines a parked event whose stored envelope cannot be decoded. Uses no attempt and keeps the envelope.
+    async fn quarantine_corrupt(self, info: AttemptInfo, found: String) -> Result<Outcome, DbErr> {
+        let error = Some(chain(&StoreError::Corrupt { table: "consumer_parked", found }));
+        let reason = ParkReason::Quarantined;
+        let state = ParkState { reason, attempts: info.attempt.saturating_sub(1), retry_after: None, error };
+        self.store.parked.update(self.tx, info.event_id, &state).await?;
+        Ok(Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error })
+    }
+
+    /// Applies the order policy to an event that follows a gap.
+    async fn resolve_gap(
+        self,
+        info: AttemptInfo,
+        position: i64,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<GapAction, AttemptError> {
+        let reconciler = match &self.instance.config.order {
+            OrderPolicy::Ordered | OrderPolicy::Ignore => return Ok(GapAction::Wait),
+            OrderPolicy::Reject => return Ok(GapAction::Quarantine),
+            OrderPolicy::Reconcile(reconciler) => reconciler,
+        };
+        if failed.is_some_and(|failed| failed.info.event_id == info.event_id) {
+            // The reconciler or the handler has already failed. Proceed, so that the caller records that attempt.
+            return Ok(GapAction::Apply);
+        }
+        let gap = Gap {
+            aggregate_type: info.aggregate_type.clone(),
+            aggregate_id: info.aggregate_id.clone(),
+            last_applied: position,
+            found: info.sequence,
+        };
+        let savepoint = self.tx.savepoint().await?;
+        // The async block also catches a panic that occurs before the callback returns its future.
+        let action = match AssertUnwindSafe(async { reconciler.call(gap, &savepoint).await }).catch_unwind().await {
+            Ok(Ok(action)) => action,
+            Ok(Err(error)) => return Err(AttemptError::failed(info, Failure::Handler(error.into_inner()))),
+            Err(panic) => return Err(AttemptError::failed(info, Failure::from_panic(&*panic))),
+        };
+        // Detect an ignored statement error now, before it makes one of the consumer's own statements fail.
+        if let Err(error) = savepoint.check_committable().await {
+            return Err(AttemptError::failed(info, Failure::Handler(Box::new(error))));
+        }
+        let ended = if action == GapAction::Apply { savepoint.commit().await } else { savepoint.rollback().await };
+        match ended {
+            Ok(()) => Ok(action),
+            // The reconciler may have exceeded the server's idle timeout.
+            Err(error) if is_outage(&error) => {
+                let failure = Failure::Handler(Box::new(error.clone()));
+                Err(AttemptError::Disconnected(FailedAttempt { info, failure }, error.into()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns `false` if a rebuild has requested the lock, in which case no event may be applied.
+    async fn try_share_rebuild_lock(self) -> Result<bool, DbErr> {
+        let rebuild = self.store.rebuild_lock.try_share(self.tx).await?;
+        self.instance.status.set_blocked_by_rebuild(rebuild.as_deref());
+        Ok(rebuild.is_none())
+    }
+
+    /// Fails if another instance holds the position lock. A parked event becomes due in all instances at once, and they
+    /// should not all wait for one handler.
+    ///
+    /// Does nothing if there is a failure to record, so that the caller waits for the lock.
+    async fn try_lock_position(
+        self,
+        aggregate: AggregateRef<'_>,
+        failed: Option<&FailedAttempt>,
+    ) -> Result<(), AttemptError> {
+        if failed.is_none() && self.store.positions.try_lock(self.tx, aggregate).await? == PositionLock::Contended {
+            return Err(AttemptError::Contended(CONTENDED_LOCK_DELAY));
+        }
+        Ok(())
+    }
+}
+
+/// Returns an event's aggregate, ID and sequence.
+fn identify(event: &RawEvent) -> (AggregateRef<'_>, Uuid, i64) {
+    (aggregate_of(event), event.context.event_id, event.context.aggregate_sequence)
+}
+
+fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
+    let missing = position.saturating_add(1);
+    let error = Some(format!("number {sequence} has come, and number {missing} is missing"));
+    ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
+}
+
+/// Returns `replacement`, or else the event from the log, with the replay header set if `replay` is given.
+fn rebuilt_event(logged: &RawEvent, replacement: Option<Envelope>, replay: Option<Uuid>) -> Arc<RawEvent> {
+    let mut event = replacement.map_or_else(|| logged.clone(), Envelope::into_raw);
+    if let Some(replay) = replay {
+        event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());
+    }
+    Arc::new(event)
+}

@@ -1,0 +1,31 @@
+//! The settings and handles shared by all parts of a running consumer.
+
+use std::{sync::Arc, time::Duration};
+
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+
+use super::{config::Config, status::StatusReporter, types::Halt};
+use crate::store::inbox::Inbox;
+
+/// One instance of a consumer, without its handlers. Several instances may have the same name.
+#[derive(Debug)]
+pub(super) struct Instance {
+    pub(super) name: Arc<str>,
+    pub(super) config: Config,
+    pub(super) db: DatabaseConnection,
+    pub(super) store: Inbox,
+    pub(super) status: StatusReporter,
+    /// Interrupts the delays between attempts, but never a statement or a handler.
+    pub(super) shutdown: CancellationToken,
+}
+
+impl Instance {
+    /// Waits for `delay`, or fails as soon as shutdown is requested.
+    pub(super) async fn sleep(&self, delay: Duration) -> Result<(), Halt> {
+        tokio::select! {
+            () = tokio::time::sleep(delay) => Ok(()),
+            () = self.shutdown.cancelled() => Err(Halt::Shutdown),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Decides from an event's sequence whether it can be applied.
+//!
+//! An aggregate's *position* is its last applied sequence, and its *head* is its parked event with the lowest sequence.
+//! Callers must read both under the position lock.
+
+use uuid::Uuid;
+
+use super::types::DeliveryOrigin;
+use crate::store::inbox::ParkReason;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DeliveryDecision {
+    Apply,
+    /// The event is the head.
+    AlreadyParked,
+    /// The sequence is at or below the position. The event is a duplicate if it is recorded as processed.
+    Stale,
+    /// The head is a different event with the same sequence.
+    Conflict,
+    /// An earlier event is parked.
+    Blocked,
+    /// An earlier event is missing.
+    Gap,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RetryDecision {
+    Apply,
+    NotDue,
+    /// An earlier event is missing.
+    Gap,
+    /// The sequence is at or below the position.
+    Conflict,
+}
+
+pub(super) fn is_next(position: i64, sequence: i64) -> bool {
+    sequence == position.saturating_add(1)
+}
+
+/// Returns the position of an unknown aggregate whose first delivery has the given sequence.
+///
+/// A subscription can start in the middle of an aggregate's history, whereas the log can supply all of it.
+pub(super) fn initial_position(origin: DeliveryOrigin, sequence: i64) -> i64 {
+    match origin {
+        DeliveryOrigin::Redelivery { accept_gaps: false } => 0,
+        _ => sequence.saturating_sub(1),
+    }
+}
+
+/// Classifies a delivery. `head` is the ID and sequence of the aggregate's head.
+pub(super) fn on_delivery(position: i64, head: Option<(Uuid, i64)>, event_id: Uuid, sequence: i64) -> DeliveryDecision {
+    if sequence <= position {
+        return DeliveryDecision::Stale;
+    }
+    match head {
+        Some((head_id, _)) if head_id == event_id => DeliveryDecision::AlreadyParked,
+        Some((_, head_sequence)) if head_sequence < sequence => DeliveryDecision::Blocked,
+        Some((_, head_sequence)) if head_sequence == sequence => DeliveryDecision::Conflict,
+        _ if is_next(position, sequence) => DeliveryDecision::Apply,
+        _ => DeliveryDecision::Gap,
+    }
+}
+
+/// Classifies a head that is not a duplicate.
+pub(super) fn on_retry(position: i64, sequence: i64, reason: Option<ParkReason>, is_due: bool) -> RetryDecision {
+    // An event that only waited for its predecessors has no backoff to respect.
+    let awaited_predecessor = matches!(reason, Some(ParkReason::Gap | ParkReason::BehindParked));
+    if is_next(position, sequence) && (is_due || awaited_predecessor) {
+        RetryDecision::Apply
+    } else if !is_due {
+        RetryDecision::NotDue
+    } else if sequence > position {
+        RetryDecision::Gap
+    } else {
+        RetryDecision::Conflict
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EVENT: Uuid = Uuid::from_u128(1);
+    const OTHER: Uuid = Uuid::from_u128(2);
+
+    #[test]
+    fn only_next_sequence_is_applied() {
+        assert_eq!(on_delivery(4, None, EVENT, 3), DeliveryDecision::Stale);
+        assert_eq!(on_delivery(4, None, EVENT, 4), DeliveryDecision::Stale);
+        assert_eq!(on_delivery(4, None, EVENT, 5), DeliveryDecision::Apply);
+        assert_eq!(on_delivery(4, None, EVENT, 6), DeliveryDecision::Gap);
+    }
+
+    #[test]
+    fn earlier_parked_event_blocks_delivery() {
+        assert_eq!(on_delivery(4, Some((OTHER, 5)), EVENT, 6), DeliveryDecision::Blocked);
+        // An unresolved conflict blocks even the next event.
+        assert_eq!(on_delivery(4, Some((OTHER, 2)), EVENT, 5), DeliveryDecision::Blocked);
+    }
+
+    #[test]
+    fn later_parked_event_does_not_block_delivery() {
+        assert_eq!(on_delivery(4, Some((OTHER, 7)), EVENT, 5), DeliveryDecision::Apply);
+        assert_eq!(on_delivery(4, Some((OTHER, 7)), EVENT, 6), DeliveryDecision::Gap);
+    }
+
+    #[test]
+    fn event_id_distinguishes_duplicate_of_head_from_conflict() {
+        assert_eq!(on_delivery(4, Some((EVENT, 5)), EVENT, 5), DeliveryDecision::AlreadyParked);
+        assert_eq!(on_delivery(4, Some((OTHER, 5)), EVENT, 5), DeliveryDecision::Conflict);
+    }
+
+    #[test]
+    fn stale_delivery_is_not_blocked_by_head() {
+        assert_eq!(on_delivery(4, Some((OTHER, 2)), EVENT, 3), DeliveryDecision::Stale);
+    }
+
+    #[test]
+    fn only_strict_redelivery_requires_full_history() {
+        assert_eq!(initial_position(DeliveryOrigin::Source, 7), 6);
+        assert_eq!(initial_position(DeliveryOrigin::Redelivery { accept_gaps: true }, 7), 6);
+        assert_eq!(initial_position(DeliveryOrigin::Redelivery { accept_gaps: false }, 7), 0);
+    }
+
+    #[test]
+    fn failed_event_is_retried_only_when_due() {
+        for reason in [Some(ParkReason::Failing), Some(ParkReason::Quarantined), Some(ParkReason::NewerVersion), None] {
+            assert_eq!(on_retry(4, 5, reason, false), RetryDecision::NotDue);
+            assert_eq!(on_retry(4, 5, reason, true), RetryDecision::Apply);
+        }
+    }
+
+    #[test]
+    fn blocked_event_is_applied_as_soon_as_it_is_next() {
+        for reason in [Some(ParkReason::Gap), Some(ParkReason::BehindParked)] {
+            assert_eq!(on_retry(4, 5, reason, false), RetryDecision::Apply);
+            assert_eq!(on_retry(4, 6, reason, false), RetryDecision::NotDue);
+        }
+    }
+
+    #[test]
+    fn due_event_out_of_sequence_is_not_applied() {
+        assert_eq!(on_retry(4, 6, Some(ParkReason::BehindParked), true), RetryDecision::Gap);
+        assert_eq!(on_retry(4, 4, Some(ParkReason::BehindParked), true), RetryDecision::Conflict);
+    }
+}

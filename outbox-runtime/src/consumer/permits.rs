@@ -1,0 +1,68 @@
+//! Limits the number of running jobs. A job that has to wait can release its permit, so that other aggregates proceed.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
+
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+
+use super::{instance::Instance, types::Halt};
+
+pub(super) struct Permits {
+    semaphore: Semaphore,
+    released: Notify,
+    suspended: AtomicUsize,
+}
+
+impl Permits {
+    pub(super) fn new(concurrency: usize) -> Self {
+        Self { semaphore: Semaphore::new(concurrency), released: Notify::new(), suspended: AtomicUsize::new(0) }
+    }
+
+    /// Returns a permit for a new job. The semaphore is fair, so resuming jobs take precedence.
+    pub(super) fn try_acquire(&self) -> Option<Permit<'_>> {
+        let held = self.semaphore.try_acquire().ok()?;
+        Some(Permit { permits: self, held: Some(held) })
+    }
+
+    /// Waits until a job releases its permit in [`Permit::suspend`].
+    pub(super) async fn released(&self) {
+        self.released.notified().await;
+    }
+
+    /// Returns the number of jobs in [`Permit::suspend`].
+    pub(super) fn suspended(&self) -> usize {
+        self.suspended.load(Ordering::Acquire)
+    }
+}
+
+/// A job's permit, which is released on drop.
+pub(super) struct Permit<'a> {
+    permits: &'a Permits,
+    held: Option<SemaphorePermit<'a>>,
+}
+
+impl Permit<'_> {
+    /// Releases the permit, waits for `delay` and acquires a permit again. Fails on shutdown.
+    pub(super) async fn suspend(&mut self, instance: &Instance, delay: Duration) -> Result<(), Halt> {
+        self.permits.suspended.fetch_add(1, Ordering::AcqRel);
+        let _suspended = DecrementOnDrop(&self.permits.suspended);
+        self.held = None;
+        self.permits.released.notify_one();
+        instance.sleep(delay).await?;
+        tokio::select! {
+            permit = self.permits.semaphore.acquire() => self.held = permit.ok(),
+            () = instance.shutdown.cancelled() => return Err(Halt::Shutdown),
+        }
+        Ok(())
+    }
+}
+
+struct DecrementOnDrop<'a>(&'a AtomicUsize);
+
+impl Drop for DecrementOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}

@@ -1,0 +1,110 @@
+//! Finds aggregates whose parked events are due.
+
+use std::{mem, pin::pin, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, types::AggregateKey};
+use crate::{db::StoreError, telemetry::chain};
+
+/// The maximum delay between polls. Other instances and repairs schedule retries without waking this one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The delay after a retry was reported as due but no aggregate was found. Prevents a busy loop.
+const EMPTY_POLL_DELAY: Duration = Duration::from_millis(20);
+
+/// The number of aggregates to fetch, in addition to those that may already be running.
+const POLL_LIMIT: u32 = 64;
+
+enum PollResult {
+    Due(Vec<AggregateKey>),
+    Wait(Duration),
+}
+
+pub(super) struct Poller<'a> {
+    instance: &'a Instance,
+    retry_wakeup: Notify,
+    stop: CancellationToken,
+}
+
+impl<'a> Poller<'a> {
+    pub(super) fn new(instance: &'a Instance, stop: CancellationToken) -> Self {
+        Self { instance, retry_wakeup: Notify::new(), stop }
+    }
+
+    /// Polls early, because a new retry may be due before the next regular poll.
+    pub(super) fn wake(&self) {
+        self.retry_wakeup.notify_one();
+    }
+
+    /// Waits for due aggregates, or returns an empty list once stopped. Set `throttle` if the previous call found no
+    /// new work.
+    ///
+    /// Await the future to completion: cancelling a query can desynchronize a MySQL connection.
+    pub(super) fn next_due(&self, throttle: bool, running_jobs: usize) -> BoxFuture<'_, Vec<AggregateKey>> {
+        let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
+        Box::pin(self.poll_until_due(if throttle { POLL_INTERVAL } else { Duration::ZERO }, limit))
+    }
+
+    async fn poll_until_due(&self, mut delay: Duration, limit: u32) -> Vec<AggregateKey> {
+        let status = &self.instance.status;
+        let mut outage = None;
+        let mut expect_due = true;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return Vec::new(),
+                () = sleep(delay) => {}
+                () = self.retry_wakeup.notified() => {}
+            }
+            let mut query = pin!(self.query(limit, mem::take(&mut expect_due)));
+            let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
+                result
+            } else {
+                outage.get_or_insert_with(|| status.outage_guard());
+                tokio::select! {
+                    result = query => result,
+                    () = self.stop.cancelled() => return Vec::new(),
+                }
+            };
+            delay = match result {
+                Ok(PollResult::Due(keys)) => return keys,
+                Ok(PollResult::Wait(remaining)) => {
+                    outage = None;
+                    remaining.min(POLL_INTERVAL)
+                }
+                Err(error) => {
+                    outage.get_or_insert_with(|| status.outage_guard());
+                    let cause = chain(&error);
+                    tracing::warn!(cause, "parked events could not be read, trying again");
+                    POLL_INTERVAL
+                }
+            };
+        }
+    }
+
+    async fn query(&self, limit: u32, expect_due: bool) -> Result<PollResult, StoreError> {
+        let Instance { db, store, status, .. } = self.instance;
+        if status.is_blocked_by_rebuild() && store.rebuild_lock.requested_by(db).await?.is_none() {
+            status.set_blocked_by_rebuild(None);
+        }
+        // Finding the next due time scans all scheduled retries, so avoid it while working through a backlog.
+        if expect_due {
+            let keys = store.parked.due_aggregates(db, limit).await?;
+            if !keys.is_empty() {
+                return Ok(PollResult::Due(keys));
+            }
+        }
+        let remaining = store.parked.next_due(db).await?.unwrap_or(POLL_INTERVAL);
+        if !remaining.is_zero() {
+            return Ok(PollResult::Wait(remaining));
+        }
+        let keys = store.parked.due_aggregates(db, limit).await?;
+        Ok(if keys.is_empty() { PollResult::Wait(EMPTY_POLL_DELAY) } else { PollResult::Due(keys) })
+    }
+}

@@ -1,0 +1,327 @@
+//! Runs the transactions that apply events.
+
+use std::sync::Arc;
+
+use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
+use tracing::Instrument as _;
+
+use super::{
+    config::UnknownTypes,
+    delivery::Delivery,
+    effects::EffectContext,
+    handler::{self, Dispatch, EffectMode},
+    inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
+    instance::Instance,
+    ordering,
+    retry::{ProcessError, Retry},
+    types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Outcome, PriorAttempt, WorkItem},
+};
+use crate::{
+    db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
+    event::{DecodeError, RawEvent, SKIPPED_EVENT},
+    fault::{FaultPoint, reach},
+    store::inbox::batch::AggregateProgress,
+    telemetry::span,
+};
+
+/// Why a transaction is rolled back.
+enum Rollback {
+    /// The event can be applied, but its external effects must run first, outside any transaction.
+    EffectsPending(AttemptInfo, Delivery),
+    Error(AttemptError),
+}
+
+impl From<AttemptError> for Rollback {
+    fn from(error: AttemptError) -> Self {
+        Self::Error(error)
+    }
+}
+
+impl From<DbErr> for Rollback {
+    fn from(error: DbErr) -> Self {
+        Self::Error(error.into())
+    }
+}
+
+/// A transaction that did not commit.
+struct Aborted {
+    reason: Rollback,
+    /// Whether a conflict occurred, possibly in a handler's statement, so that an immediate retry may succeed.
+    is_transient: bool,
+}
+
+/// Why a batch did not commit. Processing its deliveries individually reveals the details.
+enum BatchError {
+    Transient,
+    Other,
+}
+
+/// Applies events with the handlers `H`.
+#[derive(Debug)]
+pub(super) struct Processor<H> {
+    instance: Arc<Instance>,
+    handlers: H,
+}
+
+impl<H> Processor<H> {
+    pub(super) fn new(instance: Instance, handlers: H) -> Self {
+        Self { instance: Arc::new(instance), handlers }
+    }
+
+    pub(super) fn instance(&self) -> &Instance {
+        &self.instance
+    }
+}
+
+impl<H: Dispatch> Processor<H> {
+    /// Runs transactions for `item` until one commits or `retry` returns an error.
+    ///
+    /// To continue after an error, call this again with the same `prior` and `retry`.
+    pub(super) async fn process(
+        &self,
+        item: &WorkItem,
+        prior: &mut PriorAttempt,
+        retry: &mut Retry<'_>,
+    ) -> Result<Outcome, ProcessError> {
+        loop {
+            let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(aborted) => aborted,
+            };
+            match reason {
+                Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior).await?,
+                Rollback::EffectsPending(info, delivery) => match self.run_effects(info, &delivery).await {
+                    Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
+                    Err(error) => retry.on_attempt_error(error, false, prior).await?,
+                },
+            }
+        }
+    }
+
+    async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {
+        let context = Arc::new(EffectContext::new(Arc::clone(&self.instance), Arc::clone(delivery.event())));
+        let result = handler::run_effects(&self.handlers, delivery, &context).await;
+        // An interruption takes precedence, because the closure may have ignored or wrapped its error.
+        match context.take_interruption() {
+            Some(error) => Err(error),
+            None => result.map_err(|failure| AttemptError::failed(info, failure)),
+        }
+    }
+
+    async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
+        let db = &self.instance.db;
+        let tx = match Tx::open(db, default_options(db)).await {
+            Ok(tx) => tx,
+            Err(error) => {
+                let is_transient = error.is_transient(db);
+                return Err(Aborted { reason: Rollback::Error(error.into()), is_transient });
+            }
+        };
+        let plan = InboxTx::new(&self.instance, &tx).plan(item, prior).await;
+        let result = match plan {
+            Ok(Plan::Commit(outcome)) => Ok(outcome),
+            Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
+            Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
+            Err(error) => Err(Rollback::Error(error)),
+        };
+        let mut is_transient = tx.saw_transient_failure();
+        let reason = match result {
+            Ok(outcome) => {
+                let Err(error) = tx.finish().await else { return Ok(outcome) };
+                is_transient |= error.is_transient(db);
+                Rollback::Error(classify_commit_error(outcome, error, is_transient))
+            }
+            Err(reason) => {
+                let reason = detect_disconnect(&tx, reason).await;
+                tx.abort().await;
+                reason
+            }
+        };
+        Err(Aborted { reason, is_transient })
+    }
+
+    /// Applies a parked event in a savepoint, so that a failure can be recorded before the position lock is released.
+    ///
+    /// Otherwise another instance would find the event still due and repeat the attempt, or the failure could overwrite
+    /// a concurrent repair.
+    async fn retry_parked(&self, tx: &Tx, retry: ParkedRetry, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let savepoint = tx.savepoint().await?;
+        let result = self.apply(&savepoint, &retry.ready, prior).await;
+        let reason = match result {
+            Ok(outcome) => {
+                let Err(error) = savepoint.check_committable().await else {
+                    let Err(error) = savepoint.commit().await else { return Ok(outcome) };
+                    let is_transient = tx.saw_transient_failure();
+                    return Err(classify_commit_error(outcome, TxError::Commit(error), is_transient).into());
+                };
+                Rollback::Error(classify_commit_error(outcome, error, false))
+            }
+            Err(reason) => reason,
+        };
+        let failed = match reason {
+            Rollback::Error(AttemptError::Failed(failed)) if !savepoint.saw_transient_failure() => failed,
+            reason => return Err(reason),
+        };
+        let is_usable = savepoint.rollback().await.is_ok() && tx.raw().await.is_ok();
+        if !is_usable || retry.is_reconciled {
+            // Roll back everything and leave the failure to the next transaction.
+            return Err(AttemptError::Failed(failed).into());
+        }
+        Ok(InboxTx::new(&self.instance, tx).record_failure(retry, &failed.failure).await?)
+    }
+
+    async fn apply(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let span = span::deliver(&ready.event.context, &ready.event.event_type, ready.attempt, &self.instance.name);
+        self.record_and_handle(tx, ready, prior).instrument(span).await
+    }
+
+    async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
+        let Recorded { is_duplicate, more_due } = InboxTx::new(&self.instance, tx).record(ready).await?;
+        if is_duplicate {
+            return Ok(Outcome::Duplicate { more_due });
+        }
+        let (event, attempt) = (&ready.event, ready.attempt);
+        let mode = match handler::effect_mode(&self.handlers, event) {
+            Ok(mode) => mode,
+            Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
+        };
+        let mut delivery = Delivery::new(Arc::clone(event), Arc::clone(&self.instance.name), attempt);
+        if mode == EffectMode::Run && !prior.has_completed_effects(event) {
+            return Err(Rollback::EffectsPending(AttemptInfo::new(event, attempt), delivery));
+        }
+        if mode != EffectMode::None {
+            delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
+        }
+        Ok(self.handle(tx, &delivery, more_due, ready.is_in_order()).await?)
+    }
+
+    /// Calls the handlers for an event that `tx` has recorded as processed.
+    async fn handle(
+        &self,
+        tx: &Tx,
+        delivery: &Delivery,
+        more_due: bool,
+        in_order: bool,
+    ) -> Result<Outcome, AttemptError> {
+        reach(FaultPoint::AfterInbox).await?;
+        let result = handler::dispatch(&self.handlers, delivery, tx).await;
+        let event = delivery.event();
+        let info = AttemptInfo::new(event, delivery.attempt());
+        let failure = match result {
+            Ok(true) => return Ok(Outcome::Applied { info, more_due, in_order }),
+            // The placeholder of a skipped event never needs a handler.
+            Ok(false)
+                if self.instance.config.unknown_types == UnknownTypes::Skip || event.event_type == SKIPPED_EVENT =>
+            {
+                return Ok(Outcome::Ignored { info, more_due });
+            }
+            Ok(false) => Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() }),
+            Err(failure) => failure,
+        };
+        Err(AttemptError::failed(info, failure))
+    }
+
+    /// Applies a prefix of each group in one transaction and returns the outcomes per group. Returns no groups if the
+    /// transaction failed. The caller must process all remaining events individually.
+    ///
+    /// Each group holds one or more events of one aggregate. The groups must be sorted by aggregate to avoid deadlocks.
+    pub(super) async fn process_batch(&self, groups: Vec<Vec<Arc<RawEvent>>>) -> Vec<Vec<Outcome>> {
+        let mut retry = Retry::new(&self.instance);
+        loop {
+            let delay = match self.run_batch_transaction(&groups).await {
+                Ok(outcomes) => return outcomes,
+                Err(BatchError::Transient) => retry.next_conflict_delay(),
+                Err(BatchError::Other) => None,
+            };
+            let Some(delay) = delay else { return Vec::new() };
+            if self.instance.sleep(delay).await.is_err() {
+                return Vec::new();
+            }
+        }
+    }
+
+    async fn run_batch_transaction(&self, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
+        let db = &self.instance.db;
+        let Ok(tx) = Tx::open(db, default_options(db)).await else { return Err(BatchError::Other) };
+        let outcomes = self.apply_batch(&tx, groups).await;
+        let mut is_transient = tx.saw_transient_failure();
+        if let Some(outcomes) = outcomes {
+            let Err(error) = tx.finish().await else { return Ok(outcomes) };
+            is_transient |= error.is_transient(db);
+        } else {
+            tx.abort().await;
+        }
+        Err(if is_transient { BatchError::Transient } else { BatchError::Other })
+    }
+
+    /// Returns `None` if anything failed or no event can be batched.
+    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Option<Vec<Vec<Outcome>>> {
+        let inbox = InboxTx::new(&self.instance, tx);
+        let progress = inbox.lock_batch(groups).await.ok().flatten()?;
+        let prefixes: Vec<Vec<Arc<RawEvent>>> =
+            groups.iter().zip(progress).map(|(events, progress)| self.batchable_prefix(events, progress)).collect();
+        if prefixes.iter().all(Vec::is_empty) {
+            return None;
+        }
+        inbox.record_batch(&prefixes).await.ok()?;
+        let mut outcomes = Vec::with_capacity(prefixes.len());
+        for events in prefixes {
+            let mut group = Vec::with_capacity(events.len());
+            for event in events {
+                let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
+                let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
+                group.push(self.handle(tx, &delivery, false, true).instrument(span).await.ok()?);
+            }
+            outcomes.push(group);
+        }
+        Some(outcomes)
+    }
+
+    /// Returns the leading events that continue the aggregate's sequence and have no external effects.
+    fn batchable_prefix(&self, events: &[Arc<RawEvent>], progress: AggregateProgress) -> Vec<Arc<RawEvent>> {
+        let (mut prefix, mut position) = (Vec::new(), progress.position);
+        for event in events {
+            let sequence = event.context.aggregate_sequence;
+            if progress.has_parked
+                || !ordering::is_next(position, sequence)
+                || !matches!(handler::effect_mode(&self.handlers, event), Ok(EffectMode::None))
+            {
+                break;
+            }
+            prefix.push(Arc::clone(event));
+            position = sequence;
+        }
+        prefix
+    }
+}
+
+/// Probes the connection after a handler error, which is opaque and may have been caused by an outage.
+async fn detect_disconnect(tx: &Tx, reason: Rollback) -> Rollback {
+    match reason {
+        Rollback::Error(AttemptError::Failed(failed @ FailedAttempt { failure: Failure::Handler(_), .. })) => {
+            Rollback::Error(match tx.execute_unprepared(PROBE).await {
+                Err(error) if is_outage(&error) => AttemptError::Disconnected(failed, error.into()),
+                _ => AttemptError::Failed(failed),
+            })
+        }
+        other => other,
+    }
+}
+
+/// Attributes a failed commit to the handler or to the database.
+///
+/// A handler can prevent a commit by ignoring a failed statement, violating a deferred constraint or exceeding the
+/// server's idle timeout.
+fn classify_commit_error(outcome: Outcome, error: TxError, is_transient: bool) -> AttemptError {
+    let Outcome::Applied { info, .. } = outcome else { return error.into() };
+    let outage = match &error {
+        TxError::Commit(cause) if is_transient || matches!(cause, DbErr::Custom(_)) => return error.into(),
+        TxError::Commit(cause) if is_outage(cause) => Some(StoreError::from(cause.clone())),
+        _ => None,
+    };
+    let failed = FailedAttempt { info, failure: Failure::Handler(Box::new(error)) };
+    match outage {
+        Some(cause) => AttemptError::Disconnected(failed, cause),
+        None => AttemptError::Failed(failed),
+    }
+}

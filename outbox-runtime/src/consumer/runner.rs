@@ -1,0 +1,297 @@
+//! The main loop of a consumer that reads from a source.
+
+use std::pin::pin;
+
+use futures_util::{
+    FutureExt as _,
+    future::{OptionFuture, join_all},
+    stream::{FuturesUnordered, StreamExt as _},
+};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    error::ConsumeError,
+    handler::Dispatch,
+    inbox,
+    instance::Instance,
+    permits::{Permit, Permits},
+    poller::Poller,
+    processor::Processor,
+    reader::Reader,
+    retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff},
+    scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
+    status::StatusReporter,
+    types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
+};
+use crate::{
+    fault::{FaultPoint, reach},
+    store::inbox::ParkReason,
+    transport::{Incoming, Source, SourceError},
+};
+
+/// The number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy aggregate from
+/// delaying the others.
+const MAX_BUFFERED: usize = 256;
+
+/// How many parked events of an aggregate are applied before its queued deliveries, which would otherwise fill the
+/// buffer. Must exceed [`MAX_BUFFERED`], because those deliveries are parked in turn and the backlog has to shrink.
+const MAX_CONSECUTIVE_RETRIES: usize = 2 * MAX_BUFFERED;
+
+enum Wakeup {
+    JobFinished(JobResult),
+    RetriesDue(Vec<AggregateKey>),
+    Received(Result<Option<Incoming>, SourceError>),
+    PermitReleased,
+    CleanupStopped,
+    Shutdown,
+}
+
+struct JobResult {
+    /// Each aggregate of the job, with the deliveries that it did not process.
+    unprocessed: Vec<AggregateBatch>,
+    /// The aggregate, if it reached [`MAX_CONSECUTIVE_RETRIES`].
+    deferred_retry: Result<Option<AggregateKey>, Halt>,
+}
+
+/// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
+///
+/// Jobs are not spawned, so dropping this future rolls back their transactions and leaves them unacknowledged.
+pub(super) async fn run<H: Dispatch, S: Source>(
+    processor: Processor<H>,
+    source: S,
+    shutdown: impl Future,
+) -> Result<(), ConsumeError> {
+    let instance = processor.instance();
+    let Instance { name, config, db, status, .. } = instance;
+    let mut shutdown = pin!(shutdown);
+    let mut startup = inbox::initialize(instance, H::HAS_EFFECTS);
+    let initialized = tokio::select! {
+        result = &mut startup => result,
+        _ = &mut shutdown => {
+            instance.shutdown.cancel();
+            // Cancelling a statement can desynchronize a MySQL connection, so do that only as a last resort.
+            let _ = timeout(UNRESPONSIVE_AFTER, startup).await;
+            return Ok(());
+        }
+    };
+    if let Err(Halt::Fatal(error)) = initialized {
+        return Err(error);
+    }
+    let _running = status.running_guard();
+
+    let batch_size = if config.is_ordered() { config.batch_size } else { 1 };
+    // Stops the poller and cleanup. Unlike shutdown, it lets buffered deliveries finish after the source has closed.
+    let draining = CancellationToken::new();
+    let permits = Permits::new(config.concurrency);
+    let poller = Poller::new(instance, draining.clone());
+    let mut reader = Reader::new(source, status.clone());
+    let mut scheduler = Scheduler::default();
+    let mut jobs = FuturesUnordered::new();
+    let mut due = Some(poller.next_due(false, 0));
+    let mut cleanup = config.retention.cleanup_future(db, name, status.clone(), draining.clone())?;
+    let mut is_source_open = true;
+    let mut fatal = None;
+    loop {
+        // Collect the deliveries that have already arrived, so that they can share a transaction.
+        while batch_size > 1
+            && is_source_open
+            && fatal.is_none()
+            && !instance.shutdown.is_cancelled()
+            && has_capacity(&scheduler, &permits)
+            && let Some(received) = reader.next().now_or_never()
+        {
+            is_source_open = enqueue(&mut scheduler, received, &mut fatal);
+        }
+        if fatal.is_some() {
+            // Jobs that retry indefinitely would otherwise keep the error from being returned.
+            instance.shutdown.cancel();
+        }
+        let is_stopping = instance.shutdown.is_cancelled();
+        if is_stopping {
+            scheduler.discard_queued();
+        }
+        while scheduler.has_ready()
+            && let Some(permit) = permits.try_acquire()
+            && let Some(job) = scheduler.next_job(batch_size)
+        {
+            jobs.push(run_job(&processor, &poller, permit, job));
+        }
+        let is_reading = is_source_open && !is_stopping;
+        if !is_reading {
+            draining.cancel();
+            if jobs.is_empty() && cleanup.is_none() && due.is_none() {
+                break;
+            }
+        }
+        let wakeup = tokio::select! {
+            Some(result) = jobs.next(), if !jobs.is_empty() => Wakeup::JobFinished(result),
+            Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
+            received = reader.next(), if is_reading && has_capacity(&scheduler, &permits) => Wakeup::Received(received),
+            () = permits.released() => Wakeup::PermitReleased,
+            Some(()) = async { OptionFuture::from(cleanup.as_mut()).await }, if cleanup.is_some() => {
+                Wakeup::CleanupStopped
+            }
+            _ = &mut shutdown, if !is_stopping => Wakeup::Shutdown,
+        };
+        match wakeup {
+            Wakeup::JobFinished(result) => finish_job(&mut scheduler, result, &mut fatal),
+            Wakeup::RetriesDue(_) if !is_reading => due = None,
+            Wakeup::RetriesDue(keys) => {
+                let all_active = keys.iter().all(|key| scheduler.is_active(key));
+                due = Some(poller.next_due(all_active, jobs.len()));
+                for key in keys {
+                    scheduler.push_retry(key);
+                }
+            }
+            Wakeup::Received(received) => is_source_open = enqueue(&mut scheduler, received, &mut fatal),
+            Wakeup::PermitReleased => {}
+            Wakeup::CleanupStopped => cleanup = None,
+            Wakeup::Shutdown => instance.shutdown.cancel(),
+        }
+    }
+    fatal.map_or(Ok(()), Err)
+}
+
+fn has_capacity(scheduler: &Scheduler, permits: &Permits) -> bool {
+    scheduler.queued() + permits.suspended() < MAX_BUFFERED
+}
+
+/// Queues a delivery or stores the source's error. Returns whether the source is still open.
+fn enqueue(
+    scheduler: &mut Scheduler,
+    received: Result<Option<Incoming>, SourceError>,
+    fatal: &mut Option<ConsumeError>,
+) -> bool {
+    match received {
+        Ok(Some(incoming)) => {
+            scheduler.push_delivery(incoming);
+            true
+        }
+        Ok(None) => false,
+        Err(error) => {
+            fatal.get_or_insert(error.into());
+            false
+        }
+    }
+}
+
+fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<ConsumeError>) {
+    match result.deferred_retry {
+        Ok(None) | Err(Halt::Shutdown) => {}
+        Ok(Some(key)) => scheduler.defer_retry(key),
+        Err(Halt::Fatal(error)) => {
+            fatal.get_or_insert(error);
+        }
+    }
+    for batch in result.unprocessed {
+        scheduler.finish(batch);
+    }
+}
+
+async fn run_job<H: Dispatch>(
+    processor: &Processor<H>,
+    poller: &Poller<'_>,
+    mut permit: Permit<'_>,
+    job: Job,
+) -> JobResult {
+    match job {
+        Job::Single(key, task) => {
+            let deferred_retry = run_task(processor, poller, &mut permit, &key, task).await;
+            JobResult { unprocessed: vec![AggregateBatch { key, deliveries: Vec::new() }], deferred_retry }
+        }
+        Job::Batch(batches) => {
+            let unprocessed = run_batch(processor, batches).await;
+            JobResult { unprocessed, deferred_retry: Ok(None) }
+        }
+    }
+}
+
+/// Processes the task's delivery, if any, and then the aggregate's due parked events. Returns the key if more are due.
+async fn run_task<H: Dispatch>(
+    processor: &Processor<H>,
+    poller: &Poller<'_>,
+    permit: &mut Permit<'_>,
+    key: &AggregateKey,
+    task: Task,
+) -> Result<Option<AggregateKey>, Halt> {
+    let instance = processor.instance();
+    if let Task::Deliver(delivery) = task {
+        let item = WorkItem::Delivery(delivery.event(), DeliveryOrigin::Source);
+        let outcome = process_until_committed(processor, poller, permit, &item).await?;
+        if reach(FaultPoint::AfterApply).await.is_ok() {
+            delivery.acknowledge(&instance.status).await;
+        }
+        if !outcome.has_more_due() {
+            return Ok(None);
+        }
+    }
+    let item = WorkItem::Parked(key.clone());
+    for _ in 0..MAX_CONSECUTIVE_RETRIES {
+        // On shutdown, the remaining events stay due in the database for another instance.
+        if instance.shutdown.is_cancelled()
+            || !process_until_committed(processor, poller, permit, &item).await?.has_more_due()
+        {
+            return Ok(None);
+        }
+    }
+    Ok(Some(key.clone()))
+}
+
+/// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
+async fn process_until_committed<H: Dispatch>(
+    processor: &Processor<H>,
+    poller: &Poller<'_>,
+    permit: &mut Permit<'_>,
+    item: &WorkItem,
+) -> Result<Outcome, Halt> {
+    let instance = processor.instance();
+    let mut retry = Retry::new(instance).with_disconnect_probe();
+    let mut rejection_delays = rejection_backoff();
+    let mut prior = PriorAttempt::None;
+    loop {
+        let result = processor.process(item, &mut prior, &mut retry).await;
+        match result {
+            Ok(outcome) => {
+                instance.status.record(&outcome);
+                if matches!(outcome, Outcome::Parked { reason: ParkReason::Failing, .. }) {
+                    poller.wake();
+                }
+                return Ok(outcome);
+            }
+            Err(ProcessError::Failed(failed)) => prior = PriorAttempt::Failed(failed),
+            Err(ProcessError::Contended(delay)) => permit.suspend(instance, delay).await?,
+            Err(ProcessError::Rejected(error)) => {
+                instance.status.record_write_error(item.aggregate(), &error);
+                permit.suspend(instance, rejection_delays.next()).await?;
+            }
+            Err(ProcessError::Halt(halt)) => return Err(halt),
+        }
+    }
+}
+
+/// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.
+async fn run_batch<H: Dispatch>(processor: &Processor<H>, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+    let status = &processor.instance().status;
+    batches.sort_by(|left, right| left.key.cmp(&right.key));
+    let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
+    let mut outcomes = processor.process_batch(groups).await.into_iter();
+    let mut acknowledgements = Vec::with_capacity(batches.len());
+    for batch in batches {
+        let committed = outcomes.next().unwrap_or_default();
+        for outcome in &committed {
+            status.record(outcome);
+        }
+        acknowledgements.push(acknowledge_prefix(batch, committed.len(), status));
+    }
+    join_all(acknowledgements).await
+}
+
+/// Acknowledges the first `count` deliveries in order and returns the others.
+async fn acknowledge_prefix(batch: AggregateBatch, count: usize, status: &StatusReporter) -> AggregateBatch {
+    let mut deliveries = batch.deliveries.into_iter();
+    for delivery in deliveries.by_ref().take(count) {
+        delivery.acknowledge(status).await;
+    }
+    AggregateBatch { key: batch.key, deliveries: deliveries.collect() }
+}

@@ -1,0 +1,207 @@
+//! Queues work per aggregate, so that each aggregate is in at most one running job.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::Arc,
+};
+
+use super::{
+    status::StatusReporter,
+    types::{AggregateKey, Outcome},
+};
+use crate::{
+    event::RawEvent,
+    telemetry::chain,
+    transport::{Acknowledge, Incoming},
+};
+
+/// A delivery and the duplicates that arrived while it was queued. Dropping it leaves them all to be redelivered.
+pub(super) struct UnackedDelivery {
+    event: Arc<RawEvent>,
+    acknowledger: Box<dyn Acknowledge>,
+    duplicates: Vec<Box<dyn Acknowledge>>,
+    /// Cleared when a batch fails to apply the delivery.
+    is_batchable: bool,
+}
+
+impl UnackedDelivery {
+    pub(super) fn event(&self) -> Arc<RawEvent> {
+        Arc::clone(&self.event)
+    }
+
+    /// Acknowledges the delivery and its duplicates. Call this only after its transaction has committed.
+    pub(super) async fn acknowledge(self, status: &StatusReporter) {
+        acknowledge(self.acknowledger).await;
+        for duplicate in self.duplicates {
+            status.record(&Outcome::DUPLICATE);
+            acknowledge(duplicate).await;
+        }
+    }
+}
+
+async fn acknowledge(acknowledger: Box<dyn Acknowledge>) {
+    if let Err(error) = acknowledger.acknowledge().await {
+        // The broker will redeliver the event, and the inbox will detect the duplicate.
+        let cause = chain(&error);
+        tracing::warn!(cause, "a settled delivery could not be acknowledged");
+    }
+}
+
+/// Deliveries of one aggregate, in arrival order.
+pub(super) struct AggregateBatch {
+    pub(super) key: AggregateKey,
+    pub(super) deliveries: Vec<UnackedDelivery>,
+}
+
+pub(super) enum Task {
+    Deliver(UnackedDelivery),
+    RetryParked,
+}
+
+impl Task {
+    fn is_batchable(&self) -> bool {
+        matches!(self, Self::Deliver(delivery) if delivery.is_batchable)
+    }
+
+    fn is_retry(&self) -> bool {
+        matches!(self, Self::RetryParked)
+    }
+}
+
+/// The work done under one concurrency permit.
+pub(super) enum Job {
+    Single(AggregateKey, Task),
+    Batch(Vec<AggregateBatch>),
+}
+
+#[derive(Default)]
+pub(super) struct Scheduler {
+    /// The first task of each aggregate that is not running.
+    ready: VecDeque<(AggregateKey, Task)>,
+    /// The subsequent tasks. An aggregate has an entry exactly while it is ready or running.
+    queues: HashMap<AggregateKey, VecDeque<Task>>,
+    /// The number of tasks in `ready` and `queues`.
+    queued: usize,
+}
+
+impl Scheduler {
+    /// Returns whether the aggregate is ready or running.
+    pub(super) fn is_active(&self, key: &AggregateKey) -> bool {
+        self.queues.contains_key(key)
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns the number of tasks that have not started.
+    pub(super) fn queued(&self) -> usize {
+        self.queued
+    }
+
+    /// Queues a delivery, or attaches it to a queued delivery of the same event.
+    ///
+    /// A broker may keep redelivering the events of a blocked aggregate. Counting these duplicates would fill the
+    /// buffer, and dropping them would cause an immediate redelivery.
+    pub(super) fn push_delivery(&mut self, incoming: Incoming) {
+        let Incoming { envelope, acknowledger } = incoming;
+        let context = &envelope.context;
+        let key = (context.aggregate_type.clone(), context.aggregate_id.clone());
+        for task in self.queues.get_mut(&key).into_iter().flatten() {
+            if let Task::Deliver(original) = task
+                && original.event.context.event_id == context.event_id
+            {
+                original.duplicates.push(acknowledger);
+                return;
+            }
+        }
+        let event = Arc::new(envelope.into_raw());
+        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable: true };
+        self.push(key, Task::Deliver(delivery));
+    }
+
+    /// Queues a retry ahead of the aggregate's deliveries, so that they cannot starve it.
+    pub(super) fn push_retry(&mut self, key: AggregateKey) {
+        match self.queues.get_mut(&key) {
+            Some(queue) if queue.iter().any(Task::is_retry) => {}
+            Some(queue) => {
+                self.queued += 1;
+                queue.push_front(Task::RetryParked);
+            }
+            None => self.push(key, Task::RetryParked),
+        }
+    }
+
+    /// Queues a retry after the aggregate's deliveries, replacing any retry that is ahead of them.
+    pub(super) fn defer_retry(&mut self, key: AggregateKey) {
+        if let Some(queue) = self.queues.get_mut(&key) {
+            let before = queue.len();
+            queue.retain(|task| !task.is_retry());
+            self.queued = self.queued.saturating_sub(before - queue.len());
+        }
+        self.push(key, Task::RetryParked);
+    }
+
+    fn push(&mut self, key: AggregateKey, task: Task) {
+        self.queued += 1;
+        if let Some(queue) = self.queues.get_mut(&key) {
+            queue.push_back(task);
+        } else {
+            self.queues.insert(key.clone(), VecDeque::new());
+            self.ready.push_back((key, task));
+        }
+    }
+
+    /// Takes the next job. Its aggregates count as running until they are passed to [`finish`](Self::finish).
+    pub(super) fn next_job(&mut self, batch_size: usize) -> Option<Job> {
+        let (mut batches, mut taken) = (Vec::new(), 0);
+        while batch_size > 1 && taken < batch_size && self.ready.front().is_some_and(|(_, task)| task.is_batchable()) {
+            let Some((key, Task::Deliver(first))) = self.ready.pop_front() else { break };
+            let mut deliveries = vec![first];
+            if let Some(queue) = self.queues.get_mut(&key) {
+                while taken + deliveries.len() < batch_size && queue.front().is_some_and(Task::is_batchable) {
+                    let Some(Task::Deliver(next)) = queue.pop_front() else { break };
+                    deliveries.push(next);
+                }
+            }
+            taken += deliveries.len();
+            batches.push(AggregateBatch { key, deliveries });
+        }
+        self.queued = self.queued.saturating_sub(taken);
+        match taken {
+            0 => {
+                let (key, task) = self.ready.pop_front()?;
+                self.queued = self.queued.saturating_sub(1);
+                Some(Job::Single(key, task))
+            }
+            // A single delivery needs fewer statements outside a batch.
+            1 => {
+                let AggregateBatch { key, mut deliveries } = batches.pop()?;
+                Some(Job::Single(key, Task::Deliver(deliveries.pop()?)))
+            }
+            _ => Some(Job::Batch(batches)),
+        }
+    }
+
+    /// Ends an aggregate's job. Unprocessed deliveries return to the front of its queue, to be processed individually.
+    pub(super) fn finish(&mut self, unprocessed: AggregateBatch) {
+        let AggregateBatch { key, deliveries } = unprocessed;
+        let Some(queue) = self.queues.get_mut(&key) else { return };
+        self.queued += deliveries.len();
+        for delivery in deliveries.into_iter().rev() {
+            queue.push_front(Task::Deliver(UnackedDelivery { is_batchable: false, ..delivery }));
+        }
+        if let Some(task) = queue.pop_front() {
+            self.ready.push_back((key, task));
+        } else {
+            self.queues.remove(&key);
+        }
+    }
+
+    /// Drops all tasks that have not started, without acknowledging them. Only for use during shutdown.
+    pub(super) fn discard_queued(&mut self) {
+        self.ready.clear();
+        self.queues.values_mut().for_each(VecDeque::clear);
+        self.queued = 0;
+    }
+}

@@ -1,0 +1,252 @@
+//! The inputs and results of an attempt to process an event.
+
+use std::{any::Any, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use uuid::Uuid;
+
+use super::error::ConsumeError;
+use crate::{
+    db::StoreError,
+    event::{BoxError, DecodeError, EventContext, REPLAY_HEADER, RawEvent},
+    store::inbox::{AggregateRef, ParkReason, ParkedEntry},
+    telemetry::chain,
+};
+
+/// An aggregate's type and ID.
+pub(super) type AggregateKey = (String, String);
+
+pub(super) fn aggregate_of(event: &RawEvent) -> AggregateRef<'_> {
+    (&event.context.aggregate_type, &event.context.aggregate_id)
+}
+
+/// The work of one transaction.
+#[derive(Debug)]
+pub(super) enum WorkItem {
+    Delivery(Arc<RawEvent>, DeliveryOrigin),
+    /// The next parked event of an aggregate.
+    Parked(AggregateKey),
+}
+
+impl WorkItem {
+    pub(super) fn aggregate(&self) -> AggregateRef<'_> {
+        match self {
+            Self::Delivery(event, _) => aggregate_of(event),
+            Self::Parked((aggregate_type, aggregate_id)) => (aggregate_type, aggregate_id),
+        }
+    }
+}
+
+/// Where a delivery came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DeliveryOrigin {
+    Source,
+    /// A replay of events that the consumer may have missed. With `accept_gaps`, an unknown aggregate may start at any
+    /// sequence.
+    Redelivery {
+        accept_gaps: bool,
+    },
+    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped.
+    Rebuild {
+        id: Uuid,
+        accept_gaps: bool,
+    },
+}
+
+/// Identifies an event and an attempt to apply it.
+#[derive(Clone, Debug)]
+pub(super) struct AttemptInfo {
+    pub(super) event_id: Uuid,
+    pub(super) aggregate_type: String,
+    pub(super) aggregate_id: String,
+    pub(super) sequence: i64,
+    pub(super) attempt: u32,
+    /// `None` for a replayed event, whose age does not indicate consumer lag.
+    pub(super) occurred_at: Option<DateTime<Utc>>,
+    /// The event's content, to detect that a repair has replaced it. `None` if only the parked row was examined.
+    event: Option<Arc<RawEvent>>,
+}
+
+impl AttemptInfo {
+    pub(super) fn new(event: &Arc<RawEvent>, attempt: u32) -> Self {
+        let context = &event.context;
+        Self {
+            event_id: context.event_id,
+            aggregate_type: context.aggregate_type.clone(),
+            aggregate_id: context.aggregate_id.clone(),
+            sequence: context.aggregate_sequence,
+            attempt,
+            occurred_at: live_timestamp(context),
+            event: Some(Arc::clone(event)),
+        }
+    }
+
+    pub(super) fn parked((aggregate_type, aggregate_id): AggregateRef<'_>, entry: &ParkedEntry, attempt: u32) -> Self {
+        Self {
+            event_id: entry.event_id,
+            aggregate_type: aggregate_type.to_owned(),
+            aggregate_id: aggregate_id.to_owned(),
+            sequence: entry.sequence,
+            attempt,
+            occurred_at: entry.envelope.as_ref().ok().and_then(|envelope| live_timestamp(&envelope.context)),
+            event: None,
+        }
+    }
+
+    /// Returns whether this is the given attempt, and the event has not been repaired since.
+    pub(super) fn matches(&self, event: &RawEvent, attempt: u32) -> bool {
+        self.attempt == attempt
+            && self.event_id == event.context.event_id
+            && self.event.as_deref().is_none_or(|attempted| attempted == event)
+    }
+}
+
+fn live_timestamp(context: &EventContext) -> Option<DateTime<Utc>> {
+    (!context.headers.contains_key(REPLAY_HEADER)).then_some(context.occurred_at)
+}
+
+/// The result of a committed transaction. `more_due` means that a parked event of the aggregate may be due now.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Applied {
+        info: AttemptInfo,
+        more_due: bool,
+        in_order: bool,
+    },
+    /// No handler accepts the event's type. The position advanced.
+    Ignored {
+        info: AttemptInfo,
+        more_due: bool,
+    },
+    Duplicate {
+        more_due: bool,
+    },
+    /// `is_new` is false if the event was already parked. `is_failure` means that an attempt was used up.
+    Parked {
+        info: AttemptInfo,
+        reason: ParkReason,
+        is_new: bool,
+        is_failure: bool,
+        error: Option<String>,
+    },
+    /// The event was quarantined because its predecessor is missing.
+    GapQuarantined {
+        info: AttemptInfo,
+        is_new: bool,
+        error: Option<String>,
+    },
+    /// The event's predecessor did not arrive in time.
+    GapOverdue(AttemptInfo),
+    /// No parked event could make progress.
+    Unchanged,
+    /// A redelivered event is at or below the position but not in the inbox. Its row expired, or it was skipped.
+    Stale,
+    /// A rebuild needs the event with this sequence first.
+    MissingPredecessor(i64),
+    /// Another rebuild has taken over the consumer.
+    Superseded,
+}
+
+impl Outcome {
+    /// A duplicate that unblocks no parked event.
+    pub(super) const DUPLICATE: Self = Self::Duplicate { more_due: false };
+
+    pub(super) fn has_more_due(&self) -> bool {
+        match self {
+            Self::Applied { more_due, .. } | Self::Ignored { more_due, .. } | Self::Duplicate { more_due } => *more_due,
+            _ => false,
+        }
+    }
+}
+
+/// A failure caused by the event or by application code.
+#[derive(Debug)]
+pub enum Failure {
+    /// The payload could not be decoded.
+    Decode(DecodeError),
+    /// The source could not parse the broker's message as an event.
+    Unreadable(String),
+    /// Application code returned an error, panicked or left its transaction unable to commit.
+    Handler(BoxError),
+}
+
+impl Failure {
+    pub(super) fn from_panic(payload: &(dyn Any + Send)) -> Self {
+        let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
+        Self::Handler(format!("the handler panicked: {}", text.unwrap_or("no message")).into())
+    }
+
+    /// Returns whether a newer deployment of the consumer may be able to decode the event.
+    pub(super) fn needs_upgrade(&self) -> bool {
+        matches!(self, Self::Decode(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. }))
+    }
+
+    /// Formats the error with its sources.
+    pub(super) fn message(&self) -> String {
+        match self {
+            Self::Decode(error) => chain(error),
+            Self::Unreadable(message) => message.clone(),
+            Self::Handler(error) => chain(&**error),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FailedAttempt {
+    pub(super) info: AttemptInfo,
+    pub(super) failure: Failure,
+}
+
+/// State that a rolled-back transaction passes to the next one for the same work item.
+///
+/// No lock is held between the two, so another instance or a repair may have changed the event.
+#[derive(Debug)]
+pub(super) enum PriorAttempt {
+    None,
+    /// The next transaction records this failure instead of calling the handlers again.
+    Failed(FailedAttempt),
+    /// The external effects of this event have completed.
+    EffectsCompleted(Arc<RawEvent>),
+}
+
+impl PriorAttempt {
+    pub(super) fn failed(&self) -> Option<&FailedAttempt> {
+        if let Self::Failed(failed) = self { Some(failed) } else { None }
+    }
+
+    pub(super) fn has_completed_effects(&self, event: &RawEvent) -> bool {
+        matches!(self, Self::EffectsCompleted(completed) if **completed == *event)
+    }
+}
+
+/// Why an attempt did not commit. After an error from `COMMIT` itself, it may have committed nevertheless.
+#[derive(Debug)]
+pub(super) enum AttemptError {
+    Failed(FailedAttempt),
+    /// The database became unavailable while application code ran. Either of them may be at fault.
+    Disconnected(FailedAttempt, StoreError),
+    /// One of the consumer's own statements failed.
+    Store(StoreError),
+    /// Another instance is processing the aggregate and may need this much more time.
+    Contended(Duration),
+    Halt(Halt),
+}
+
+impl AttemptError {
+    pub(super) fn failed(info: AttemptInfo, failure: Failure) -> Self {
+        Self::Failed(FailedAttempt { info, failure })
+    }
+}
+
+impl<E: Into<StoreError>> From<E> for AttemptError {
+    fn from(error: E) -> Self {
+        Self::Store(error.into())
+    }
+}
+
+/// Why the instance has to stop.
+#[derive(Debug)]
+pub(crate) enum Halt {
+    Shutdown,
+    Fatal(ConsumeError),
+}

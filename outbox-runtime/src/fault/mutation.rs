@@ -1,0 +1,59 @@
+//! Deliberate bugs, used to verify that tests detect violations of the library's guarantees.
+
+#[cfg(feature = "testing")]
+use std::sync::atomic::{AtomicU8, Ordering};
+
+/// A deliberate bug that a test can enable at runtime.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Mutation {
+    /// Deletes pending rows before the broker has acknowledged their events.
+    CompleteBeforePublish = 1,
+    /// Keeps publishing from lanes that another relay has taken over.
+    NoFence,
+    /// Reads pending events only after a notification.
+    NoPolling,
+    /// Commits the inbox row before the handler's changes.
+    SeparateInboxCommit,
+    /// Orders an aggregate's events by timestamp instead of sequence number.
+    OrderByTime,
+    /// Deletes expired events even if they have not been published.
+    CleanupByAge,
+    /// Admits events above a scan cursor without checking their predecessors.
+    NoPredecessorCheck,
+    /// Applies database results that belong to a lost lease.
+    AcceptStaleResults,
+    /// Claims a lost lane again while still publishing under the old lease.
+    ClaimWhilePublishing,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Replaces the process-wide mutation in unit tests, which share a process.
+    pub(crate) static THREAD_MUTATION: std::cell::Cell<Option<Mutation>> = const { std::cell::Cell::new(None) };
+}
+
+#[cfg(test)]
+pub(crate) fn is_mutated(mutation: Mutation) -> bool {
+    THREAD_MUTATION.get() == Some(mutation)
+}
+
+/// The discriminant of the active mutation, or 0 if there is none.
+#[cfg(feature = "testing")]
+static ACTIVE: AtomicU8 = AtomicU8::new(0);
+
+/// Enables `mutation` for the whole process, replacing any previous one.
+#[cfg(feature = "testing")]
+pub fn enable_mutation(mutation: Mutation) {
+    ACTIVE.store(mutation as u8, Ordering::Relaxed);
+}
+
+#[cfg(all(feature = "testing", not(test)))]
+pub(crate) fn is_mutated(mutation: Mutation) -> bool {
+    ACTIVE.load(Ordering::Relaxed) == mutation as u8
+}
+
+#[cfg(not(any(feature = "testing", test)))]
+pub(crate) const fn is_mutated(_: Mutation) -> bool {
+    false
+}

@@ -1,0 +1,112 @@
+//! The points at which faults can be injected.
+
+#[cfg(feature = "testing")]
+use std::{fmt, str::FromStr};
+
+/// A point just before or after a durable state change, where a test can inject a fault.
+///
+/// `Display` and `FromStr` use the name in snake case, such as `before_commit`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum FaultPoint {
+    /// A save or `transact` has written its rows and events, and is about to commit.
+    BeforeCommit,
+    /// The transaction has committed, but the result has not been returned to the caller.
+    AfterCommit,
+    /// A relay is about to claim lanes.
+    BeforeClaim,
+    /// A relay has claimed lanes, but has not read from them.
+    AfterClaim,
+    /// A relay is about to publish an event.
+    BeforePublish,
+    /// The broker has acknowledged an event, but its pending row still exists.
+    AfterAcknowledgement,
+    /// The pending rows of acknowledged events have been deleted.
+    AfterCompletion,
+    /// A rejected event's hold has been written, but not committed.
+    DuringHold,
+    /// A hold has been committed, but the relay has not received the result.
+    AfterHold,
+    /// Some events blocked by a hold have been released, but the release is not committed.
+    DuringRelease,
+    /// A relay is about to release lanes to other relays.
+    DuringHandover,
+    /// Cleanup has selected expired events, but has not deleted them.
+    DuringCleanup,
+    /// A replay is about to save its progress.
+    DuringReplay,
+    /// A migration has executed one of its statements, but is not yet recorded as applied.
+    DuringMigration,
+    /// A consumer has inserted the inbox row and is about to call the handler.
+    AfterInbox,
+    /// A consumer's transaction has committed, but the delivery has not been acknowledged.
+    AfterApply,
+}
+
+#[cfg(feature = "testing")]
+impl FaultPoint {
+    /// Every fault point.
+    pub const ALL: [Self; 16] = [
+        Self::BeforeCommit,
+        Self::AfterCommit,
+        Self::BeforeClaim,
+        Self::AfterClaim,
+        Self::BeforePublish,
+        Self::AfterAcknowledgement,
+        Self::AfterCompletion,
+        Self::DuringHold,
+        Self::AfterHold,
+        Self::DuringRelease,
+        Self::DuringHandover,
+        Self::DuringCleanup,
+        Self::DuringReplay,
+        Self::DuringMigration,
+        Self::AfterInbox,
+        Self::AfterApply,
+    ];
+}
+
+#[cfg(feature = "testing")]
+impl fmt::Display for FaultPoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::BeforeCommit => "before_commit",
+            Self::AfterCommit => "after_commit",
+            Self::BeforeClaim => "before_claim",
+            Self::AfterClaim => "after_claim",
+            Self::BeforePublish => "before_publish",
+            Self::AfterAcknowledgement => "after_acknowledgement",
+            Self::AfterCompletion => "after_completion",
+            Self::DuringHold => "during_hold",
+            Self::AfterHold => "after_hold",
+            Self::DuringRelease => "during_release",
+            Self::DuringHandover => "during_handover",
+            Self::DuringCleanup => "during_cleanup",
+            Self::DuringReplay => "during_replay",
+            Self::DuringMigration => "during_migration",
+            Self::AfterInbox => "after_inbox",
+            Self::AfterApply => "after_apply",
+        })
+    }
+}
+
+/// The error returned when a string is not the name of a [`FaultPoint`].
+#[cfg(feature = "testing")]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{0}` is no fault point: there are {points}",
+    points = FaultPoint::ALL.map(|point| point.to_string()).join(", ")
+)]
+pub struct ParseFaultPointError(String);
+
+#[cfg(feature = "testing")]
+impl FromStr for FaultPoint {
+    type Err = ParseFaultPointError;
+
+    fn from_str(name: &str) -> Result<Self, Self::Err> {
+        Self::ALL
+            .into_iter()
+            .find(|point| point.to_string() == name)
+            .ok_or_else(|| ParseFaultPointError(name.to_owned()))
+    }
+}

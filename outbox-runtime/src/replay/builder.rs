@@ -1,0 +1,302 @@
+//! The public API for configuring, running and stopping a replay.
+
+use std::{fmt, time::Duration};
+
+use sea_orm::DatabaseConnection;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::{
+    config::{Gaps, OnBadEvent, ReplayConfig},
+    error::ReplayError,
+    lease::{ProgressCallback, ReplayLease},
+    outcome::{Outcome, Progress},
+    rebuild::{Rebuild, Redelivery},
+    runner::Runner,
+    selection::Selection,
+    start,
+    target::Target,
+};
+use crate::{
+    consumer::{Consumer, HandlerError, Handlers},
+    db::Tx,
+    store::outbox::replays::ReplaySpec,
+    transport::Publisher,
+};
+
+/// Limits how long a crashed replay can remain impossible to resume.
+const MAX_LEASE: Duration = Duration::from_hours(24);
+
+enum StartMode {
+    New(Selection),
+    Resume(Uuid),
+}
+
+/// Configures and runs a replay. See the [module documentation](crate::replay) for its guarantees.
+#[must_use = "a replay does nothing until it is `run`"]
+pub struct Replay<T> {
+    db: DatabaseConnection,
+    id: Uuid,
+    /// `None` when resuming, which uses the stored selection.
+    selection: Option<Selection>,
+    target: T,
+    config: ReplayConfig,
+    on_progress: Option<ProgressCallback>,
+    shutdown: CancellationToken,
+}
+
+impl<P: Publisher> Replay<P> {
+    /// Creates a replay that publishes the selected events, each with a [`REPLAY_HEADER`](crate::REPLAY_HEADER).
+    pub fn to_publisher(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
+        Self::new(db, StartMode::New(selection), |_| publisher)
+    }
+
+    /// Resumes a replay that was stopped or failed. After a crash, its [lease](Self::lease) must expire first.
+    ///
+    /// Only the selection and progress are restored. Set all other options again.
+    ///
+    /// Cleanup retains events only for running replays. Events deleted in the meantime are [gaps](Self::gaps).
+    pub fn resume(db: DatabaseConnection, replay_id: Uuid, publisher: P) -> Self {
+        Self::new(db, StartMode::Resume(replay_id), |_| publisher)
+    }
+
+    /// Sets the timeout for one publish attempt. Defaults to 10 seconds.
+    pub fn publish_timeout(mut self, timeout: Duration) -> Self {
+        self.config.publish_timeout = timeout;
+        self
+    }
+
+    /// Sets the initial and maximum delay between publish attempts. Defaults to 100 ms and 30 seconds.
+    ///
+    /// An unavailable publisher is retried indefinitely. An event counts as [rejected](Self::on_rejected) after eight
+    /// retryable rejections.
+    pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
+        self.config.initial_backoff = initial;
+        self.config.max_backoff = max;
+        self
+    }
+}
+
+impl<H: Handlers> Replay<Redelivery<H>> {
+    /// Creates a replay that delivers the selected events directly to a consumer, keeping its inbox.
+    ///
+    /// `db` is the database of the log, which may differ from the consumer's. Other instances of the consumer can keep
+    /// running. Events are processed like normal deliveries:
+    ///
+    /// - Events already in the inbox are ignored as duplicates.
+    /// - Missed events are applied in sequence order, including their external effects.
+    ///   [`Delivery::is_replay`](crate::Delivery::is_replay) returns `false`.
+    /// - An event whose predecessor is missing is parked. An aggregate that is new to the consumer must start at
+    ///   sequence 1, unless [gaps](Self::gaps) are accepted.
+    /// - An event at or below the consumer's position that is not in the inbox, because its row expired or it was
+    ///   accepted as a gap, is not applied. It is listed in [`Outcome::stale_events`].
+    ///
+    /// ```
+    /// use outbox_runtime::{
+    ///     Consumer, Handlers,
+    ///     replay::{Replay, ReplayError, Selection},
+    /// };
+    /// use sea_orm::DatabaseConnection;
+    ///
+    /// async fn catch_up<H: Handlers>(log: DatabaseConnection, billing: Consumer<H>) -> Result<u64, ReplayError> {
+    ///     Ok(Replay::redeliver(log, Selection::of("order"), billing).run().await?.sent)
+    /// }
+    /// ```
+    pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: Consumer<H>) -> Self {
+        Self::for_consumer(db, StartMode::New(selection), |shutdown| Redelivery::new(consumer, shutdown))
+    }
+
+    /// Resumes an interrupted redelivery. See [`Replay::resume`].
+    pub fn resume_redelivery(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer<H>) -> Self {
+        Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Redelivery::new(consumer, shutdown))
+    }
+}
+
+impl<H: Handlers, R> Replay<Rebuild<H, R>>
+where
+    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
+{
+    /// Creates a replay that rebuilds a consumer's state from the log.
+    ///
+    /// One transaction clears the consumer's inbox and positions and calls `reset`, which must delete the data that
+    /// the handlers wrote. The log is then applied from the start, including any
+    /// [repairs of parked events](crate::admin::repair). `db` is the database of the log, which may differ from the
+    /// consumer's.
+    ///
+    /// `selection` must include everything that the consumer processes: use [`Selection::all`], or [`Selection::of`]
+    /// if it processes one aggregate type. Other filters are rejected.
+    ///
+    /// ```
+    /// use outbox_runtime::{
+    ///     Consumer, Handlers, Tx,
+    ///     replay::{Outcome, Replay, ReplayError, Selection},
+    /// };
+    /// use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+    ///
+    /// async fn rebuild<H: Handlers>(log: DatabaseConnection, billing: Consumer<H>) -> Result<Outcome, ReplayError> {
+    ///     let reset = async |tx: &Tx| {
+    ///         tx.execute_unprepared("DELETE FROM bills").await?;
+    ///         Ok(())
+    ///     };
+    ///     Replay::rebuild(log, Selection::of("order"), billing, reset).run().await
+    /// }
+    /// ```
+    ///
+    /// # Live events
+    ///
+    /// Other instances of the consumer can keep running. They park incoming events and apply them in order after the
+    /// rebuild. A relay must be running, because the rebuild waits for pending events.
+    ///
+    /// If the rebuild is stopped or fails, the state remains incomplete and live events remain parked until the
+    /// rebuild is [resumed](Replay::resume_rebuild) or [replaced](Replay::replaces).
+    ///
+    /// # External effects
+    ///
+    /// Events that the consumer had already applied, or that predate it, carry a
+    /// [`REPLAY_HEADER`](crate::REPLAY_HEADER). Handlers should check
+    /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
+    /// add the header to events that were parked or still in transit.
+    pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: Consumer<H>, reset: R) -> Self {
+        Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
+    }
+
+    /// Resumes an interrupted rebuild. See [`Replay::resume`].
+    ///
+    /// Clears the state and calls `reset` only if no earlier run has done so.
+    pub fn resume_rebuild(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer<H>, reset: R) -> Self {
+        Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Rebuild::new(consumer, reset, shutdown))
+    }
+
+    /// Replaces an unfinished rebuild, which can then no longer be resumed, and discards the state that it built.
+    ///
+    /// The old rebuild must not be running, and the new selection must include the old one.
+    pub fn replaces(mut self, replay_id: Uuid) -> Self {
+        self.config.replaces = Some(replay_id);
+        self
+    }
+}
+
+impl<T: Target> Replay<T> {
+    fn new(db: DatabaseConnection, mode: StartMode, make_target: impl FnOnce(CancellationToken) -> T) -> Self {
+        let (id, selection) = match mode {
+            StartMode::New(selection) => (Uuid::now_v7(), Some(selection)),
+            StartMode::Resume(id) => (id, None),
+        };
+        let shutdown = CancellationToken::new();
+        let target = make_target(shutdown.clone());
+        Self { db, id, selection, target, config: ReplayConfig::default(), on_progress: None, shutdown }
+    }
+
+    fn for_consumer(db: DatabaseConnection, mode: StartMode, make_target: impl FnOnce(CancellationToken) -> T) -> Self {
+        let mut replay = Self::new(db, mode, make_target);
+        // Nothing is published, so the timeout only determines how much of the lease must remain before each event.
+        replay.config.publish_timeout = Duration::from_secs(1);
+        replay
+    }
+
+    /// Returns the ID that is needed to [resume](Self::resume) this replay.
+    pub fn id(&self) -> Uuid {
+        self.id
+    }
+
+    /// Sets the policy for events that have been deleted from the log. Defaults to [`Gaps::Reject`].
+    pub fn gaps(mut self, gaps: Gaps) -> Self {
+        self.config.gaps = gaps;
+        self
+    }
+
+    /// Sets the policy for events that cannot be decoded. Defaults to [`OnBadEvent::Stop`].
+    ///
+    /// Only event types linked into this binary are checked. Unknown types and newer versions are sent unchanged.
+    pub fn on_undecodable(mut self, policy: OnBadEvent) -> Self {
+        self.config.on_undecodable = policy;
+        self
+    }
+
+    /// Sets the policy for events that the publisher rejects or a handler fails on. Defaults to [`OnBadEvent::Stop`].
+    ///
+    /// With [`OnBadEvent::Continue`], a consumer parks the event like any failed delivery, which blocks later events
+    /// of its aggregate. During a rebuild, retries wait until the rebuild has completed.
+    pub fn on_rejected(mut self, policy: OnBadEvent) -> Self {
+        self.config.on_rejected = policy;
+        self
+    }
+
+    /// Limits the number of events per second, spacing them evenly. Unlimited by default; 0 is treated as 1.
+    pub fn rate(mut self, events_per_second: u32) -> Self {
+        self.config.events_per_second = Some(events_per_second);
+        self
+    }
+
+    /// Sets the lease duration. Another process can resume the replay once the lease has not been renewed this long.
+    ///
+    /// Must exceed twice the publish timeout, or two seconds if the target is a consumer. Defaults to one minute and
+    /// is capped at one day.
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.config.lease = lease.min(MAX_LEASE);
+        self
+    }
+
+    /// Sets a callback that runs after the first event and after each page of up to 200 events. It must not block.
+    pub fn on_progress(mut self, callback: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+        self.on_progress = Some(Box::new(callback));
+        self
+    }
+
+    /// Returns a handle for stopping the replay gracefully.
+    pub fn stop_handle(&self) -> StopHandle {
+        StopHandle(self.shutdown.clone())
+    }
+
+    /// Runs the replay until it completes, fails or is stopped.
+    ///
+    /// # Cancellation
+    /// If the future is dropped, the replay can be resumed once its lease expires. On MariaDB, do not drop the future:
+    /// spawn it and use a [`StopHandle`].
+    ///
+    /// # Errors
+    /// After most errors the replay can be resumed. The exceptions are [`ReplayError::NotFound`],
+    /// [`ReplayError::AlreadyCompleted`], and errors that prevent a new replay from starting:
+    /// [`ReplayError::LeaseTooShort`], [`ReplayError::PartialRebuild`], an unmet requirement of
+    /// [`replaces`](Replay::replaces), and a [`ReplayError::HistoryGap`] found by the initial check.
+    pub async fn run(self) -> Result<Outcome, ReplayError> {
+        // Box the large future so that it does not inflate the caller's.
+        Box::pin(self.run_inner()).await
+    }
+
+    async fn run_inner(self) -> Result<Outcome, ReplayError> {
+        let Self { db, id, selection, target, config, on_progress, shutdown } = self;
+        if config.lease <= config.publish_timeout.saturating_mul(2) {
+            return Err(ReplayError::LeaseTooShort);
+        }
+        let requested_at = Instant::now();
+        let checkpoint = if let Some(selection) = selection {
+            if let Some(filter) = target.unsupported_filter(&selection) {
+                return Err(ReplayError::PartialRebuild(filter));
+            }
+            start::create(&db, id, ReplaySpec { target: target.name(), ..selection.0 }, &config).await?
+        } else {
+            start::resume(&db, id, target.name(), &config).await?
+        };
+        let lease = ReplayLease::new(db.clone(), checkpoint, requested_at, &config, on_progress, shutdown);
+        Runner::new(db, target, config, lease).run().await
+    }
+}
+
+impl<T> fmt::Debug for Replay<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replay").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// A handle for stopping a replay, returned by [`Replay::stop_handle`]. Dropping it has no effect.
+#[derive(Clone, Debug)]
+pub struct StopHandle(CancellationToken);
+
+impl StopHandle {
+    /// Requests that the replay stop after the current event, without waiting for it. The replay can be resumed.
+    pub fn stop(&self) {
+        self.0.cancel();
+    }
+}

@@ -1,0 +1,64 @@
+//! Replay settings.
+
+use std::time::Duration;
+
+use uuid::Uuid;
+
+/// The policy for selected events that have been deleted from the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Gaps {
+    /// Fails with [`ReplayError::HistoryGap`](super::ReplayError::HistoryGap).
+    ///
+    /// A gap at the start of an aggregate is detected before anything is sent. Other gaps are detected when the replay
+    /// reaches them.
+    #[default]
+    Reject,
+    /// Replays the remaining events.
+    Accept,
+}
+
+/// The policy for events that cannot be decoded or that the target rejects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnBadEvent {
+    /// Fails with an error that identifies the event. Resuming the replay retries that event.
+    #[default]
+    Stop,
+    /// Adds the event to [`Outcome::bad_events`](super::Outcome::bad_events) and continues.
+    ///
+    /// An undecodable event is sent unchanged, because omitting it would leave a gap in its aggregate's sequence. An
+    /// event that the publisher rejects is skipped.
+    Continue,
+}
+
+/// The settings of one run. They are not stored, so a resumed replay may use different ones.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplayConfig {
+    pub(super) gaps: Gaps,
+    pub(super) on_undecodable: OnBadEvent,
+    pub(super) on_rejected: OnBadEvent,
+    /// The unfinished rebuild that this one replaces.
+    pub(super) replaces: Option<Uuid>,
+    pub(super) events_per_second: Option<u32>,
+    pub(super) lease: Duration,
+    pub(super) publish_timeout: Duration,
+    pub(super) initial_backoff: Duration,
+    pub(super) max_backoff: Duration,
+}
+
+impl Default for ReplayConfig {
+    fn default() -> Self {
+        Self {
+            gaps: Gaps::default(),
+            on_undecodable: OnBadEvent::default(),
+            on_rejected: OnBadEvent::default(),
+            replaces: None,
+            events_per_second: None,
+            lease: Duration::from_mins(1),
+            publish_timeout: Duration::from_secs(10),
+            initial_backoff: Duration::from_millis(100),
+            max_backoff: Duration::from_secs(30),
+        }
+    }
+}

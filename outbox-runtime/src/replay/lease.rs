@@ -1,0 +1,135 @@
+//! Saves a replay's progress and renews its lease. One write does both.
+
+use std::{pin::pin, time::Duration};
+
+use sea_orm::DatabaseConnection;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    config::ReplayConfig,
+    error::{Interrupt, ReplayError},
+    outcome::Progress,
+};
+use crate::{
+    db::StoreError,
+    fault::{FaultPoint, reach},
+    store::outbox::replays::{self, Checkpoint, ReplayState},
+};
+
+pub(super) type ProgressCallback = Box<dyn Fn(&Progress) + Send + Sync>;
+
+/// Exclusive ownership of a replay and its checkpoint.
+pub(super) struct ReplayLease {
+    db: DatabaseConnection,
+    checkpoint: Checkpoint,
+    duration: Duration,
+    /// Measured from before the request, so it is never later than the expiry in the database.
+    expires_at: Instant,
+    publish_timeout: Duration,
+    on_progress: Option<ProgressCallback>,
+    shutdown: CancellationToken,
+}
+
+impl ReplayLease {
+    /// Wraps a leased checkpoint. `requested_at` must precede the statement that acquired the lease.
+    pub(super) fn new(
+        db: DatabaseConnection,
+        checkpoint: Checkpoint,
+        requested_at: Instant,
+        config: &ReplayConfig,
+        on_progress: Option<ProgressCallback>,
+        shutdown: CancellationToken,
+    ) -> Self {
+        let (duration, publish_timeout) = (config.lease, config.publish_timeout);
+        Self { db, checkpoint, duration, expires_at: requested_at + duration, publish_timeout, on_progress, shutdown }
+    }
+
+    pub(super) fn checkpoint(&self) -> &Checkpoint {
+        &self.checkpoint
+    }
+
+    /// Returns the checkpoint for modification. The next save or renewal writes the changes.
+    pub(super) fn checkpoint_mut(&mut self) -> &mut Checkpoint {
+        &mut self.checkpoint
+    }
+
+    /// Writes the checkpoint, renews the lease and reports progress.
+    pub(super) async fn save(&mut self, state: ReplayState) -> Result<(), ReplayError> {
+        let expires_at = Instant::now() + self.duration;
+        reach(FaultPoint::DuringReplay).await.map_err(StoreError::from)?;
+        if !replays::save(&self.db, &mut self.checkpoint, state, self.duration).await? {
+            return Err(ReplayError::TakenOver(self.checkpoint.id));
+        }
+        self.expires_at = expires_at;
+        self.report_progress();
+        Ok(())
+    }
+
+    /// Runs `future` to completion while renewing the lease. Failed renewals are retried and do not cancel `future`.
+    pub(super) async fn renew_during<O>(&mut self, future: impl Future<Output = O>) -> O {
+        let mut future = pin!(future);
+        let duration = self.duration;
+        let mut renew_at = self.expires_at.checked_sub(duration / 2).unwrap_or(self.expires_at);
+        loop {
+            if let Ok(output) = timeout_at(renew_at, future.as_mut()).await {
+                return output;
+            }
+            let expires_at = Instant::now() + duration;
+            // Keep polling `future`, since it may hold the pool's only connection.
+            let mut renewal = pin!(replays::save(&self.db, &mut self.checkpoint, ReplayState::Running, duration));
+            let (output, result) = tokio::select! {
+                biased;
+                output = future.as_mut() => (Some(output), renewal.await),
+                result = renewal.as_mut() => (None, result),
+            };
+            let is_renewed = matches!(result, Ok(true));
+            if is_renewed {
+                self.expires_at = expires_at;
+            }
+            if let Some(output) = output {
+                return output;
+            }
+            renew_at = Instant::now() + if is_renewed { duration / 2 } else { duration / 8 };
+        }
+    }
+
+    /// Waits until `deadline` while renewing the lease. On success, the remaining lease outlasts one publish attempt.
+    ///
+    /// Returns [`Interrupt::Stopped`] if a stop was requested, even if `deadline` has already passed.
+    pub(super) async fn wait_until(&mut self, deadline: Instant) -> Result<(), Interrupt> {
+        let margin = self.publish_timeout + self.publish_timeout / 2;
+        loop {
+            if self.expires_at < Instant::now() + margin {
+                self.save(ReplayState::Running).await?;
+            }
+            let renew_at = self.expires_at.checked_sub(margin).unwrap_or(deadline);
+            tokio::select! {
+                biased;
+                () = self.shutdown.cancelled() => return Err(Interrupt::Stopped),
+                () = sleep_until(deadline.min(renew_at)) => {}
+            }
+            let now = Instant::now();
+            if deadline <= now && self.expires_at > now + self.publish_timeout {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn report_progress(&self) {
+        if let Some(callback) = &self.on_progress {
+            callback(&self.progress());
+        }
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        let unsigned = |count: i64| u64::try_from(count).unwrap_or(0);
+        Progress {
+            replay_id: self.checkpoint.id,
+            sent: unsigned(self.checkpoint.sent),
+            undecodable: unsigned(self.checkpoint.undecodable),
+            rejected: unsigned(self.checkpoint.rejected),
+            pass: unsigned(self.checkpoint.pass),
+        }
+    }
+}

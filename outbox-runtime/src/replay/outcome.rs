@@ -1,0 +1,82 @@
+//! The progress and result of a replay.
+
+use std::fmt;
+
+use uuid::Uuid;
+
+/// The progress of a replay. Counts include earlier runs of a resumed replay.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The ID of the replay.
+    pub replay_id: Uuid,
+    /// The number of events that the target accepted. Events resent after an interruption may be counted twice.
+    pub sent: u64,
+    /// The number of events that could not be decoded.
+    pub undecodable: u64,
+    /// The number of events that the publisher rejected or that a handler failed on.
+    pub rejected: u64,
+    /// 0 during the initial scan of the log, then incremented for each pass over aggregates with pending events.
+    pub pass: u64,
+}
+
+/// The result of a replay that completed or was stopped.
+///
+/// Counts include earlier runs of a resumed replay. Lists cover only this run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// The ID of the replay.
+    pub replay_id: Uuid,
+    /// The number of events that the target accepted.
+    pub sent: u64,
+    /// The number of events that could not be decoded.
+    pub undecodable: u64,
+    /// The number of events that the publisher rejected or that a handler failed on.
+    pub rejected: u64,
+    /// The first 1,000 undecodable or rejected events.
+    pub bad_events: Vec<ReportedEvent>,
+    /// The first 1,000 events that were not applied because the consumer's position is past them, although they are
+    /// not in its inbox. See [`Replay::redeliver`](super::Replay::redeliver).
+    pub stale_events: Vec<ReportedEvent>,
+    /// Aggregates left incomplete because an event is quarantined, is scheduled, or has been failing for five minutes.
+    ///
+    /// Each entry holds the aggregate type, the aggregate ID and the first sequence number that was not sent.
+    pub held: Vec<(String, String, i64)>,
+    /// Whether the replay was stopped before it completed. If so, it can be resumed.
+    pub was_stopped: bool,
+}
+
+/// An event that could not be replayed normally, and the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ReportedEvent {
+    /// The ID of the event.
+    pub event_id: Uuid,
+    /// The type of the event's aggregate.
+    pub aggregate_type: String,
+    /// The ID of the event's aggregate.
+    pub aggregate_id: String,
+    /// The event's sequence number within its aggregate.
+    pub aggregate_sequence: i64,
+    /// The type of the event.
+    pub event_type: String,
+    /// The schema version of the payload.
+    pub schema_version: i32,
+    /// The payload field that failed to decode, such as `lines[2].price`.
+    pub path: Option<String>,
+    /// A description of the problem.
+    pub problem: String,
+}
+
+impl fmt::Display for ReportedEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { event_id, event_type, schema_version, aggregate_type, aggregate_id, aggregate_sequence, .. } = self;
+        write!(
+            f,
+            "event {event_id} (`{event_type}` version {schema_version}, number {aggregate_sequence} of \
+             {aggregate_type} {aggregate_id})"
+        )?;
+        self.path.as_ref().map_or(Ok(()), |path| write!(f, " at `{path}`"))
+    }
+}

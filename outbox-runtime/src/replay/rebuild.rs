@@ -1,0 +1,176 @@
+//! Replay targets that deliver events directly to a consumer.
+
+use std::fmt;
+
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::{
+    error::{Interrupt, ReplayError},
+    selection::Selection,
+    target::{Receipt, Receive, ReceiveOptions, RunInfo},
+};
+use crate::{
+    consumer::{
+        ClearError, Cleared, ConsumeError, Consumer, DeliveryOrigin, Halt, HandlerError, Handlers, ReplayConsumer,
+        ReplayOutcome, StopOn,
+    },
+    db::Tx,
+    event::Envelope,
+};
+
+/// A replay target that delivers missed events to a consumer. See [`Replay::redeliver`](super::Replay::redeliver).
+pub struct Redelivery<H>(Result<ReplayConsumer<H>, ConsumeError>);
+
+/// A replay target that rebuilds a consumer's state. See [`Replay::rebuild`](super::Replay::rebuild).
+pub struct Rebuild<H, R> {
+    consumer: Result<ReplayConsumer<H>, ConsumeError>,
+    reset: R,
+}
+
+impl<H: Handlers> Redelivery<H> {
+    pub(super) fn new(consumer: Consumer<H>, shutdown: CancellationToken) -> Self {
+        Self(consumer.into_replay(shutdown))
+    }
+}
+
+impl<H: Handlers, R> Rebuild<H, R> {
+    pub(super) fn new(consumer: Consumer<H>, reset: R, shutdown: CancellationToken) -> Self {
+        Self { consumer: consumer.into_replay(shutdown), reset }
+    }
+}
+
+impl<H: Handlers> Receive for Redelivery<H> {
+    fn name(&self) -> Option<String> {
+        Some(format!("redelivery to {}", self.0.as_ref().map_or("", ReplayConsumer::name)))
+    }
+
+    /// Missed events are new to the consumer, so their external effects must run.
+    fn needs_replay_header(&self) -> bool {
+        false
+    }
+
+    fn unsupported_filter(&self, _: &Selection) -> Option<&'static str> {
+        None
+    }
+
+    async fn begin(&self, _: RunInfo<'_>) -> Result<bool, Interrupt> {
+        let consumer = validated(&self.0)?;
+        consumer.initialize().await?;
+        match consumer.active_rebuild().await? {
+            Some(other) => Err(ReplayError::RebuildInProgress(other).into()),
+            None => Ok(true),
+        }
+    }
+
+    async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
+        receive(&self.0, event, DeliveryOrigin::Redelivery { accept_gaps: options.accept_gaps }, options).await
+    }
+
+    async fn end(&self, _: Uuid) -> Result<(), Interrupt> {
+        Ok(())
+    }
+}
+
+impl<H: Handlers, R> Receive for Rebuild<H, R>
+where
+    R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
+{
+    fn name(&self) -> Option<String> {
+        Some(format!("rebuild of {}", self.consumer.as_ref().map_or("", ReplayConsumer::name)))
+    }
+
+    /// The consumer adds the header itself, depending on whether it had applied the event.
+    fn needs_replay_header(&self) -> bool {
+        false
+    }
+
+    fn unsupported_filter(&self, selection: &Selection) -> Option<&'static str> {
+        let selection = &selection.0;
+        let filters = [
+            (selection.aggregate_id.is_some(), "aggregate"),
+            (selection.first_sequence.is_some() || selection.last_sequence.is_some(), "sequences"),
+            (selection.event_type.is_some(), "event_type"),
+            (selection.recorded_from.is_some() || selection.recorded_until.is_some(), "recorded"),
+        ];
+        filters.into_iter().find_map(|(is_set, name)| is_set.then_some(name))
+    }
+
+    async fn begin(&self, run: RunInfo<'_>) -> Result<bool, Interrupt> {
+        let consumer = validated(&self.consumer)?;
+        consumer.initialize().await?;
+        let RunInfo { id, selection, has_progress, replaces } = run;
+        if has_progress && consumer.active_rebuild().await? != Some(id) {
+            // The rebuild has finished without saving that fact, or has been replaced. Clearing the state again would
+            // lose the events before its checkpoint.
+            return if consumer.is_last_finished(id).await? {
+                Ok(false)
+            } else {
+                Err(ReplayError::TakenOver(id).into())
+            };
+        }
+        let aggregate_type = selection.0.aggregate_type.as_deref();
+        let error = match consumer.clear(id, replaces, aggregate_type, &self.reset).await {
+            Ok(cleared) => return Ok(cleared == Cleared::InProgress),
+            Err(ClearError::Halt(halt)) => return Err(halt.into()),
+            Err(ClearError::LockedBy(other)) => ReplayError::RebuildInProgress(other),
+            Err(ClearError::Superseded) => ReplayError::TakenOver(id),
+            Err(ClearError::NotCovered(aggregate_type)) => ReplayError::NotCovered { aggregate_type },
+            Err(ClearError::Reset(error)) => ReplayError::Reset(error.into_inner()),
+        };
+        Err(error.into())
+    }
+
+    async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
+        let origin = DeliveryOrigin::Rebuild { id: options.id, accept_gaps: options.accept_gaps };
+        receive(&self.consumer, event, origin, options).await
+    }
+
+    async fn end(&self, id: Uuid) -> Result<(), Interrupt> {
+        if validated(&self.consumer)?.finish(id).await? { Ok(()) } else { Err(ReplayError::TakenOver(id).into()) }
+    }
+}
+
+/// Reports an invalid consumer configuration, which the infallible constructors of `Replay` have to defer.
+fn validated<H>(consumer: &Result<ReplayConsumer<H>, ConsumeError>) -> Result<&ReplayConsumer<H>, ReplayError> {
+    consumer.as_ref().map_err(|error| ReplayError::InvalidConfig(error.to_string()))
+}
+
+async fn receive<H: Handlers>(
+    consumer: &Result<ReplayConsumer<H>, ConsumeError>,
+    event: &Envelope,
+    origin: DeliveryOrigin,
+    options: ReceiveOptions,
+) -> Result<Receipt, Interrupt> {
+    let stop_on = StopOn { undecodable: options.stop_on_undecodable, failed: options.stop_on_failure };
+    Ok(match validated(consumer)?.deliver(event.clone(), origin, stop_on).await? {
+        ReplayOutcome::Accepted => Receipt::Accepted,
+        ReplayOutcome::Parked(error) => Receipt::Parked(error),
+        ReplayOutcome::Stale => Receipt::Stale,
+        ReplayOutcome::MissingPredecessor(sequence) => Receipt::Gap(sequence),
+        ReplayOutcome::Superseded => return Err(ReplayError::TakenOver(options.id).into()),
+        ReplayOutcome::Undecodable(error) => Receipt::Undecodable(error),
+        ReplayOutcome::Failed(error) => Receipt::Failed(error),
+    })
+}
+
+impl From<Halt> for Interrupt {
+    fn from(halt: Halt) -> Self {
+        match halt {
+            Halt::Shutdown => Self::Stopped,
+            Halt::Fatal(error) => Self::Error(ReplayError::Consumer(error)),
+        }
+    }
+}
+
+impl<H> fmt::Debug for Redelivery<H> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Redelivery").finish_non_exhaustive()
+    }
+}
+
+impl<H, R> fmt::Debug for Rebuild<H, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Rebuild").finish_non_exhaustive()
+    }
+}

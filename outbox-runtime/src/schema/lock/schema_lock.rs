@@ -1,0 +1,202 @@
+//! The entry point for schema lock checks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use serde_json::Value;
+
+use super::{
+    aggregates::check_aggregate_names,
+    error::{LockError, LockProblem},
+    event_type::{LockOptions, check_event_type, type_names},
+    file::{LockFile, list_event_types},
+    git::check_against_revision,
+    report::LockReport,
+};
+use crate::event::EventDescriptor;
+
+/// Checks event schemas against a directory of lock files.
+///
+/// Most tests can use [`assert_schemas_locked!`](crate::assert_schemas_locked) instead.
+///
+/// ```
+/// use outbox_runtime::{EventDescriptor, schema::SchemaLock, prelude::*};
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "lamp.lit", version = 1)]
+/// struct LampLit {
+///     watts: u32,
+/// }
+///
+/// // Exclude events declared by dependencies.
+/// let own = || EventDescriptor::all().filter(|event| event.rust_path.starts_with(concat!(module_path!(), "::")));
+/// let directory = std::env::temp_dir().join(format!("lamps-{}", std::process::id()));
+/// let missing = SchemaLock::new(&directory).check_events(own());
+/// assert!(missing.unwrap_err().to_string().contains("`lamp.lit` version 1 is not locked yet"));
+/// SchemaLock::new(&directory).add_missing(true).check_events(own())?;
+/// SchemaLock::new(&directory).check_events(own())?;
+/// # std::fs::remove_dir_all(directory)?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct SchemaLock {
+    directory: PathBuf,
+    add_missing: bool,
+    revision: Option<String>,
+    random_payloads: u32,
+}
+
+impl SchemaLock {
+    /// Creates a read-only check for the lock files in `directory`, which does not have to exist.
+    pub fn new(directory: impl Into<PathBuf>) -> Self {
+        Self { directory: directory.into(), add_missing: false, revision: None, random_payloads: 0 }
+    }
+
+    /// Creates a check configured from the environment.
+    ///
+    /// `OUTBOX_LOCK=add` enables [`add_missing`](Self::add_missing), and `OUTBOX_LOCK_AGAINST=<revision>` sets
+    /// [`against`](Self::against).
+    pub fn from_env(directory: impl Into<PathBuf>) -> Self {
+        let add_missing = std::env::var_os("OUTBOX_LOCK").is_some_and(|value| value == "add");
+        let revision = std::env::var("OUTBOX_LOCK_AGAINST").ok().filter(|revision| !revision.is_empty());
+        Self { add_missing, revision, ..Self::new(directory) }
+    }
+
+    /// Sets whether missing versions, examples and aggregate names are added to the lock files. Defaults to `false`.
+    ///
+    /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one. Locked
+    /// schemas are never overwritten.
+    pub fn add_missing(mut self, add_missing: bool) -> Self {
+        self.add_missing = add_missing;
+        self
+    }
+
+    /// Also checks that no version locked in a git revision, such as `origin/main`, has been removed or modified.
+    ///
+    /// Requires the `git` executable.
+    pub fn against(mut self, revision: impl Into<String>) -> Self {
+        self.revision = Some(revision.into());
+        self
+    }
+
+    /// Sets the number of random payloads to generate and upcast for each locked version. Defaults to 0.
+    ///
+    /// The payloads are the same on every run. Use this if your upcasters must accept every valid payload.
+    pub fn random_payloads(mut self, count: u32) -> Self {
+        self.random_payloads = count;
+        self
+    }
+
+    /// Checks all event types and aggregate sequence names linked into this program.
+    ///
+    /// # Errors
+    /// Returns every [`LockProblem`] found. An event type's lock file is not updated if its existing entries fail the
+    /// check.
+    pub fn check(&self) -> Result<LockReport, LockError> {
+        let result = self.check_events(EventDescriptor::all());
+        let (report, mut problems) = match result {
+            Ok(report) => (report, Vec::new()),
+            Err(LockError { problems }) => (LockReport::default(), problems),
+        };
+        if !matches!(problems[..], [LockProblem::NoEvents]) {
+            check_aggregate_names(&self.directory, self.add_missing, &mut problems);
+        }
+        if problems.is_empty() { Ok(report) } else { Err(LockError { problems }) }
+    }
+
+    /// Returns the event types that have a lock file, in sorted order.
+    ///
+    /// # Errors
+    /// Returns [`LockError`] if the directory cannot be read.
+    pub fn event_types(&self) -> Result<Vec<String>, LockError> {
+        list_event_types(&self.directory).map_err(|problem| LockError { problems: vec![problem] })
+    }
+
+    /// Returns the locked schemas of `event_type` by version, or an empty map if it has no lock file.
+    ///
+    /// # Errors
+    /// Returns [`LockError`] if the file cannot be read or parsed.
+    pub fn schemas(&self, event_type: &str) -> Result<BTreeMap<u16, Value>, LockError> {
+        let file =
+            LockFile::read(&self.directory, event_type).map_err(|problem| LockError { problems: vec![problem] })?;
+        Ok(file.versions.into_iter().map(|(version, locked)| (version, locked.schema)).collect())
+    }
+
+    /// Checks only the given events and ignores aggregates.
+    ///
+    /// A lock file for any other event type is reported as [`LockProblem::Deleted`].
+    ///
+    /// # Errors
+    /// See [`check`](Self::check).
+    pub fn check_events(
+        &self,
+        events: impl IntoIterator<Item = &'static EventDescriptor>,
+    ) -> Result<LockReport, LockError> {
+        let mut types: BTreeMap<&str, Vec<&'static EventDescriptor>> = BTreeMap::new();
+        for event in events {
+            types.entry(event.event_type).or_default().push(event);
+        }
+        let mut problems = Vec::new();
+        if types.is_empty() {
+            problems.push(LockProblem::NoEvents);
+        }
+        check_case_collisions(&types, &mut problems);
+        let mut report = LockReport { event_types: types.len(), added: Vec::new() };
+        let options = LockOptions {
+            directory: &self.directory,
+            add_missing: self.add_missing,
+            random_payloads: self.random_payloads,
+        };
+        for (event_type, descriptors) in &mut types {
+            descriptors.sort_by_key(|event| (event.latest_version, event.rust_path));
+            let before = problems.len();
+            check_duplicate_versions(descriptors, &mut problems);
+            if problems.len() == before {
+                check_event_type(&options, event_type, descriptors, &mut report, &mut problems);
+            }
+        }
+        if !types.is_empty() {
+            self.check_deleted(&types, &mut problems);
+        }
+        if let Some(revision) = &self.revision {
+            check_against_revision(&self.directory, revision, &mut problems);
+        }
+        if problems.is_empty() { Ok(report) } else { Err(LockError { problems }) }
+    }
+
+    fn check_deleted(&self, types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<LockProblem>) {
+        let known: BTreeSet<&str> = types.values().flatten().flat_map(|event| type_names(event)).collect();
+        match list_event_types(&self.directory) {
+            Ok(locked) => {
+                let deleted = locked.into_iter().filter(|event_type| !known.contains(&**event_type));
+                problems.extend(deleted.map(|event_type| LockProblem::Deleted { event_type }));
+            }
+            Err(problem) => problems.push(problem),
+        }
+    }
+}
+
+fn check_duplicate_versions(descriptors: &[&'static EventDescriptor], problems: &mut Vec<LockProblem>) {
+    for (first, second) in descriptors.iter().zip(descriptors.iter().skip(1)) {
+        if second.oldest_version <= first.latest_version {
+            problems.push(LockProblem::DuplicateVersion {
+                event_type: first.event_type.to_owned(),
+                version: first.latest_version,
+                first: first.rust_path,
+                second: second.rust_path,
+            });
+        }
+    }
+}
+
+fn check_case_collisions(types: &BTreeMap<&str, Vec<&'static EventDescriptor>>, problems: &mut Vec<LockProblem>) {
+    let mut seen: BTreeMap<String, &str> = BTreeMap::new();
+    for event_type in types.keys() {
+        if let Some(first) = seen.insert(event_type.to_ascii_lowercase(), event_type) {
+            let (first, second) = (first.to_owned(), (*event_type).to_owned());
+            problems.push(LockProblem::CaseCollision { first, second });
+        }
+    }
+}

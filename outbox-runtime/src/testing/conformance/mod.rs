@@ -1,0 +1,89 @@
+//! A conformance suite for broker adapters.
+//!
+//! It checks that a publisher and its source provide the guarantees that relays and consumers depend on. Implement
+//! [`Broker`] for the pair, then run [`check`] for each of [`Case::ALL`] against a real server.
+//!
+//! ```
+//! use outbox_runtime::{BoxError, LocalBus, LocalSource, testing::conformance::{Broker, Case, check}};
+//!
+//! struct InProcess(LocalBus);
+//!
+//! impl Broker for InProcess {
+//!     type Publisher = LocalBus;
+//!     type Source = LocalSource;
+//!     async fn publisher(&self) -> Result<LocalBus, BoxError> {
+//!         Ok(self.0.clone())
+//!     }
+//!     async fn source(&self, _group: &str) -> Result<LocalSource, BoxError> {
+//!         Ok(self.0.source("tests")?)
+//!     }
+//! }
+//!
+//! # tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(async {
+//! check(&InProcess(LocalBus::new(["tests"])?), Case::Text).await
+//! # })?;
+//! # Ok::<(), BoxError>(())
+//! ```
+
+mod broker;
+mod cases;
+mod session;
+
+pub use broker::Broker;
+
+use crate::event::BoxError;
+
+/// A guarantee that an adapter must provide.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Case {
+    /// Each aggregate's events arrive in publish order while several aggregates are published concurrently.
+    Order,
+    /// Unacknowledged events are redelivered in order after the consumer restarts.
+    Acknowledgement,
+    /// An event published twice keeps its ID and sequence number, and does not block later events.
+    Duplicate,
+    /// Headers, IDs and payloads arrive unchanged, including Unicode, control characters and a `null` payload.
+    Text,
+    /// An oversized event is rejected permanently, and later events are still published.
+    TooLarge,
+    /// Publishing fails with [`Unavailable`](crate::PublishError::Unavailable) during an outage. The existing publisher
+    /// and source recover afterwards.
+    Outage,
+    /// A slow consumer eventually receives every event.
+    SlowConsumer,
+    /// [`publish_batch`](crate::Publisher::publish_batch) stops at the first failure and reports how many events were
+    /// acknowledged. Skipped if [`max_batch_size`](crate::Publisher::max_batch_size) is 1.
+    Batch,
+}
+
+impl Case {
+    /// Every case.
+    pub const ALL: [Self; 8] = [
+        Self::Order,
+        Self::Acknowledgement,
+        Self::Duplicate,
+        Self::Text,
+        Self::TooLarge,
+        Self::Outage,
+        Self::SlowConsumer,
+        Self::Batch,
+    ];
+}
+
+/// Runs one case. Each step times out after one minute. Requires a Tokio runtime with timers enabled.
+///
+/// # Errors
+/// Returns an error if the adapter violates the guarantee or the fixture fails.
+pub async fn check<B: Broker>(broker: &B, case: Case) -> Result<(), BoxError> {
+    match case {
+        Case::Order => cases::order(broker).await,
+        Case::Acknowledgement => cases::acknowledgement(broker).await,
+        Case::Duplicate => cases::duplicate(broker).await,
+        Case::Text => cases::text(broker).await,
+        Case::TooLarge => cases::too_large(broker).await,
+        Case::Outage => cases::outage(broker).await,
+        Case::SlowConsumer => cases::slow_consumer(broker).await,
+        Case::Batch => cases::batch(broker).await,
+    }
+}
