@@ -99,7 +99,9 @@ impl Notifier {
         let shutdown = CancellationToken::new();
         let (status_tx, status) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
         let signals = signal::subscribe();
-        let task = runtime.spawn(run(sender, signals, shutdown.clone(), status_tx));
+        // Take the baseline now, because commits can happen before the task is first polled.
+        let baseline = *signals.borrow();
+        let task = runtime.spawn(run(sender, signals, baseline, shutdown.clone(), status_tx));
         Ok(Self { shutdown, status, task: Some(task) })
     }
 
@@ -184,10 +186,10 @@ fn notifications_between(previous: SignalCounters, current: SignalCounters) -> V
 async fn run(
     mut sender: Sender,
     mut signals: watch::Receiver<SignalCounters>,
+    mut notified: SignalCounters,
     shutdown: CancellationToken,
     status: watch::Sender<NotifierStatus>,
 ) {
-    let mut notified = *signals.borrow_and_update();
     let mut backoff = retry_backoff();
     loop {
         let stopping = tokio::select! {
