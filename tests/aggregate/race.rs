@@ -163,7 +163,7 @@ each_database! {
         db.run("DELETE FROM carts").await;
         cart.emit(LineAdded { sku: "ink".into() });
         let outcome = cart.save(&db.conn).await;
-        assert!(matches!(outcome, Err(SaveError::NotFound { aggregate: "cart" })), "{outcome:?}");
+        assert!(matches!(outcome, Err(SaveError::NotFound { aggregate: "cart", .. })), "{outcome:?}");
         assert_eq!(db.rows("outbox_events").await, 1);
     }
 }

@@ -151,8 +151,8 @@ each_database! {
         fixtures::create_tables(&db).await;
         let mut ghost = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
         ghost.raise(5);
-        assert!(matches!(ghost.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order" })));
-        assert!(matches!(ghost.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order" })));
+        assert!(matches!(ghost.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
+        assert!(matches!(ghost.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
         let tx = db.begin().await;
         assert!(matches!(ghost.save(&tx).await, Err(SaveError::NotFound { .. })));
         assert!(matches!(ghost.delete(&tx).await, Err(SaveError::NotFound { .. })));

@@ -58,11 +58,13 @@ pub enum SaveError {
     /// The row to update or delete does not exist.
     #[error(
         "aggregate `{aggregate}` has no row with this key: it was deleted, or never inserted (use \
-         `{aggregate}::new` for a new one)"
+         `{root}::new` for a new one)"
     )]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
+        /// The name of the aggregate's root type.
+        root: &'static str,
     },
     /// Another transaction changed the row after it was read. `transact` retries on this error.
     #[error(

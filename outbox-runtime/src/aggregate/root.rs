@@ -23,6 +23,8 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     const NAME: &'static str;
     /// The aggregate's original name, which identifies its sequences across renames.
     const SEQUENCE_NAME: &'static str;
+    #[doc(hidden)]
+    const __ROOT_NAME: &'static str;
     /// The SeaORM entity.
     type Entity: EntityTrait<Model = Self::Model>;
     /// The entity's model.

@@ -76,7 +76,7 @@ pub struct Deleted {
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
 pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::Model>, SaveError> {
     let mut saved = save_all(std::slice::from_mut(root), db).await?;
-    saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME })
+    saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME })
 }
 
 /// Saves several roots of the same type in one transaction and appends their events as one batch.
@@ -141,7 +141,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let work = async move |tx: &DatabaseTransaction| {
         match A::__delete(row, tx).await {
             // Only a `nested` delete returns 0. Its hooks have run and may have written data.
-            Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME }.into()),
+            Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME }.into()),
             Ok(_) => {}
             Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }

@@ -53,7 +53,9 @@ impl SaveFailure {
     pub(super) fn from_write<A: Aggregate>(error: WriteError, wrote: bool) -> Self {
         let aggregate = A::NAME;
         let (error, may_have_written) = match error {
-            WriteError::NotFound { hook_ran_sql } => (SaveError::NotFound { aggregate }, wrote || hook_ran_sql),
+            WriteError::NotFound { hook_ran_sql } => {
+                (SaveError::NotFound { aggregate, root: A::__ROOT_NAME }, wrote || hook_ran_sql)
+            }
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
             // The error may come from a hook that ran after the row was written.

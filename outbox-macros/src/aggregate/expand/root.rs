@@ -46,6 +46,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         impl #krate::Aggregate for #root {
             const NAME: &'static str = #name;
             const SEQUENCE_NAME: &'static str = #sequence_name;
+            const __ROOT_NAME: &'static str = ::core::stringify!(#root);
             type Entity = Entity;
             type Model = Model;
             type Row = #row;
