@@ -28,16 +28,17 @@ async fn many_parked_events_after_a_quiet_time() {
             db.run("VACUUM (ANALYZE) consumer_positions").await;
         }
     }
-    db.run(&format!(
+    db.run_and_flush(&format!(
         "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          SELECT 'billing', gen_random_uuid(), 'ledger', n::text, 2, '{{}}', 'newer_version' FROM generate_series(1, {PARKED}) n"
     ))
     .await;
-    db.run(&format!(
+    db.run_and_flush(&format!(
         "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
          SELECT 'billing', 'ledger', 'b' || n, 1 FROM generate_series(1, {PARKED}) n"
     ))
     .await;
+    let before = db.buffers("consumer_%|processed_events").await;
     for sequence in 41..=140 {
         broker.settle(&event("a", sequence)).await;
     }
@@ -52,4 +53,44 @@ async fn many_parked_events_after_a_quiet_time() {
     let scanned =
         db.count(&format!("SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables WHERE {tables}")).await;
     assert!(scanned <= 3 * PARKED, "{scanned} rows were scanned for 100 deliveries");
+    let per_event = (db.buffers("consumer_%|processed_events").await - before) / 100;
+    crate::drill::tell(&format!("{per_event} buffers per event"));
+    assert!((1..=60).contains(&per_event), "{per_event} buffers per event");
+}
+
+/// With statistics of an empty table, every index that starts with the consumer's name looks equally cheap.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    for table in ["consumer_parked", "consumer_positions", "processed_events"] {
+        db.run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = false)")).await;
+        db.run(&format!("VACUUM ANALYZE {table}")).await;
+    }
+    db.run_and_flush(&format!(
+        "INSERT INTO processed_events (consumer_name, event_id)
+         SELECT 'billing', gen_random_uuid() FROM generate_series(1, {PARKED});
+         INSERT INTO consumer_parked
+           (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         SELECT 'billing', gen_random_uuid(), 'ledger', n::text, 2, '{{}}', 'quarantined'
+         FROM generate_series(1, {PARKED}) n"
+    ))
+    .await;
+    let before = [db.buffers("consumer_%").await, db.buffers("processed_events").await];
+    let pool = db.connect_with(1).await;
+    let (mut broker, source) = Broker::new();
+    let run = tokio::spawn(Consumer::builder(pool.clone(), "billing").on(add::<1>).run(source));
+    for sequence in 1..=100 {
+        let event = event("a", sequence);
+        broker.settle(&event).await;
+        broker.settle(&event).await;
+    }
+    drop(broker);
+    within(run).await.unwrap().unwrap();
+    pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
+    for (tables, before) in ["consumer_%", "processed_events"].into_iter().zip(before) {
+        let per_event = (db.buffers(tables).await - before) / 100;
+        assert!((1..=60).contains(&per_event), "{per_event} buffers of {tables} per event");
+    }
 }

@@ -1,8 +1,6 @@
 //! `PostgreSQL` finds what a relay asks for by index, whatever the statistics say: the work per event does not grow with the
 //! tables.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection};
-
 use super::{orders, patient, pending, quick};
 use crate::{
     fixtures::{self, order::Order},
@@ -13,25 +11,23 @@ use crate::{
 const EVENTS: i64 = 30_000;
 
 /// As many events before them, published and in the log.
-async fn fill(pool: &DatabaseConnection) {
+async fn fill(db: &TestDb) {
     let half = EVENTS / 2;
-    pool.execute_unprepared(&format!(
+    db.run_and_flush(&format!(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
            schema_version, payload, occurred_at)
          SELECT ('00000000-0000-7000-8000-' || lpad(n::text, 12, '0'))::uuid, 'order', (n % {half})::text,
            n / {half} + 1, 'order.raised', 1, '{{}}', now() FROM generate_series(0, {EVENTS} * 2 - 1) AS n"
     ))
-    .await
-    .unwrap();
+    .await;
 }
 
-async fn queue(pool: &DatabaseConnection) {
-    pool.execute_unprepared(&format!(
+async fn queue(db: &TestDb) {
+    db.run_and_flush(&format!(
         "INSERT INTO outbox_pending (lane, event_id) SELECT aggregate_id::bigint % 64, event_id FROM outbox_events
          WHERE aggregate_sequence > 2 ORDER BY event_id LIMIT {EVENTS}"
     ))
-    .await
-    .unwrap();
+    .await;
 }
 
 /// Rows of log and queue that were read one after the other, from the first on.
@@ -47,23 +43,66 @@ async fn scanned(db: &TestDb) -> i64 {
 const NO_RELAY_IS_CONNECTED: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
 
+/// Reading, checking and completing an event takes a few index lookups of three or four pages each.
+async fn assert_buffers_per_event(db: &TestDb, before: i64) {
+    db.until(NO_RELAY_IS_CONNECTED, 0).await;
+    let per_event = (db.buffers("outbox_%").await - before) / EVENTS;
+    crate::drill::tell(&format!("{per_event} buffers per event"));
+    assert!((1..=40).contains(&per_event), "{per_event} buffers per event");
+}
+
+/// Statistics of empty tables make every index look equally cheap, and cached plans scan whole tables.
+async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    for table in ["outbox_events", "outbox_pending", "outbox_holds", "outbox_repairs"] {
+        db.run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = false)")).await;
+        db.run(&format!("VACUUM ANALYZE {table}")).await;
+    }
+    let mut options = sea_orm::ConnectOptions::new(&db.url);
+    options.max_connections(connections).map_sqlx_postgres_opts(|options| options.application_name("outbox relay"));
+    let (pool, recorder) = (sea_orm::Database::connect(options).await.unwrap(), Recorder::new());
+    let relay = patient(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    // PostgreSQL caches a plan after five executions on a connection.
+    for saved in 1..=30 {
+        orders(&db, 1, 1).await;
+        recorder.wait_for(saved).await;
+    }
+    fill(&db).await;
+    let before = db.buffers("outbox_%").await;
+    queue(&db).await;
+    relay.status().wait_for(|status| status.published == 30 + EVENTS.unsigned_abs()).await.unwrap();
+    relay.stop().await.unwrap();
+    pool.close().await.unwrap();
+    assert_buffers_per_event(&db, before).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn burst_after_vacuum_on_dedicated_connections() {
+    drains_burst_after_vacuum_of_empty_tables(8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn burst_after_vacuum_on_a_shared_pool() {
+    drains_burst_after_vacuum_of_empty_tables(3).await;
+}
+
 const ANALYZE: &str = "ANALYZE outbox_pending, outbox_events";
 
 async fn drains_by_index(statistics_come_first: bool) {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    // What a connection has counted is told when it is closed at the latest.
-    let pool = db.connect().await;
-    fill(&pool).await;
+    fill(&db).await;
     if statistics_come_first {
-        pool.execute_unprepared(ANALYZE).await.unwrap();
-        queue(&pool).await;
+        db.run_and_flush(ANALYZE).await;
+        queue(&db).await;
     } else {
-        queue(&pool).await;
-        pool.execute_unprepared(ANALYZE).await.unwrap();
+        queue(&db).await;
+        db.run_and_flush(ANALYZE).await;
     }
-    pool.close().await.unwrap();
-    let before = scanned(&db).await;
+    let (before, buffers) = (scanned(&db).await, db.buffers("outbox_%").await);
     let pool = db.connect().await;
     let recorder = Recorder::new();
     let relay = quick(&pool, recorder.clone()).batch(500).start().await.unwrap();
@@ -71,6 +110,7 @@ async fn drains_by_index(statistics_come_first: bool) {
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
 
+    assert_buffers_per_event(&db, buffers).await;
     assert_eq!(recorder.sequences("7"), [3, 4]);
     assert_eq!(pending(&db).await, 0);
     // Filling the queue and counting it may be among them; a relay that scans does so at every other of its 100 reads.
@@ -110,18 +150,19 @@ async fn many_events_and_holds_after_a_quiet_time() {
             db.run("VACUUM (ANALYZE) outbox_holds").await;
         }
     }
-    db.run(&format!(
+    db.run_and_flush(&format!(
         "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state)
          SELECT 'cart', n::text, 0, gen_random_uuid(), 1, 'quarantined' FROM generate_series(1, {EVENTS}) n"
     ))
     .await;
-    fill(&pool).await;
-    queue(&pool).await;
+    fill(&db).await;
+    let buffers = db.buffers("outbox_%").await;
+    queue(&db).await;
     let all = 2_000 + EVENTS.unsigned_abs();
     relay.status().wait_for(|status| status.published == all).await.unwrap();
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
-    db.until(NO_RELAY_IS_CONNECTED, 0).await;
+    assert_buffers_per_event(&db, buffers).await;
     let scanned = scanned(&db).await;
     // One read may scan the queue for each of 64 lanes, before it is noticed that this takes long. With those plans 60 reads do, and
     // scan the holds for each event.

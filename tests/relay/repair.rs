@@ -88,7 +88,7 @@ each_database! {
         db.until("SELECT count(*) FROM outbox_events", 0).await;
         relay.stop().await.unwrap();
         assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
-        for (who, kind, why) in [("ada", "replace", AUDIT.why), ("bob", "skip", "twice unlucky")] {
+        for (who, kind, why) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
             let noted = format!(
                 "SELECT count(*) FROM outbox_audit WHERE actor = '{who}' AND kind = '{kind}' AND reason = '{why}' \
                    AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
@@ -116,7 +116,7 @@ each_database! {
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
         assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
-        assert_eq!(log[13].payload, json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": BY.why }));
+        assert_eq!(log[13].payload, json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason }));
         relay.stop().await.unwrap();
     }
 }
@@ -137,7 +137,7 @@ each_database! {
         assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
         let marker = publisher.recorder.log().remove(13);
         assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::SKIPPED_EVENT));
-        assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(BY.why)));
+        assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(AUDIT.reason)));
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
     }

@@ -54,6 +54,22 @@ impl TestDb {
         self.count(&format!("SELECT count(*) FROM {table}")).await
     }
 
+    /// Returns how many table and index pages PostgreSQL has accessed in the tables that match a `SIMILAR TO` pattern.
+    ///
+    /// Unlike `seq_tup_read`, this reveals a scan of the wrong index. A session reports its counts when it ends.
+    pub async fn buffers(&self, tables: &str) -> i64 {
+        self.count(&format!(
+            "SELECT CAST(sum(heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read) AS bigint)
+             FROM pg_statio_user_tables WHERE relname SIMILAR TO '{tables}'"
+        ))
+        .await
+    }
+
+    /// Runs `sql` on PostgreSQL, and waits until the statistics include it.
+    pub async fn run_and_flush(&self, sql: &str) {
+        self.run(&format!("{sql}; SELECT pg_stat_force_next_flush()")).await;
+    }
+
     /// Asks until the count is that. For what gives no signal.
     pub async fn until(&self, sql: &str, wanted: i64) {
         let asking = async {

@@ -216,7 +216,7 @@ impl StatusReporter {
         match outcome {
             Outcome::Parked { reason, info, error, .. } => self.log_parked(*reason, info, error.as_deref()),
             Outcome::GapQuarantined { info, error, .. } => {
-                self.log_parked(ParkReason::Quarantined, info, error.as_deref())
+                self.log_parked(ParkReason::Quarantined, info, error.as_deref());
             }
             Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
@@ -228,7 +228,7 @@ impl StatusReporter {
                 tracing::error!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
                     "the event before this one is still missing: look for it at the producer's side"
-                )
+                );
             }
             _ => {}
         }

@@ -1,46 +1,66 @@
 //! Runs single statements outside application transactions, retrying after conflicts and lost connections.
 //!
-//! Statements must be safe to run twice. Behind a pooler and after a conflict, each runs in its own transaction.
+//! Statements must be safe to run twice. A statement gets its own transaction behind a pooler, after a conflict,
+//! and for a custom [`Plan`].
 
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr, QueryResult, Statement, StreamTrait};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, QueryResult, Statement, StreamTrait};
 
 use super::{
     classify::{is_connection_lost, is_immediately_retryable},
     error::{StoreError, TxError},
-    plans,
     pooler::is_behind_pooler,
-    transaction::guard::{begin, read_committed},
+    transaction::guard::{begin, default_options},
 };
 
-/// Makes PostgreSQL end the transaction of a frozen process, which would otherwise keep its locks indefinitely.
-const SET_IDLE_TIMEOUT: &str = "SET LOCAL idle_in_transaction_session_timeout = '10s'";
+/// The idle timeout ends the transaction of a frozen process, which would otherwise keep its locks. JIT compilation
+/// takes longer than any of these statements. Local settings are safe on shared pools and behind poolers.
+const POSTGRES_SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL idle_in_transaction_session_timeout = '10s';
+    SET LOCAL plan_cache_mode = force_custom_plan; SET LOCAL jit = off";
+
+/// A pool, and how PostgreSQL plans a statement on it.
+#[derive(Clone, Copy)]
+pub(crate) enum Plan<'a> {
+    /// The connection may reuse a plan until the next `ANALYZE`. If the tables were almost empty when it was made, it
+    /// scans them. This is the default, for statements that are frequent and handle few rows.
+    Cached(&'a DatabaseConnection),
+    /// Plans for the current table sizes, at the cost of three round trips. For statements that handle many rows, where
+    /// a stale plan takes quadratic time. PostgreSQL only replans statements that have a parameter.
+    Custom(&'a DatabaseConnection),
+}
+
+impl<'a> From<&'a DatabaseConnection> for Plan<'a> {
+    fn from(db: &'a DatabaseConnection) -> Self {
+        Self::Cached(db)
+    }
+}
 
 /// Must exceed the size of a relay's pool, because all of its connections may have been closed.
-const MAX_ATTEMPTS: usize = 5;
+const MAX_ATTEMPTS: usize = 6;
 
 /// Returns all rows. Calls `statement` for each attempt, which avoids cloning large parameter lists.
 pub(crate) async fn query_all(
-    db: &DatabaseConnection,
+    db: impl Into<Plan<'_>> + Send,
     statement: impl Fn() -> Statement + Send,
 ) -> Result<Vec<QueryResult>, StoreError> {
-    run_with_retry(db, statement, &QueryAll).await
+    run_with_retry(db.into(), statement, &QueryAll).await
 }
 
 /// Decodes rows as they arrive, so that decoding overlaps with the query.
 pub(crate) async fn query_map<T: Send>(
-    db: &DatabaseConnection,
+    db: impl Into<Plan<'_>> + Send,
     statement: impl Fn() -> Statement + Send,
     decode: impl Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync,
 ) -> Result<Vec<T>, StoreError> {
-    run_with_retry(db, statement, &QueryMap(decode)).await
+    run_with_retry(db.into(), statement, &QueryMap(decode)).await
 }
 
 /// Returns the first row, if any.
 pub(crate) async fn query_one(
-    db: &DatabaseConnection,
+    db: impl Into<Plan<'_>> + Send,
     statement: &Statement,
 ) -> Result<Option<QueryResult>, StoreError> {
     Ok(query_all(db, || statement.clone()).await?.into_iter().next())
@@ -48,7 +68,7 @@ pub(crate) async fn query_one(
 
 /// Returns the number of affected rows. Does not retry after a lost connection.
 pub(crate) async fn execute(db: &DatabaseConnection, statement: &Statement) -> Result<u64, StoreError> {
-    run_with_retry(db, || statement.clone(), &Execute).await
+    run_with_retry(db.into(), || statement.clone(), &Execute).await
 }
 
 /// Runs a statement on either a pool or a transaction and collects its result.
@@ -103,37 +123,31 @@ impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operat
 }
 
 async fn run_with_retry<O: Operation>(
-    db: &DatabaseConnection,
+    plan: Plan<'_>,
     statement: impl Fn() -> Statement + Send,
     operation: &O,
 ) -> Result<O::Output, StoreError> {
+    let (db, mut needs_transaction) = match plan {
+        Plan::Cached(db) => (db, is_behind_pooler(db)),
+        Plan::Custom(db) => (db, db.get_database_backend() == DbBackend::Postgres),
+    };
     let mut attempt = 1;
-    while !is_behind_pooler(db) {
-        let mut statement = statement();
-        let _running = plans::run(&mut statement);
-        match operation.run(db, statement).await {
+    loop {
+        let statement = statement();
+        let result = if needs_transaction {
+            Box::pin(run_in_transaction(db, statement, operation)).await
+        } else {
+            operation.run(db, statement).await
+        };
+        match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
             // A relay's pool does not test connections before every use.
-            Err(error)
-                if O::RETRY_ON_DISCONNECT
-                    && attempt < MAX_ATTEMPTS
-                    && error.database_error().is_some_and(is_connection_lost) =>
-            {
-                attempt += 1;
-            }
+            Some(error) if O::RETRY_ON_DISCONNECT && is_connection_lost(error) => {}
             // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for concurrent
             // writers instead of failing.
-            Err(error) if is_retryable(db, &error) => break,
-            result => return result,
+            Some(error) if is_immediately_retryable(db.get_database_backend(), error) => needs_transaction = true,
+            _ => return result,
         }
-    }
-    attempt = 1;
-    loop {
-        let mut statement = statement();
-        let _running = plans::run(&mut statement);
-        match run_in_transaction(db, statement, operation).await {
-            Err(error) if attempt < MAX_ATTEMPTS && is_retryable(db, &error) => attempt += 1,
-            result => return result,
-        }
+        attempt += 1;
     }
 }
 
@@ -142,9 +156,9 @@ async fn run_in_transaction<O: Operation>(
     statement: Statement,
     operation: &O,
 ) -> Result<O::Output, StoreError> {
-    let tx = begin(db, read_committed(db)).await?;
+    let tx = begin(db, default_options(db)).await?;
     if db.get_database_backend() == DbBackend::Postgres {
-        tx.execute_unprepared(SET_IDLE_TIMEOUT).await?;
+        tx.execute_unprepared(POSTGRES_SETTINGS).await?;
     }
     match operation.run(&*tx, statement).await {
         Ok(output) => {
@@ -156,8 +170,4 @@ async fn run_in_transaction<O: Operation>(
             Err(error)
         }
     }
-}
-
-fn is_retryable(db: &DatabaseConnection, error: &StoreError) -> bool {
-    error.database_error().is_some_and(|error: &DbErr| is_immediately_retryable(db.get_database_backend(), error))
 }

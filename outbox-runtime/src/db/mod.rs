@@ -4,8 +4,6 @@ pub(crate) mod autocommit;
 mod classify;
 pub(crate) mod dialect;
 mod error;
-#[cfg_attr(not(feature = "postgres"), allow(dead_code, reason = "only PostgreSQL keeps plans"))]
-pub(crate) mod plans;
 pub(crate) mod pool;
 mod pooler;
 mod timeout;

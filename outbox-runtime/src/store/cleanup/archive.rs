@@ -6,7 +6,11 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::{
-    db::{Dialect, StoreError, autocommit, dialect::mysql},
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+        dialect::mysql,
+    },
     event::redacted,
 };
 
@@ -87,7 +91,8 @@ pub(crate) async fn load(
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
          {filter} ORDER BY e.recorded_at, {tiebreaker}"
     );
-    let rows = autocommit::query_all(db, || dialect.statement(sql.as_str(), [dialect.uuids(ids)])).await?;
+    let rows =
+        autocommit::query_all(Plan::Custom(db), || dialect.statement(sql.as_str(), [dialect.uuids(ids)])).await?;
     let mut events = Vec::with_capacity(rows.len());
     let mut failure = None;
     for row in &rows {

@@ -14,7 +14,13 @@ use super::{
     scan::{Cursor, ExpiredBatch, event_ids},
 };
 use crate::{
-    db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed},
+    db::{
+        Dialect, StoreError, TxError,
+        autocommit::{self, Plan},
+        begin,
+        dialect::mysql,
+        read_committed,
+    },
     fault::{Mutation, is_mutated},
 };
 
@@ -104,7 +110,7 @@ pub(crate) async fn scan(
     );
     let [after_time, after_id] = cursor.values(dialect);
     let statement = dialect.statement(sql, [retention_ms.into(), after_time, after_id, i64::from(limit).into()]);
-    let rows = autocommit::query_all(lease.db(), || statement.clone()).await?;
+    let rows = autocommit::query_all(Plan::Custom(lease.db()), || statement.clone()).await?;
     Ok(ExpiredBatch::decode(dialect, &rows, limit)?)
 }
 
@@ -139,7 +145,7 @@ async fn delete_postgres(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uui
     );
     let [task, owner, fence] = lease.values();
     let statement = dialect.statement(sql, [retention_ms.into(), dialect.uuids(ids), task, owner, fence]);
-    let row = autocommit::query_one(lease.db(), &statement).await?;
+    let row = autocommit::query_one(Plan::Custom(lease.db()), &statement).await?;
     let deleted: i64 = row.map_or(Ok(0), |row| row.try_get("", "deleted"))?;
     Ok(u64::try_from(deleted).unwrap_or(0))
 }

@@ -179,28 +179,14 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 -- Table padding
 --
 -- A connection caches the sequential scan that it planned while a table was nearly empty, and keeps using it after a
--- burst of inserts until the next ANALYZE. The planner prefers indexes once a table has enough pages, so this section
--- allocates pages and stops VACUUM from truncating them. Four rows fill a page. The rows are rolled back, so neither
--- other transactions nor logical decoding see them.
+-- burst of inserts until the next ANALYZE. The relay avoids this with custom plans. Inside an application's
+-- transaction, that setting would also slow down the application's own statements.
 --
--- outbox_events needs more pages because it is queried by lists of IDs, which the planner assumes to have ten items.
--- outbox_pending is not padded: relays replan their queries on it, and read it faster the smaller it is.
+-- The planner prefers indexes once a table has enough pages, so this section allocates pages and stops VACUUM from
+-- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
 
-ALTER TABLE outbox_events SET (vacuum_truncate = false);
-ALTER TABLE outbox_holds SET (vacuum_truncate = false);
-ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
-ALTER TABLE outbox_published SET (vacuum_truncate = false);
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
 SAVEPOINT padding;
-INSERT INTO outbox_events
-  (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
-SELECT gen_random_uuid(), '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp() FROM generate_series(1, 400) n;
-INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, last_error)
-SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
-INSERT INTO outbox_repairs (event_id, kind, actor, reason)
-SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
-INSERT INTO outbox_published (event_id, relay)
-SELECT gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
 ROLLBACK TO SAVEPOINT padding;

@@ -6,7 +6,13 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DatabaseTransaction, DbE
 use uuid::Uuid;
 
 use super::lanes::{Lease, lane_numbers, lease_values, lock_owned, select_owned};
-use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql::uuid_table, plans, read_committed};
+use crate::db::{
+    Dialect, StoreError, TxError,
+    autocommit::{self, Plan},
+    begin,
+    dialect::mysql::uuid_table,
+    read_committed,
+};
 
 /// An event ID and the lease under which the event was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +42,11 @@ pub(crate) async fn complete(
     let dialect = Dialect::of(db)?;
     let leases = Vec::from_iter(events.iter().map(|event| event.lease).collect::<BTreeSet<_>>());
     if dialect == Dialect::Postgres {
-        return lane_numbers(&autocommit::query_all(db, || postgres_statement(relay, &leases, events, options)).await?);
+        // A stale plan slows completion down, which makes the batches grow until they get a custom plan.
+        let plan = if events.len() <= 64 { Plan::Cached(db) } else { Plan::Custom(db) };
+        return lane_numbers(
+            &autocommit::query_all(plan, || postgres_statement(relay, &leases, events, options)).await?,
+        );
     }
     if dialect == Dialect::Sqlite && options.is_none() {
         // Usually every lease is valid, and one statement suffices.
@@ -84,7 +94,7 @@ fn postgres_statement(
         select_owned(dialect)
     );
     let values = lease_values(dialect, relay, leases).chain([dialect.list(events.iter().map(|event| event.event_id))]);
-    let statement = if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
+    if let Some(CompletionOptions { retention_ms, record_all, delete_log }) = options {
         let sql = format!(
             "{delete} RETURNING event_id
              ), longest AS MATERIALIZED (
@@ -107,11 +117,7 @@ fn postgres_statement(
         dialect.statement(sql, values.chain([retention_ms.into(), record_all.into(), delete_log.into()]))
     } else {
         dialect.statement(format!("{delete}) SELECT lane FROM owned"), values)
-    };
-    if events.len() > 64 {
-        plans::has_much(&statement.sql);
     }
-    statement
 }
 
 /// Records publications and deletes log rows on SQLite and MySQL. Must run before the pending rows are deleted.

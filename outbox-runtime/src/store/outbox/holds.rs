@@ -20,9 +20,11 @@ use super::{
 };
 use crate::{
     db::{
-        Dialect, StoreError, TxError, autocommit, begin,
+        Dialect, StoreError, TxError,
+        autocommit::{self, Plan},
+        begin,
         dialect::{millis, mysql::uuid_table},
-        plans, read_committed,
+        read_committed,
     },
     fault::{FaultPoint, reach},
 };
@@ -176,10 +178,10 @@ pub(crate) async fn write(
         }
     }
     if !scheduled.is_empty() {
-        plans::execute(&tx, schedule(dialect, &scheduled)).await?;
+        tx.execute_raw(schedule(dialect, &scheduled)).await?;
     }
     if !flagged.is_empty() {
-        plans::execute(&tx, flag(dialect, &flagged)).await?;
+        tx.execute_raw(flag(dialect, &flagged)).await?;
     }
     reach(FaultPoint::DuringHold).await?;
     tx.commit().await.map_err(TxError::Commit)?;
@@ -228,7 +230,7 @@ async fn write_failure(tx: &DatabaseTransaction, dialect: Dialect, relay: &str, 
         hold.retry_after.map(millis).into(),
         hold.error.clone().into(),
     ]);
-    plans::execute(tx, dialect.statement(upsert(dialect, &select), values)).await.map(drop)
+    tx.execute_raw(dialect.statement(upsert(dialect, &select), values)).await.map(drop)
 }
 
 /// Holds any number of scheduled events in one statement, so that a burst of them does not delay their lanes.
@@ -310,6 +312,14 @@ pub(crate) async fn due(
     after: Option<(DateTime<Utc>, Uuid)>,
 ) -> Result<Vec<DueHold>, StoreError> {
     let dialect = Dialect::of(db)?;
+    let lanes = dialect.list(leases.iter().map(|lease| lease.lane));
+    if dialect == Dialect::Postgres {
+        // Spare an idle relay the cost of a custom plan.
+        let any_due = "SELECT 1 FROM outbox_holds WHERE lane = ANY ($1) AND retry_at <= statement_timestamp() LIMIT 1";
+        if autocommit::query_one(db, &dialect.statement(any_due, [lanes.clone()])).await?.is_none() {
+            return Ok(Vec::new());
+        }
+    }
     let (holds, range, integer) = if dialect == Dialect::MySql {
         (
             "JSON_TABLE($1, '$[*]' COLUMNS (lane smallint PATH '$')) l STRAIGHT_JOIN outbox_holds h ON h.lane = l.lane",
@@ -337,7 +347,7 @@ pub(crate) async fn due(
         dialect.now()
     );
     let (time, event_id) = after.unwrap_or_default();
-    let lanes = dialect.list(leases.iter().map(|lease| lease.lane));
+
     let values =
         [lanes, i64::try_from(limit).unwrap_or(i64::MAX).into(), dialect.timestamp(time), dialect.uuid(event_id)];
     let decode = |row: &QueryResult| {
@@ -351,7 +361,11 @@ pub(crate) async fn due(
             head: row.try_get::<bool>("", "is_pending")?.then(|| pending_row(dialect, row)).transpose()?,
         })
     };
-    autocommit::query_all(db, || dialect.statement(&sql, values.clone())).await?.iter().map(decode).collect()
+    autocommit::query_all(Plan::Custom(db), || dialect.statement(&sql, values.clone()))
+        .await?
+        .iter()
+        .map(decode)
+        .collect()
 }
 
 /// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.
@@ -451,7 +465,7 @@ async fn delete_if_released(tx: &DatabaseTransaction, dialect: Dialect, key: &Or
     } else {
         "DELETE FROM outbox_holds WHERE aggregate_type = $1 AND aggregate_id = $2 AND state = 'releasing'".into()
     };
-    Ok(plans::execute(tx, dialect.statement(sql, key.values())).await?.rows_affected() > 0)
+    Ok(tx.execute_raw(dialect.statement(sql, key.values())).await?.rows_affected() > 0)
 }
 
 /// Unflags rows that have no hold, which only manual changes can cause. Returns their number.
@@ -496,7 +510,7 @@ async fn unflag(tx: &DatabaseTransaction, dialect: Dialect, mut statement: State
         );
         statement = dialect.statement(sql, [dialect.uuids(&ids)]);
     }
-    Ok(plans::execute(tx, statement).await?.rows_affected())
+    Ok(tx.execute_raw(statement).await?.rows_affected())
 }
 
 /// Repeats operations as a relay does after a lost reply.

@@ -205,11 +205,12 @@ pub(super) async fn lock_owned(
     let dialect = Dialect::of(tx)?;
     let sql = match dialect {
         // The timeouts stop a frozen relay from keeping its lanes locked, and a lock wait from delaying renewal. With
-        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms.
+        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms, and a cached plan could scan it.
         Dialect::Postgres => format!(
             "WITH settings AS MATERIALIZED (
                SELECT set_config('idle_in_transaction_session_timeout', '10s', true),
-                      set_config('lock_timeout', '3s', true), set_config('jit', 'off', true))
+                      set_config('lock_timeout', '3s', true), set_config('jit', 'off', true),
+                      set_config('plan_cache_mode', 'force_custom_plan', true))
              SELECT l.lane FROM settings, outbox_lanes l, {POSTGRES_JOIN} FOR SHARE OF l"
         ),
         // MySQL rejects a locking clause that covers `JSON_TABLE` (error 3569), and MariaDB does not support `OF`.

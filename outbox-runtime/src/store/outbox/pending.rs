@@ -8,12 +8,12 @@ use uuid::Uuid;
 
 use crate::{
     db::{
-        Dialect, StoreError, autocommit,
+        Dialect, StoreError,
+        autocommit::{self, Plan},
         dialect::{
             json_list,
             mysql::{BINARY, UUID, uuid_table},
         },
-        plans,
     },
     event::{Envelope, EventContext},
 };
@@ -129,7 +129,8 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str) -> String {
 /// `after` and ignores `depth`.
 pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<Vec<PendingRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    autocommit::query_map(db, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await
+    let plan = if query.is_short { Plan::Cached(db) } else { Plan::Custom(db) };
+    autocommit::query_map(plan, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await
 }
 
 fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
@@ -190,11 +191,7 @@ fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
             )
         }
     };
-    let sql = join_events(dialect, &queue);
-    if dialect == Dialect::Postgres && !query.is_short {
-        plans::has_much(&sql);
-    }
-    dialect.statement(sql, values)
+    dialect.statement(join_events(dialect, &queue), values)
 }
 
 /// Joins the rows of `queue` to their events, repairs and holds. Applies the exclusions in `$2` and the limit in `$3`.
@@ -255,7 +252,8 @@ pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> 
     let PrefetchQuery { aggregate_type, aggregate_id, .. } = query;
     let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
     let values = [aggregate_type.into(), aggregate_id.into(), query.after.into(), limit.into(), query.lane.into()];
-    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row)).await
+    autocommit::query_map(Plan::Custom(db), || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row))
+        .await
 }
 
 /// Returns an `(event, predecessor)` pair for each checked event whose predecessor is pending.
@@ -267,7 +265,7 @@ pub(crate) async fn pending_predecessors(
     let mut pairs = Vec::new();
     // Larger chunks trigger PostgreSQL's JIT, which takes longer than the query.
     for checks in checks.chunks(512) {
-        for row in autocommit::query_all(db, || predecessor_statement(dialect, checks)).await? {
+        for row in autocommit::query_all(Plan::Custom(db), || predecessor_statement(dialect, checks)).await? {
             pairs.push((dialect.get_uuid(&row, 0)?, dialect.get_uuid(&row, 1)?));
         }
     }

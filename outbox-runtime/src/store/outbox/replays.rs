@@ -15,7 +15,13 @@ use uuid::Uuid;
 
 use super::pending::envelope;
 use crate::{
-    db::{Dialect, StoreError, TxError, autocommit, begin, dialect::millis, read_committed},
+    db::{
+        Dialect, StoreError, TxError,
+        autocommit::{self, Plan},
+        begin,
+        dialect::millis,
+        read_committed,
+    },
     event::Envelope,
 };
 
@@ -391,7 +397,7 @@ pub(crate) async fn read(
          ORDER BY e.aggregate_type, e.aggregate_id, e.aggregate_sequence LIMIT {limit}"
     );
     let statement = params.into_statement(dialect, sql);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
+    let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
     rows.iter().map(|row| LogRow::decode(dialect, row)).collect()
 }
 

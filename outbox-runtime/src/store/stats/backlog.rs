@@ -7,7 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 use sea_orm::{DatabaseConnection, QueryResult};
 
 use super::query::{fetch, fetch_one, get_age, get_unsigned, millis_since};
-use crate::db::{Dialect, StoreError};
+use crate::db::{
+    Dialect, StoreError,
+    autocommit::{Plan, query_all},
+};
 
 /// The largest backlog that is counted per lane.
 const COUNT_LIMIT: u32 = 20_000;
@@ -168,7 +171,7 @@ async fn ready_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<Que
              WHERE p.available_at IS NULL OR p.available_at <= {now} GROUP BY e.aggregate_type"
         ),
     };
-    fetch(db, &sql, &[LANE_SAMPLE.into()]).await
+    query_all(Plan::Custom(db), || dialect.statement(&sql, [LANE_SAMPLE.into()])).await
 }
 
 /// Returns `aggregate_type`, `is_due` and `age_ms` of the event under the oldest hold of each aggregate type.
@@ -200,7 +203,9 @@ async fn held_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<Quer
              JOIN outbox_events e ON e.event_id = head.event_id"
         ),
     };
-    fetch(db, &format!("SELECT e.aggregate_type, head.is_due, {age} AS age_ms FROM {from}"), &[]).await
+    let sql = format!("SELECT e.aggregate_type, head.is_due, {age} AS age_ms FROM {from}");
+    // The unused parameter makes PostgreSQL plan the joins again.
+    query_all(Plan::Custom(db), || dialect.statement(&sql, (dialect == Dialect::Postgres).then(|| 0.into()))).await
 }
 
 async fn count_holds(db: &DatabaseConnection, dialect: Dialect) -> Result<QueryResult, StoreError> {
