@@ -1,4 +1,4 @@
-///Payload of `purchase.placed` at version 1, generated from the changelog of [`PurchasePlaced`].
+///Version 1 of the `purchase.placed` payload, generated from the changelog of [`PurchasePlaced`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -7,11 +7,11 @@
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct PurchasePlacedV1 {
-    ///`order_id`, as it was in version 1.
+    ///The `order_id` field of version 1.
     pub order_id: u64,
-    ///`amount`, as it was in version 1.
+    ///The `amount` field of version 1.
     pub amount: i64,
-    ///`coupon`, as it was in version 1.
+    ///The `coupon` field of version 1.
     pub coupon: Option<String>,
 }
 #[automatically_derived]
@@ -32,7 +32,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `purchase.placed` at version 2, generated from the changelog of [`PurchasePlaced`].
+///Version 2 of the `purchase.placed` payload, generated from the changelog of [`PurchasePlaced`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -41,13 +41,13 @@ impl ::outbox_runtime::Payload for PurchasePlacedV1 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct PurchasePlacedV2 {
-    ///`order_id`, as it was in version 2.
+    ///The `order_id` field of version 2.
     pub order_id: u64,
-    ///`amount`, as it was in version 2.
+    ///The `amount` field of version 2.
     pub amount: i64,
-    ///`currency`, as it was in version 2.
+    ///The `currency` field of version 2.
     pub currency: Currency,
-    ///`coupon`, as it was in version 2.
+    ///The `coupon` field of version 2.
     pub coupon: Option<String>,
 }
 #[automatically_derived]
@@ -68,7 +68,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV2 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV1>(raw)
     }
 }
-///Payload of `purchase.placed` at version 3, generated from the changelog of [`PurchasePlaced`].
+///Version 3 of the `purchase.placed` payload, generated from the changelog of [`PurchasePlaced`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -77,13 +77,13 @@ impl ::outbox_runtime::Payload for PurchasePlacedV2 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct PurchasePlacedV3 {
-    ///`order_id`, as it was in version 3.
+    ///The `order_id` field of version 3.
     pub order_id: u64,
-    ///`total`, as it was in version 3.
+    ///The `total` field of version 3.
     pub total: i64,
-    ///`currency`, as it was in version 3.
+    ///The `currency` field of version 3.
     pub currency: Currency,
-    ///`coupon`, as it was in version 3.
+    ///The `coupon` field of version 3.
     pub coupon: Option<String>,
 }
 #[automatically_derived]
@@ -104,7 +104,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV3 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV2>(raw)
     }
 }
-///Payload of `purchase.placed` at version 4, generated from the changelog of [`PurchasePlaced`].
+///Version 4 of the `purchase.placed` payload, generated from the changelog of [`PurchasePlaced`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -113,11 +113,11 @@ impl ::outbox_runtime::Payload for PurchasePlacedV3 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct PurchasePlacedV4 {
-    ///`order_id`, as it was in version 4.
+    ///The `order_id` field of version 4.
     pub order_id: u64,
-    ///`total`, as it was in version 4.
+    ///The `total` field of version 4.
     pub total: i64,
-    ///`currency`, as it was in version 4.
+    ///The `currency` field of version 4.
     pub currency: Currency,
 }
 #[automatically_derived]
@@ -233,17 +233,17 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "purchase.placed", formerly : & [], oldest : 1u16, newest : 5u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PurchasePlaced)), retired : false, redacted : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PurchasePlacedV1 >,
+    { event_type : "purchase.placed", formerly : & [], oldest_version : 1u16,
+    latest_version : 5u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(PurchasePlaced)), retired : false, redactions : & [], } schemas :
+    & [::outbox_runtime::__private::schema_of:: < PurchasePlacedV1 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV2 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV3 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV4 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], check : | raw | <
     PurchasePlaced as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `guest.registered` at version 1, generated from the changelog of [`GuestRegistered`].
+///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -252,11 +252,11 @@ impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct GuestRegisteredV1 {
-    ///`age`, as it was in version 1.
+    ///The `age` field of version 1.
     pub age: String,
-    ///`visits`, as it was in version 1.
+    ///The `visits` field of version 1.
     pub visits: u16,
-    ///`name`, as it was in version 1.
+    ///The `name` field of version 1.
     pub name: String,
 }
 #[automatically_derived]
@@ -277,7 +277,7 @@ impl ::outbox_runtime::Payload for GuestRegisteredV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `guest.registered` at version 2, generated from the changelog of [`GuestRegistered`].
+///Version 2 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -286,13 +286,13 @@ impl ::outbox_runtime::Payload for GuestRegisteredV1 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct GuestRegisteredV2 {
-    ///`first`, as it was in version 2.
+    ///The `first` field of version 2.
     pub first: String,
-    ///`last`, as it was in version 2.
+    ///The `last` field of version 2.
     pub last: String,
-    ///`age`, as it was in version 2.
+    ///The `age` field of version 2.
     pub age: String,
-    ///`visits`, as it was in version 2.
+    ///The `visits` field of version 2.
     pub visits: u16,
 }
 #[automatically_derived]
@@ -369,15 +369,15 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for GuestRegistered {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "guest.registered", formerly : & [], oldest : 1u16, newest : 3u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(GuestRegistered)), retired : false, redacted : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
+    { event_type : "guest.registered", formerly : & [], oldest_version : 1u16,
+    latest_version : 3u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(GuestRegistered)), retired : false, redactions : & [], } schemas :
+    & [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegisteredV2 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegistered >], check : | raw | <
     GuestRegistered as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `invoice.sent` at version 1, generated from the changelog of [`InvoiceSentV2`].
+///Version 1 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSentV2`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -386,7 +386,7 @@ impl ::outbox_runtime::DomainEvent for GuestRegistered {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct InvoiceSentV1 {
-    ///`lines`, as it was in version 1.
+    ///The `lines` field of version 1.
     pub lines: String,
 }
 #[automatically_derived]
@@ -433,14 +433,14 @@ impl ::outbox_runtime::UpcastFrom<InvoiceSentV1> for InvoiceSentV2 {
 }
 const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::marker::PhantomData;
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "invoice.sent", formerly : & [], oldest : 1u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(InvoiceSentV2)), retired : true, redacted : & [], } schemas : &
+    { event_type : "invoice.sent", formerly : & [], oldest_version : 1u16, latest_version
+    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
     ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], check : | raw | <
     InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `invoice.sent` at version 3, generated from the changelog of [`InvoiceSent`].
+///Version 3 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSent`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -449,9 +449,9 @@ const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::m
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct InvoiceSentV3 {
-    ///`rows`, as it was in version 3.
+    ///The `rows` field of version 3.
     pub rows: Vec<String>,
-    ///`vat`, as it was in version 3.
+    ///The `vat` field of version 3.
     pub vat: u8,
 }
 #[automatically_derived]
@@ -526,14 +526,14 @@ const _: ::core::marker::PhantomData<(InvoiceSentV3, InvoiceSentV4)> = ::core::m
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for InvoiceSent {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "invoice.sent", formerly : & [], oldest : 3u16, newest : 4u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(InvoiceSent)), retired : false, redacted : & [], } schemas : &
+    { event_type : "invoice.sent", formerly : & [], oldest_version : 3u16, latest_version
+    : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
     ::outbox_runtime::__private::schema_of:: < InvoiceSent >], check : | raw | <
     InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `crate.sent` at version 1, generated from the changelog of [`CrateSent`].
+///Version 1 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
 pub struct CrateSentV1(::outbox_runtime::__private::Json);
 #[automatically_derived]
@@ -554,7 +554,7 @@ impl ::outbox_runtime::Payload for CrateSentV1 {
         ::outbox_runtime::__private::json::<Self>(raw).map(Self)
     }
 }
-///Payload of `crate.sent` at version 2, generated from the changelog of [`CrateSent`].
+///Version 2 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
 pub struct CrateSentV2(::outbox_runtime::__private::Json);
 #[automatically_derived]
@@ -575,7 +575,7 @@ impl ::outbox_runtime::Payload for CrateSentV2 {
         ::outbox_runtime::__private::json_or_upcast::<Self, CrateSentV1>(raw, Self)
     }
 }
-///Payload of `crate.sent` at version 3, generated from the changelog of [`CrateSent`].
+///Version 3 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -584,7 +584,7 @@ impl ::outbox_runtime::Payload for CrateSentV2 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct CrateSentV3 {
-    ///`weight`, as it was in version 3.
+    ///The `weight` field of version 3.
     pub weight: CrateWeight,
 }
 #[automatically_derived]
@@ -670,12 +670,12 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for CrateSent {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "crate.sent", formerly : & ["package.sent", "box.sent"], oldest :
-    3u16, newest : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CrateSent)), retired : false, redacted : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CrateSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < CrateSent >], check : | raw | < CrateSent
-    as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    { event_type : "crate.sent", formerly : & ["package.sent", "box.sent"],
+    oldest_version : 3u16, latest_version : 4u16, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CrateSent)), retired
+    : false, redactions : & [], } schemas : & [::outbox_runtime::__private::schema_of:: <
+    CrateSentV3 >, ::outbox_runtime::__private::schema_of:: < CrateSent >], check : | raw
+    | < CrateSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTakenV1 {
@@ -690,9 +690,9 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     }
 }
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "chair.taken", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(SeatTakenV1)), retired : true, redacted : & [], } schemas : &
+    { event_type : "chair.taken", formerly : & [], oldest_version : 1u16, latest_version
+    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], check : | raw | <
     SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -720,13 +720,13 @@ const _: ::core::marker::PhantomData<(SeatTakenV2,)> = ::core::marker::PhantomDa
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for SeatTaken {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "chair.taken", formerly : & [], oldest : 2u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(SeatTaken)), retired : false, redacted : & [], } schemas : &
+    { event_type : "chair.taken", formerly : & [], oldest_version : 2u16, latest_version
+    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SeatTaken)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < SeatTaken >], check : | raw | < SeatTaken
     as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `wire.formed` at version 1, generated from the changelog of [`WireFormed`].
+///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -736,16 +736,16 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct WireFormedV1 {
-    ///`inner_name`, as it was in version 1.
+    ///The `inner_name` field of version 1.
     pub inner_name: String,
-    ///`perhaps`, as it was in version 1.
+    ///The `perhaps` field of version 1.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub perhaps: Option<String>,
-    ///`shape`, as it was in version 1.
+    ///The `shape` field of version 1.
     pub shape: Shape,
-    ///`tree`, as it was in version 1.
+    ///The `tree` field of version 1.
     pub tree: Tree,
-    ///`old_name`, as it was in version 1.
+    ///The `old_name` field of version 1.
     #[serde(rename = "old-name", default)]
     pub old_name: String,
 }
@@ -767,7 +767,7 @@ impl ::outbox_runtime::Payload for WireFormedV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `wire.formed` at version 2, generated from the changelog of [`WireFormed`].
+///Version 2 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -777,19 +777,19 @@ impl ::outbox_runtime::Payload for WireFormedV1 {
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct WireFormedV2 {
-    ///`inner_name`, as it was in version 2.
+    ///The `inner_name` field of version 2.
     pub inner_name: String,
-    ///`with_default`, as it was in version 2.
+    ///The `with_default` field of version 2.
     #[serde(default)]
     pub with_default: u8,
-    ///`perhaps`, as it was in version 2.
+    ///The `perhaps` field of version 2.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub perhaps: Option<String>,
-    ///`shape`, as it was in version 2.
+    ///The `shape` field of version 2.
     pub shape: Shape,
-    ///`tree`, as it was in version 2.
+    ///The `tree` field of version 2.
     pub tree: Tree,
-    ///`old_name`, as it was in version 2.
+    ///The `old_name` field of version 2.
     #[serde(rename = "old-name", default)]
     pub old_name: String,
 }
@@ -883,15 +883,15 @@ const _: ::core::marker::PhantomData<(WireFormedV1, WireFormedV2, WireFormedV3)>
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for WireFormed {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "wire.formed", formerly : & [], oldest : 1u16, newest : 3u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(WireFormed)), retired : false, redacted : & [], } schemas : &
+    { event_type : "wire.formed", formerly : & [], oldest_version : 1u16, latest_version
+    : 3u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(WireFormed)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
     ::outbox_runtime::__private::schema_of:: < WireFormedV2 >,
     ::outbox_runtime::__private::schema_of:: < WireFormed >], check : | raw | <
     WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `timer.started` at version 1, generated from the changelog of [`TimerStarted`].
+///Version 1 of the `timer.started` payload, generated from the changelog of [`TimerStarted`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -900,7 +900,7 @@ impl ::outbox_runtime::DomainEvent for WireFormed {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct TimerStartedV1 {
-    ///`length`, as it was in version 1.
+    ///The `length` field of version 1.
     #[serde(with = "in_seconds")]
     #[schemars(with = "u64")]
     pub length: Duration,
@@ -955,14 +955,14 @@ const _: ::core::marker::PhantomData<(TimerStartedV1, TimerStartedV2)> = ::core:
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for TimerStarted {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "timer.started", formerly : & [], oldest : 1u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(TimerStarted)), retired : false, redacted : & [], } schemas : &
+    { event_type : "timer.started", formerly : & [], oldest_version : 1u16,
+    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(TimerStarted)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < TimerStartedV1 >,
     ::outbox_runtime::__private::schema_of:: < TimerStarted >], check : | raw | <
     TimerStarted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `flat.laid` at version 1, generated from the changelog of [`FlatLaid`].
+///Version 1 of the `flat.laid` payload, generated from the changelog of [`FlatLaid`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -971,7 +971,7 @@ impl ::outbox_runtime::DomainEvent for TimerStarted {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct FlatLaidV1 {
-    ///`base`, as it was in version 1.
+    ///The `base` field of version 1.
     #[serde(flatten)]
     pub base: FlatBase,
 }
@@ -1023,14 +1023,14 @@ const _: ::core::marker::PhantomData<(FlatLaidV1, FlatLaidV2)> = ::core::marker:
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for FlatLaid {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "flat.laid", formerly : & [], oldest : 1u16, newest : 2u16, rust_path
-    : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(FlatLaid)),
-    retired : false, redacted : & [], } schemas : &
+    { event_type : "flat.laid", formerly : & [], oldest_version : 1u16, latest_version :
+    2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(FlatLaid)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
     ::outbox_runtime::__private::schema_of:: < FlatLaid >], check : | raw | < FlatLaid as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `badge.printed` at version 1, generated from the changelog of [`BadgePrinted`].
+///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -1039,13 +1039,13 @@ impl ::outbox_runtime::DomainEvent for FlatLaid {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct BadgePrintedV1 {
-    ///`type_`, as it was in version 1.
+    ///The `type_` field of version 1.
     #[serde()]
     pub type_: String,
-    ///`copies`, as it was in version 1.
+    ///The `copies` field of version 1.
     #[serde()]
     pub copies: u32,
-    ///`size`, as it was in version 1.
+    ///The `size` field of version 1.
     #[serde(flatten)]
     pub size: BadgeWidth,
 }
@@ -1104,14 +1104,14 @@ const _: ::core::marker::PhantomData<(BadgePrintedV1, BadgePrintedV2)> = ::core:
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for BadgePrinted {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "badge.printed", formerly : & [], oldest : 1u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BadgePrinted)), retired : false, redacted : & [], } schemas : &
+    { event_type : "badge.printed", formerly : & [], oldest_version : 1u16,
+    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(BadgePrinted)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < BadgePrintedV1 >,
     ::outbox_runtime::__private::schema_of:: < BadgePrinted >], check : | raw | <
     BadgePrinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `coin.minted` at version 1, generated from the changelog of [`CoinMinted`].
+///Version 1 of the `coin.minted` payload, generated from the changelog of [`CoinMinted`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -1120,9 +1120,9 @@ impl ::outbox_runtime::DomainEvent for BadgePrinted {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct CoinMintedV1 {
-    ///`weight`, as it was in version 1.
+    ///The `weight` field of version 1.
     pub weight: CrateWeight,
-    ///`mint`, as it was in version 1.
+    ///The `mint` field of version 1.
     pub mint: String,
 }
 #[automatically_derived]
@@ -1173,9 +1173,9 @@ const _: ::core::marker::PhantomData<(CoinMintedV1, CoinMintedV2)> = ::core::mar
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for CoinMinted {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "coin.minted", formerly : & [], oldest : 1u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CoinMinted)), retired : false, redacted : &
+    { event_type : "coin.minted", formerly : & [], oldest_version : 1u16, latest_version
+    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(CoinMinted)), retired : false, redactions : &
     [::outbox_runtime::Redaction::Fields(& ["mint"]),
     ::outbox_runtime::Redaction::Fields(& [])], } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
@@ -1188,7 +1188,7 @@ impl ::outbox_runtime::EventSet for History {
     fn decode(
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <PurchasePlaced as ::outbox_runtime::Payload>::TYPE,
             <PurchasePlaced as ::outbox_runtime::Payload>::FORMERLY,
@@ -1196,7 +1196,7 @@ impl ::outbox_runtime::EventSet for History {
             return <PurchasePlaced as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Purchase(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <CrateSent as ::outbox_runtime::Payload>::TYPE,
             <CrateSent as ::outbox_runtime::Payload>::FORMERLY,
@@ -1205,7 +1205,7 @@ impl ::outbox_runtime::EventSet for History {
                 .map(|event| ::std::vec::Vec::from([Self::Crate(event)]));
         }
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }
@@ -1223,7 +1223,7 @@ impl ::core::convert::From<CrateSent> for History {
 }
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< PurchasePlaced as
+        ! ::outbox_runtime::__private::names_overlap(< PurchasePlaced as
         ::outbox_runtime::Payload > ::TYPE, < PurchasePlaced as ::outbox_runtime::Payload
         > ::FORMERLY, < CrateSent as ::outbox_runtime::Payload > ::TYPE, < CrateSent as
         ::outbox_runtime::Payload > ::FORMERLY),

@@ -13,10 +13,10 @@ impl ::outbox_runtime::Payload for CustomerRenamed {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "customer.renamed", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerRenamed)), retired : false, redacted : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], check : | raw | <
+    { event_type : "customer.renamed", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(CustomerRenamed)), retired : false, redactions : & [], } schemas :
+    & [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], check : | raw | <
     CustomerRenamed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
 #[automatically_derived]
@@ -34,9 +34,9 @@ impl ::outbox_runtime::Payload for CustomerMoved {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for CustomerMoved {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "customer.moved", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerMoved)), retired : false, redacted : & [], } schemas : &
+    { event_type : "customer.moved", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(CustomerMoved)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < CustomerMoved >], check : | raw | <
     CustomerMoved as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -53,9 +53,9 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     }
 }
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "customer.details_changed", formerly : & [], oldest : 1u16, newest :
-    1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerDetailsChanged)), retired : true, redacted : & [], }
+    { event_type : "customer.details_changed", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], }
     schemas : & [::outbox_runtime::__private::schema_of:: < CustomerDetailsChanged >],
     check : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
     .map(::core::mem::drop),
@@ -66,7 +66,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
     fn decode(
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerRenamed as ::outbox_runtime::Payload>::TYPE,
             <CustomerRenamed as ::outbox_runtime::Payload>::FORMERLY,
@@ -74,7 +74,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
             return <CustomerRenamed as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Renamed(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerMoved as ::outbox_runtime::Payload>::TYPE,
             <CustomerMoved as ::outbox_runtime::Payload>::FORMERLY,
@@ -82,7 +82,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
             return <CustomerMoved as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Moved(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
             <CustomerDetailsChanged as ::outbox_runtime::Payload>::FORMERLY,
@@ -100,14 +100,14 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
                 )
                 .map_err(|source| {
                     ::outbox_runtime::DecodeError::Upcast {
-                        ty: <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
+                        event_type: <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
                         from: raw.version,
                         source,
                     }
                 });
         }
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }
@@ -125,7 +125,7 @@ impl ::core::convert::From<CustomerMoved> for CustomerEvent {
 }
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< CustomerRenamed as
+        ! ::outbox_runtime::__private::names_overlap(< CustomerRenamed as
         ::outbox_runtime::Payload > ::TYPE, < CustomerRenamed as
         ::outbox_runtime::Payload > ::FORMERLY, < CustomerMoved as
         ::outbox_runtime::Payload > ::TYPE, < CustomerMoved as ::outbox_runtime::Payload
@@ -135,7 +135,7 @@ const _: () = {
 };
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< CustomerRenamed as
+        ! ::outbox_runtime::__private::names_overlap(< CustomerRenamed as
         ::outbox_runtime::Payload > ::TYPE, < CustomerRenamed as
         ::outbox_runtime::Payload > ::FORMERLY, < CustomerDetailsChanged as
         ::outbox_runtime::Payload > ::TYPE, < CustomerDetailsChanged as
@@ -143,7 +143,7 @@ const _: () = {
         "`CustomerRenamed` and `CustomerDetailsChanged` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
     );
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< CustomerMoved as
+        ! ::outbox_runtime::__private::names_overlap(< CustomerMoved as
         ::outbox_runtime::Payload > ::TYPE, < CustomerMoved as ::outbox_runtime::Payload
         > ::FORMERLY, < CustomerDetailsChanged as ::outbox_runtime::Payload > ::TYPE, <
         CustomerDetailsChanged as ::outbox_runtime::Payload > ::FORMERLY),
@@ -160,7 +160,7 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
     fn decode(
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerMoved as ::outbox_runtime::Payload>::TYPE,
             <CustomerMoved as ::outbox_runtime::Payload>::FORMERLY,
@@ -169,7 +169,7 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
                 .map(|event| ::std::vec::Vec::from([Self::Moved(event)]));
         }
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }
@@ -190,7 +190,7 @@ impl ::outbox_runtime::EventSet for Nothing {
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }

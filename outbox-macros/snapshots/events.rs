@@ -13,9 +13,9 @@ impl ::outbox_runtime::Payload for ParcelSent {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for ParcelSent {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "parcel.sent", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelSent)), retired : false, redacted : & [], } schemas : &
+    { event_type : "parcel.sent", formerly : & [], oldest_version : 1u16, latest_version
+    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelSent)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < ParcelSent >], check : | raw | <
     ParcelSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -34,9 +34,9 @@ impl ::outbox_runtime::Payload for ParcelLost {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for ParcelLost {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "parcel.lost", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelLost)), retired : false, redacted : & [], } schemas : &
+    { event_type : "parcel.lost", formerly : & [], oldest_version : 1u16, latest_version
+    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelLost)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < ParcelLost >], check : | raw | <
     ParcelLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -53,9 +53,9 @@ impl ::outbox_runtime::Payload for ParcelWeighed {
     }
 }
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "parcel.weighed-v1.kg_2", formerly : & [], oldest : 1u16, newest :
-    1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelWeighed)), retired : true, redacted : & [], } schemas : &
+    { event_type : "parcel.weighed-v1.kg_2", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelWeighed)), retired : true, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < ParcelWeighed >], check : | raw | <
     ParcelWeighed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -74,17 +74,17 @@ impl ::outbox_runtime::Payload for ParcelScanned {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for ParcelScanned {}
 const _: fn() = || {
-    fn reads_without<T: ::outbox_runtime::__private::MayBeMissing>() {}
-    reads_without::<Note>();
+    fn assert_optional<T: ::outbox_runtime::__private::OptionalField>() {}
+    assert_optional::<Note>();
 };
 const _: fn() = || {
-    fn reads_without<T: ::outbox_runtime::__private::MayBeMissing>() {}
-    reads_without::<Box<Option<Vec<String>>>>();
+    fn assert_optional<T: ::outbox_runtime::__private::OptionalField>() {}
+    assert_optional::<Box<Option<Vec<String>>>>();
 };
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "parcel.scanned", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelScanned)), retired : false, redacted : & [], } schemas : &
+    { event_type : "parcel.scanned", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelScanned)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < ParcelScanned >], check : | raw | <
     ParcelScanned as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }

@@ -1,4 +1,4 @@
-///Payload of `saga.told` at version 1, generated from the changelog of [`SagaTold`].
+///Version 1 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -7,11 +7,11 @@
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV1 {
-    ///`a`, as it was in version 1.
+    ///The `a` field of version 1.
     pub a: u8,
-    ///`old`, as it was in version 1.
+    ///The `old` field of version 1.
     pub old: bool,
-    ///`gone`, as it was in version 1.
+    ///The `gone` field of version 1.
     pub gone: Option<String>,
 }
 #[automatically_derived]
@@ -32,7 +32,7 @@ impl ::outbox_runtime::Payload for SagaToldV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `saga.told` at version 2, generated from the changelog of [`SagaTold`].
+///Version 2 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -41,13 +41,13 @@ impl ::outbox_runtime::Payload for SagaToldV1 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV2 {
-    ///`a`, as it was in version 2.
+    ///The `a` field of version 2.
     pub a: u8,
-    ///`b`, as it was in version 2.
+    ///The `b` field of version 2.
     pub b: u8,
-    ///`old`, as it was in version 2.
+    ///The `old` field of version 2.
     pub old: bool,
-    ///`gone`, as it was in version 2.
+    ///The `gone` field of version 2.
     pub gone: Option<String>,
 }
 #[automatically_derived]
@@ -68,7 +68,7 @@ impl ::outbox_runtime::Payload for SagaToldV2 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV1>(raw)
     }
 }
-///Payload of `saga.told` at version 3, generated from the changelog of [`SagaTold`].
+///Version 3 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -77,13 +77,13 @@ impl ::outbox_runtime::Payload for SagaToldV2 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV3 {
-    ///`c`, as it was in version 3.
+    ///The `c` field of version 3.
     pub c: u8,
-    ///`b`, as it was in version 3.
+    ///The `b` field of version 3.
     pub b: u8,
-    ///`old`, as it was in version 3.
+    ///The `old` field of version 3.
     pub old: bool,
-    ///`gone`, as it was in version 3.
+    ///The `gone` field of version 3.
     pub gone: Option<String>,
 }
 #[automatically_derived]
@@ -104,7 +104,7 @@ impl ::outbox_runtime::Payload for SagaToldV3 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV2>(raw)
     }
 }
-///Payload of `saga.told` at version 4, generated from the changelog of [`SagaTold`].
+///Version 4 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -113,13 +113,13 @@ impl ::outbox_runtime::Payload for SagaToldV3 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV4 {
-    ///`c`, as it was in version 4.
+    ///The `c` field of version 4.
     pub c: u16,
-    ///`b`, as it was in version 4.
+    ///The `b` field of version 4.
     pub b: u8,
-    ///`old`, as it was in version 4.
+    ///The `old` field of version 4.
     pub old: bool,
-    ///`gone`, as it was in version 4.
+    ///The `gone` field of version 4.
     pub gone: Option<String>,
 }
 #[automatically_derived]
@@ -140,7 +140,7 @@ impl ::outbox_runtime::Payload for SagaToldV4 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV3>(raw)
     }
 }
-///Payload of `saga.told` at version 5, generated from the changelog of [`SagaTold`].
+///Version 5 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -149,11 +149,11 @@ impl ::outbox_runtime::Payload for SagaToldV4 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV5 {
-    ///`c`, as it was in version 5.
+    ///The `c` field of version 5.
     pub c: u16,
-    ///`b`, as it was in version 5.
+    ///The `b` field of version 5.
     pub b: u8,
-    ///`old`, as it was in version 5.
+    ///The `old` field of version 5.
     pub old: bool,
 }
 #[automatically_derived]
@@ -174,7 +174,7 @@ impl ::outbox_runtime::Payload for SagaToldV5 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV4>(raw)
     }
 }
-///Payload of `saga.told` at version 6, generated from the changelog of [`SagaTold`].
+///Version 6 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -183,11 +183,11 @@ impl ::outbox_runtime::Payload for SagaToldV5 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV6 {
-    ///`c`, as it was in version 6.
+    ///The `c` field of version 6.
     pub c: u16,
-    ///`d`, as it was in version 6.
+    ///The `d` field of version 6.
     pub d: u8,
-    ///`old`, as it was in version 6.
+    ///The `old` field of version 6.
     pub old: bool,
 }
 #[automatically_derived]
@@ -208,7 +208,7 @@ impl ::outbox_runtime::Payload for SagaToldV6 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV5>(raw)
     }
 }
-///Payload of `saga.told` at version 7, generated from the changelog of [`SagaTold`].
+///Version 7 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -217,11 +217,11 @@ impl ::outbox_runtime::Payload for SagaToldV6 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV7 {
-    ///`c`, as it was in version 7.
+    ///The `c` field of version 7.
     pub c: u16,
-    ///`d`, as it was in version 7.
+    ///The `d` field of version 7.
     pub d: u16,
-    ///`old`, as it was in version 7.
+    ///The `old` field of version 7.
     pub old: bool,
 }
 #[automatically_derived]
@@ -242,7 +242,7 @@ impl ::outbox_runtime::Payload for SagaToldV7 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV6>(raw)
     }
 }
-///Payload of `saga.told` at version 8, generated from the changelog of [`SagaTold`].
+///Version 8 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -251,13 +251,13 @@ impl ::outbox_runtime::Payload for SagaToldV7 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV8 {
-    ///`c`, as it was in version 8.
+    ///The `c` field of version 8.
     pub c: u16,
-    ///`d`, as it was in version 8.
+    ///The `d` field of version 8.
     pub d: u16,
-    ///`e`, as it was in version 8.
+    ///The `e` field of version 8.
     pub e: Vec<u8>,
-    ///`old`, as it was in version 8.
+    ///The `old` field of version 8.
     pub old: bool,
 }
 #[automatically_derived]
@@ -278,7 +278,7 @@ impl ::outbox_runtime::Payload for SagaToldV8 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV7>(raw)
     }
 }
-///Payload of `saga.told` at version 9, generated from the changelog of [`SagaTold`].
+///Version 9 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -287,13 +287,13 @@ impl ::outbox_runtime::Payload for SagaToldV8 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV9 {
-    ///`f`, as it was in version 9.
+    ///The `f` field of version 9.
     pub f: u16,
-    ///`d`, as it was in version 9.
+    ///The `d` field of version 9.
     pub d: u16,
-    ///`e`, as it was in version 9.
+    ///The `e` field of version 9.
     pub e: Vec<u8>,
-    ///`old`, as it was in version 9.
+    ///The `old` field of version 9.
     pub old: bool,
 }
 #[automatically_derived]
@@ -314,7 +314,7 @@ impl ::outbox_runtime::Payload for SagaToldV9 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV8>(raw)
     }
 }
-///Payload of `saga.told` at version 10, generated from the changelog of [`SagaTold`].
+///Version 10 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -323,13 +323,13 @@ impl ::outbox_runtime::Payload for SagaToldV9 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV10 {
-    ///`f`, as it was in version 10.
+    ///The `f` field of version 10.
     pub f: u32,
-    ///`d`, as it was in version 10.
+    ///The `d` field of version 10.
     pub d: u16,
-    ///`e`, as it was in version 10.
+    ///The `e` field of version 10.
     pub e: Vec<u8>,
-    ///`old`, as it was in version 10.
+    ///The `old` field of version 10.
     pub old: bool,
 }
 #[automatically_derived]
@@ -350,7 +350,7 @@ impl ::outbox_runtime::Payload for SagaToldV10 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV9>(raw)
     }
 }
-///Payload of `saga.told` at version 11, generated from the changelog of [`SagaTold`].
+///Version 11 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -359,13 +359,13 @@ impl ::outbox_runtime::Payload for SagaToldV10 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV11 {
-    ///`h`, as it was in version 11.
+    ///The `h` field of version 11.
     pub h: u32,
-    ///`g`, as it was in version 11.
+    ///The `g` field of version 11.
     pub g: u16,
-    ///`e`, as it was in version 11.
+    ///The `e` field of version 11.
     pub e: Vec<u8>,
-    ///`old`, as it was in version 11.
+    ///The `old` field of version 11.
     pub old: bool,
 }
 #[automatically_derived]
@@ -386,7 +386,7 @@ impl ::outbox_runtime::Payload for SagaToldV11 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV10>(raw)
     }
 }
-///Payload of `saga.told` at version 12, generated from the changelog of [`SagaTold`].
+///Version 12 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -395,13 +395,13 @@ impl ::outbox_runtime::Payload for SagaToldV11 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV12 {
-    ///`h`, as it was in version 12.
+    ///The `h` field of version 12.
     pub h: u32,
-    ///`g`, as it was in version 12.
+    ///The `g` field of version 12.
     pub g: u16,
-    ///`new`, as it was in version 12.
+    ///The `new` field of version 12.
     pub new: bool,
-    ///`e`, as it was in version 12.
+    ///The `e` field of version 12.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -422,7 +422,7 @@ impl ::outbox_runtime::Payload for SagaToldV12 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV11>(raw)
     }
 }
-///Payload of `saga.told` at version 13, generated from the changelog of [`SagaTold`].
+///Version 13 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -431,13 +431,13 @@ impl ::outbox_runtime::Payload for SagaToldV12 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV13 {
-    ///`h`, as it was in version 13.
+    ///The `h` field of version 13.
     pub h: u32,
-    ///`g`, as it was in version 13.
+    ///The `g` field of version 13.
     pub g: u16,
-    ///`newer`, as it was in version 13.
+    ///The `newer` field of version 13.
     pub newer: bool,
-    ///`e`, as it was in version 13.
+    ///The `e` field of version 13.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -458,7 +458,7 @@ impl ::outbox_runtime::Payload for SagaToldV13 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV12>(raw)
     }
 }
-///Payload of `saga.told` at version 14, generated from the changelog of [`SagaTold`].
+///Version 14 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -467,13 +467,13 @@ impl ::outbox_runtime::Payload for SagaToldV13 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV14 {
-    ///`h`, as it was in version 14.
+    ///The `h` field of version 14.
     pub h: u32,
-    ///`g`, as it was in version 14.
+    ///The `g` field of version 14.
     pub g: u16,
-    ///`newest`, as it was in version 14.
+    ///The `newest` field of version 14.
     pub newest: bool,
-    ///`e`, as it was in version 14.
+    ///The `e` field of version 14.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -494,7 +494,7 @@ impl ::outbox_runtime::Payload for SagaToldV14 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV13>(raw)
     }
 }
-///Payload of `saga.told` at version 15, generated from the changelog of [`SagaTold`].
+///Version 15 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -503,13 +503,13 @@ impl ::outbox_runtime::Payload for SagaToldV14 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV15 {
-    ///`h`, as it was in version 15.
+    ///The `h` field of version 15.
     pub h: u32,
-    ///`g`, as it was in version 15.
+    ///The `g` field of version 15.
     pub g: u32,
-    ///`newest`, as it was in version 15.
+    ///The `newest` field of version 15.
     pub newest: bool,
-    ///`e`, as it was in version 15.
+    ///The `e` field of version 15.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -530,7 +530,7 @@ impl ::outbox_runtime::Payload for SagaToldV15 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV14>(raw)
     }
 }
-///Payload of `saga.told` at version 16, generated from the changelog of [`SagaTold`].
+///Version 16 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -539,13 +539,13 @@ impl ::outbox_runtime::Payload for SagaToldV15 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV16 {
-    ///`h`, as it was in version 16.
+    ///The `h` field of version 16.
     pub h: u64,
-    ///`g`, as it was in version 16.
+    ///The `g` field of version 16.
     pub g: u32,
-    ///`newest`, as it was in version 16.
+    ///The `newest` field of version 16.
     pub newest: bool,
-    ///`e`, as it was in version 16.
+    ///The `e` field of version 16.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -566,7 +566,7 @@ impl ::outbox_runtime::Payload for SagaToldV16 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV15>(raw)
     }
 }
-///Payload of `saga.told` at version 17, generated from the changelog of [`SagaTold`].
+///Version 17 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -575,15 +575,15 @@ impl ::outbox_runtime::Payload for SagaToldV16 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV17 {
-    ///`h`, as it was in version 17.
+    ///The `h` field of version 17.
     pub h: u64,
-    ///`g`, as it was in version 17.
+    ///The `g` field of version 17.
     pub g: u32,
-    ///`newest`, as it was in version 17.
+    ///The `newest` field of version 17.
     pub newest: bool,
-    ///`text`, as it was in version 17.
+    ///The `text` field of version 17.
     pub text: String,
-    ///`e`, as it was in version 17.
+    ///The `e` field of version 17.
     pub e: Vec<u8>,
 }
 #[automatically_derived]
@@ -604,7 +604,7 @@ impl ::outbox_runtime::Payload for SagaToldV17 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV16>(raw)
     }
 }
-///Payload of `saga.told` at version 18, generated from the changelog of [`SagaTold`].
+///Version 18 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -613,15 +613,15 @@ impl ::outbox_runtime::Payload for SagaToldV17 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV18 {
-    ///`h`, as it was in version 18.
+    ///The `h` field of version 18.
     pub h: u64,
-    ///`g`, as it was in version 18.
+    ///The `g` field of version 18.
     pub g: u32,
-    ///`newest`, as it was in version 18.
+    ///The `newest` field of version 18.
     pub newest: bool,
-    ///`text`, as it was in version 18.
+    ///The `text` field of version 18.
     pub text: String,
-    ///`list`, as it was in version 18.
+    ///The `list` field of version 18.
     pub list: Vec<u8>,
 }
 #[automatically_derived]
@@ -642,7 +642,7 @@ impl ::outbox_runtime::Payload for SagaToldV18 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SagaToldV17>(raw)
     }
 }
-///Payload of `saga.told` at version 19, generated from the changelog of [`SagaTold`].
+///Version 19 of the `saga.told` payload, generated from the changelog of [`SagaTold`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -651,13 +651,13 @@ impl ::outbox_runtime::Payload for SagaToldV18 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct SagaToldV19 {
-    ///`h`, as it was in version 19.
+    ///The `h` field of version 19.
     pub h: u64,
-    ///`g`, as it was in version 19.
+    ///The `g` field of version 19.
     pub g: u32,
-    ///`newest`, as it was in version 19.
+    ///The `newest` field of version 19.
     pub newest: bool,
-    ///`text`, as it was in version 19.
+    ///The `text` field of version 19.
     pub text: String,
 }
 #[automatically_derived]
@@ -1041,9 +1041,9 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for SagaTold {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "saga.told", formerly : & [], oldest : 1u16, newest : 20u16, rust_path
-    : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(SagaTold)),
-    retired : false, redacted : & [], } schemas : &
+    { event_type : "saga.told", formerly : & [], oldest_version : 1u16, latest_version :
+    20u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SagaTold)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < SagaToldV1 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV2 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV3 >,

@@ -1,4 +1,4 @@
-///Payload of `passport.shown` at version 1, generated from the changelog of [`PassportShown`].
+///Version 1 of the `passport.shown` payload, generated from the changelog of [`PassportShown`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -8,15 +8,15 @@
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 #[serde(rename_all = "camelCase")]
 pub struct PassportShownV1 {
-    ///`number`, as it was in version 1.
+    ///The `number` field of version 1.
     #[serde(alias = "document-number")]
     pub number: String,
-    ///`r#type`, as it was in version 1.
+    ///The `r#type` field of version 1.
     #[serde(rename(serialize = "kind", deserialize = "sort"), alias = "kind")]
     pub r#type: u8,
-    ///`country`, as it was in version 1.
+    ///The `country` field of version 1.
     pub country: String,
-    ///`stamp`, as it was in version 1.
+    ///The `stamp` field of version 1.
     pub stamp: String,
 }
 #[automatically_derived]
@@ -37,7 +37,7 @@ impl ::outbox_runtime::Payload for PassportShownV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `passport.shown` at version 2, generated from the changelog of [`PassportShown`].
+///Version 2 of the `passport.shown` payload, generated from the changelog of [`PassportShown`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -47,13 +47,13 @@ impl ::outbox_runtime::Payload for PassportShownV1 {
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 #[serde(rename_all = "camelCase")]
 pub struct PassportShownV2 {
-    ///`number`, as it was in version 2.
+    ///The `number` field of version 2.
     #[serde(alias = "document-number")]
     pub number: String,
-    ///`r#type`, as it was in version 2.
+    ///The `r#type` field of version 2.
     #[serde(rename(serialize = "kind", deserialize = "sort"), alias = "kind")]
     pub r#type: u8,
-    ///`country`, as it was in version 2.
+    ///The `country` field of version 2.
     pub country: String,
 }
 #[automatically_derived]
@@ -74,7 +74,7 @@ impl ::outbox_runtime::Payload for PassportShownV2 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PassportShownV1>(raw)
     }
 }
-///Payload of `passport.shown` at version 3, generated from the changelog of [`PassportShown`].
+///Version 3 of the `passport.shown` payload, generated from the changelog of [`PassportShown`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -84,13 +84,13 @@ impl ::outbox_runtime::Payload for PassportShownV2 {
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 #[serde(rename_all = "camelCase")]
 pub struct PassportShownV3 {
-    ///`document_number`, as it was in version 3.
+    ///The `document_number` field of version 3.
     #[serde(alias = "document-number")]
     pub document_number: String,
-    ///`r#type`, as it was in version 3.
+    ///The `r#type` field of version 3.
     #[serde(rename(serialize = "kind", deserialize = "sort"), alias = "kind")]
     pub r#type: u8,
-    ///`country`, as it was in version 3.
+    ///The `country` field of version 3.
     pub country: String,
 }
 #[automatically_derived]
@@ -182,9 +182,9 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for PassportShown {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "passport.shown", formerly : & [], oldest : 1u16, newest : 4u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportShown)), retired : false, redacted : &
+    { event_type : "passport.shown", formerly : & [], oldest_version : 1u16,
+    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(PassportShown)), retired : false, redactions : &
     [::outbox_runtime::Redaction::Fields(& ["document-number", "kind", "number", "sort",
     "stamp"]), ::outbox_runtime::Redaction::Fields(& ["document-number", "kind",
     "number", "sort"]), ::outbox_runtime::Redaction::Fields(& ["document-number",
@@ -235,10 +235,10 @@ const _: ::core::marker::PhantomData<(PassportLostV2,)> = ::core::marker::Phanto
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for PassportLost {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "passport.lost", formerly : & [], oldest : 2u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportLost)), retired : false, redacted : &
-    [::outbox_runtime::Redaction::AllBut(& ["lostIn"])], } schemas : &
+    { event_type : "passport.lost", formerly : & [], oldest_version : 2u16,
+    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(PassportLost)), retired : false, redactions : &
+    [::outbox_runtime::Redaction::AllExcept(& ["lostIn"])], } schemas : &
     [::outbox_runtime::__private::schema_of:: < PassportLost >], check : | raw | <
     PassportLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -255,9 +255,9 @@ impl ::outbox_runtime::Payload for PassportLostV1 {
     }
 }
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "passport.lost", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportLostV1)), retired : true, redacted : & [], } schemas : &
+    { event_type : "passport.lost", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(PassportLostV1)), retired : true, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < PassportLostV1 >], check : | raw | <
     PassportLostV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -276,10 +276,10 @@ impl ::outbox_runtime::Payload for PassportFound {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for PassportFound {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "passport.found", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportFound)), retired : false, redacted : &
-    [::outbox_runtime::Redaction::AllBut(& [])], } schemas : &
+    { event_type : "passport.found", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(PassportFound)), retired : false, redactions : &
+    [::outbox_runtime::Redaction::AllExcept(& [])], } schemas : &
     [::outbox_runtime::__private::schema_of:: < PassportFound >], check : | raw | <
     PassportFound as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }

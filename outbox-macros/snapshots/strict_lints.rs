@@ -13,9 +13,9 @@ impl ::outbox_runtime::Payload for StrictOpened {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for StrictOpened {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.opened", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictOpened)), retired : false, redacted : & [], } schemas : &
+    { event_type : "strict.opened", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictOpened)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictOpened >], check : | raw | <
     StrictOpened as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
@@ -34,13 +34,13 @@ impl ::outbox_runtime::Payload for StrictClosed {
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for StrictClosed {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.closed", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictClosed)), retired : false, redacted : & [], } schemas : &
+    { event_type : "strict.closed", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictClosed)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictClosed >], check : | raw | <
     StrictClosed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `strict.sealed` at version 1, generated from the changelog of [`StrictSealed`].
+///Version 1 of the `strict.sealed` payload, generated from the changelog of [`StrictSealed`].
 #[allow(private_interfaces)]
 #[allow(non_snake_case, reason = "another program reads it by this name")]
 #[derive(
@@ -50,9 +50,9 @@ impl ::outbox_runtime::DomainEvent for StrictClosed {}
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct StrictSealedV1 {
-    ///`sealNumber`, as it was in version 1.
+    ///The `sealNumber` field of version 1.
     pub sealNumber: u32,
-    ///`colour`, as it was in version 1.
+    ///The `colour` field of version 1.
     pub colour: String,
 }
 #[automatically_derived]
@@ -108,14 +108,14 @@ const _: ::core::marker::PhantomData<(StrictSealedV1, StrictSealedV2)> = ::core:
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for StrictSealed {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.sealed", formerly : & [], oldest : 1u16, newest : 2u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictSealed)), retired : false, redacted : & [], } schemas : &
+    { event_type : "strict.sealed", formerly : & [], oldest_version : 1u16,
+    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictSealed)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictSealedV1 >,
     ::outbox_runtime::__private::schema_of:: < StrictSealed >], check : | raw | <
     StrictSealed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `strict.hinged` at version 1, generated from the changelog of [`StrictHinged`].
+///Version 1 of the `strict.hinged` payload, generated from the changelog of [`StrictHinged`].
 #[doc(hidden)]
 struct StrictHingedV1(::outbox_runtime::__private::Json);
 #[automatically_derived]
@@ -136,7 +136,7 @@ impl ::outbox_runtime::Payload for StrictHingedV1 {
         ::outbox_runtime::__private::json::<Self>(raw).map(Self)
     }
 }
-///Payload of `strict.hinged` at version 2, generated from the changelog of [`StrictHinged`].
+///Version 2 of the `strict.hinged` payload, generated from the changelog of [`StrictHinged`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -145,11 +145,11 @@ impl ::outbox_runtime::Payload for StrictHingedV1 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 struct StrictHingedV2 {
-    ///`hinges`, as it was in version 2.
+    ///The `hinges` field of version 2.
     hinges: u8,
-    ///`maker`, as it was in version 2.
+    ///The `maker` field of version 2.
     maker: String,
-    ///`colour`, as it was in version 2.
+    ///The `colour` field of version 2.
     colour: String,
 }
 #[automatically_derived]
@@ -170,7 +170,7 @@ impl ::outbox_runtime::Payload for StrictHingedV2 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, StrictHingedV1>(raw)
     }
 }
-///Payload of `strict.hinged` at version 3, generated from the changelog of [`StrictHinged`].
+///Version 3 of the `strict.hinged` payload, generated from the changelog of [`StrictHinged`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -179,9 +179,9 @@ impl ::outbox_runtime::Payload for StrictHingedV2 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 struct StrictHingedV3 {
-    ///`hinges`, as it was in version 3.
+    ///The `hinges` field of version 3.
     hinges: u8,
-    ///`maker`, as it was in version 3.
+    ///The `maker` field of version 3.
     maker: String,
 }
 #[automatically_derived]
@@ -268,9 +268,9 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for StrictHinged {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.hinged", formerly : & [], oldest : 2u16, newest : 4u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictHinged)), retired : false, redacted : & [], } schemas : &
+    { event_type : "strict.hinged", formerly : & [], oldest_version : 2u16,
+    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictHinged)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictHingedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictHingedV3 >,
     ::outbox_runtime::__private::schema_of:: < StrictHinged >], check : | raw | <
@@ -289,13 +289,13 @@ impl ::outbox_runtime::Payload for StrictToggled {
     }
 }
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.toggled", formerly : & [], oldest : 1u16, newest : 1u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictToggled)), retired : true, redacted : & [], } schemas : &
+    { event_type : "strict.toggled", formerly : & [], oldest_version : 1u16,
+    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictToggled)), retired : true, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictToggled >], check : | raw | <
     StrictToggled as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
 }
-///Payload of `strict.locked` at version 1, generated from the changelog of [`StrictLocked`].
+///Version 1 of the `strict.locked` payload, generated from the changelog of [`StrictLocked`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -304,9 +304,9 @@ impl ::outbox_runtime::Payload for StrictToggled {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct StrictLockedV1 {
-    ///`name`, as it was in version 1.
+    ///The `name` field of version 1.
     pub name: String,
-    ///`reason`, as it was in version 1.
+    ///The `reason` field of version 1.
     pub reason: Option<String>,
 }
 #[automatically_derived]
@@ -327,7 +327,7 @@ impl ::outbox_runtime::Payload for StrictLockedV1 {
         ::outbox_runtime::__private::parse(raw)
     }
 }
-///Payload of `strict.locked` at version 2, generated from the changelog of [`StrictLocked`].
+///Version 2 of the `strict.locked` payload, generated from the changelog of [`StrictLocked`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -336,11 +336,11 @@ impl ::outbox_runtime::Payload for StrictLockedV1 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct StrictLockedV2 {
-    ///`name`, as it was in version 2.
+    ///The `name` field of version 2.
     pub name: String,
-    ///`times`, as it was in version 2.
+    ///The `times` field of version 2.
     pub times: u8,
-    ///`reason`, as it was in version 2.
+    ///The `reason` field of version 2.
     pub reason: Option<String>,
 }
 #[automatically_derived]
@@ -361,7 +361,7 @@ impl ::outbox_runtime::Payload for StrictLockedV2 {
         ::outbox_runtime::__private::parse_or_upcast::<Self, StrictLockedV1>(raw)
     }
 }
-///Payload of `strict.locked` at version 3, generated from the changelog of [`StrictLocked`].
+///Version 3 of the `strict.locked` payload, generated from the changelog of [`StrictLocked`].
 #[allow(private_interfaces)]
 #[derive(
     ::outbox_runtime::__private::serde::Deserialize,
@@ -370,9 +370,9 @@ impl ::outbox_runtime::Payload for StrictLockedV2 {
 #[serde(crate = "::outbox_runtime::__private::serde")]
 #[schemars(crate = "::outbox_runtime::__private::schemars")]
 pub struct StrictLockedV3 {
-    ///`by`, as it was in version 3.
+    ///The `by` field of version 3.
     pub by: String,
-    ///`times`, as it was in version 3.
+    ///The `times` field of version 3.
     pub times: u8,
 }
 #[automatically_derived]
@@ -460,9 +460,9 @@ const _: ::core::marker::PhantomData<
 #[automatically_derived]
 impl ::outbox_runtime::DomainEvent for StrictLocked {}
 ::outbox_runtime::__private::describe_event! {
-    { event_type : "strict.locked", formerly : & [], oldest : 1u16, newest : 4u16,
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictLocked)), retired : false, redacted : & [], } schemas : &
+    { event_type : "strict.locked", formerly : & [], oldest_version : 1u16,
+    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(StrictLocked)), retired : false, redactions : & [], } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictLockedV1 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV3 >,
@@ -474,9 +474,9 @@ impl ::outbox_runtime::DomainEvent for StrictLocked {}
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "strict")]
 pub struct Model;
-///Root of the aggregate `strict`: its row and the events that were not saved yet.
+///The root of the `strict` aggregate, which holds its row and unsaved events.
 ///
-///Generated by `#[aggregate]`. It derefs to the row.
+///Generated by `#[aggregate]`. Dereferences to the row's active model.
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Strict {
@@ -509,6 +509,7 @@ impl ::core::convert::From<Model> for Strict {
 impl ::outbox_runtime::Aggregate for Strict {
     const NAME: &'static str = "strict";
     const SEQUENCE_NAME: &'static str = "strict";
+    const __ROOT_NAME: &'static str = ::core::stringify!(Strict);
     type Entity = Entity;
     type Model = Model;
     type Row = ActiveModel;
@@ -568,14 +569,14 @@ impl ::outbox_runtime::Aggregate for Strict {
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Strict {
-    /// A root whose row is not in the database yet: `save` inserts it.
+    /// Creates a root for a new row, which `save` inserts.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
             __outbox_row: row.into(),
             __outbox_state: ::outbox_runtime::RootState::fresh(),
         }
     }
-    /// Queues an event. `save` and `delete` write it together with the row.
+    /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
         &mut self,
         event: __E,
@@ -583,8 +584,9 @@ impl Strict {
         self.__outbox_state.emit::<Self, __E>(&event);
         self
     }
-    /// Queues an event that is not published before `instant`, by the database's clock; neither is what
-    /// this aggregate emits after it, since its order is kept.
+    /// Queues an event that is not published before `instant`, by the database clock.
+    ///
+    /// Later events of this aggregate are delayed too, to preserve their order.
     pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
@@ -595,8 +597,7 @@ impl Strict {
         self.__outbox_state.emit_at::<Self, __E>(instant, &event);
         self
     }
-    /// Queues an event that is built from the row as the database returns it, with generated keys
-    /// and defaults.
+    /// Queues an event that is built from the saved row, including generated keys and column defaults.
     pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
@@ -606,23 +607,24 @@ impl Strict {
         self.__outbox_state.emit_with::<Self, __E>(build);
         self
     }
-    /// The events that wait for `save`.
+    /// Returns the unsaved events in the order they were emitted.
     pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<Model>] {
         self.__outbox_state.pending()
     }
-    /// Takes one waiting event back. `false` if none has this id.
+    /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
     pub fn retract(&mut self, event_id: ::outbox_runtime::__private::Uuid) -> bool {
         self.__outbox_state.retract(event_id)
     }
-    /// Gives up the changes and the waiting events on purpose.
+    /// Drops the root, explicitly discarding its unsaved changes and events.
     pub fn discard(mut self) {
         self.__outbox_state.clear();
     }
-    /// Writes the row, its sequence numbers and its events in one transaction. A connection opens
-    /// one for it; a transaction is joined.
+    /// Writes the row and its queued events atomically.
+    ///
+    /// Joins `db` if it is a transaction, and starts a new transaction otherwise.
     ///
     /// # Errors
-    /// See `SaveError`. The root keeps its row and its events, and may be saved again.
+    /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
     pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
         &mut self,
         db: &__C,
@@ -632,20 +634,20 @@ impl Strict {
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
-    /// Deletes the row and writes the waiting events, in one transaction.
+    /// Deletes the row and writes the queued events atomically.
     ///
     /// # Errors
-    /// See `SaveError`. The root keeps its row and its events.
+    /// See `SaveError`. On failure the root keeps its changes and events.
     pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Reads the row and locks nothing: `save` finds out if somebody else changed it meanwhile.
+    /// Loads the row without locking it. `save` detects concurrent changes through the version column.
     ///
     /// # Errors
-    /// `LoadError::NotFound` if there is no such row.
+    /// Returns `LoadError::NotFound` if the row does not exist.
     pub async fn load<__C: ::outbox_runtime::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
@@ -654,12 +656,13 @@ impl Strict {
     ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
     }
-    /// As `load`, but `None` if there is no such row. A row that is missing has no version either: of
-    /// two programs that both find none and create it, one meets a unique violation, which `transact`
-    /// does not rerun.
+    /// Loads the row like `load`, but returns `None` if it does not exist.
+    ///
+    /// A missing row has no version to check. If two transactions both create it, one fails with a unique
+    /// violation, which `transact` does not retry.
     ///
     /// # Errors
-    /// `LoadError::Db` if the row could not be read.
+    /// Returns `LoadError::Db` if the query fails.
     pub async fn find<__C: ::outbox_runtime::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
@@ -674,15 +677,15 @@ impl Strict {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventOf<Strict> for StrictOpened {}
-///Every event of the aggregate `strict`, for consumers that match them all.
+///An event of the `strict` aggregate.
 ///
 ///Generated by `#[aggregate]`.
 #[derive(::core::fmt::Debug)]
 #[allow(dead_code, private_interfaces, clippy::all, clippy::pedantic)]
 pub enum StrictEvent {
-    ///The event `StrictOpened`.
+    ///The `StrictOpened` event.
     StrictOpened(StrictOpened),
-    ///The event `StrictClosed`.
+    ///The `StrictClosed` event.
     StrictClosed(StrictClosed),
 }
 #[automatically_derived]
@@ -691,7 +694,7 @@ impl ::outbox_runtime::EventSet for StrictEvent {
     fn decode(
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <StrictOpened as ::outbox_runtime::Payload>::TYPE,
             <StrictOpened as ::outbox_runtime::Payload>::FORMERLY,
@@ -699,7 +702,7 @@ impl ::outbox_runtime::EventSet for StrictEvent {
             return <StrictOpened as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::StrictOpened(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <StrictClosed as ::outbox_runtime::Payload>::TYPE,
             <StrictClosed as ::outbox_runtime::Payload>::FORMERLY,
@@ -708,7 +711,7 @@ impl ::outbox_runtime::EventSet for StrictEvent {
                 .map(|event| ::std::vec::Vec::from([Self::StrictClosed(event)]));
         }
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }
@@ -726,7 +729,7 @@ impl ::core::convert::From<StrictClosed> for StrictEvent {
 }
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< StrictOpened as
+        ! ::outbox_runtime::__private::names_overlap(< StrictOpened as
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictClosed as ::outbox_runtime::Payload > ::TYPE, < StrictClosed
         as ::outbox_runtime::Payload > ::FORMERLY),
@@ -743,7 +746,7 @@ impl ::outbox_runtime::EventSet for StrictSet {
     fn decode(
         raw: &::outbox_runtime::RawEvent,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <StrictOpened as ::outbox_runtime::Payload>::TYPE,
             <StrictOpened as ::outbox_runtime::Payload>::FORMERLY,
@@ -751,7 +754,7 @@ impl ::outbox_runtime::EventSet for StrictSet {
             return <StrictOpened as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Opened(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <StrictClosed as ::outbox_runtime::Payload>::TYPE,
             <StrictClosed as ::outbox_runtime::Payload>::FORMERLY,
@@ -759,7 +762,7 @@ impl ::outbox_runtime::EventSet for StrictSet {
             return <StrictClosed as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Closed(event)]));
         }
-        if ::outbox_runtime::__private::is_named(
+        if ::outbox_runtime::__private::has_type(
             raw,
             <StrictToggled as ::outbox_runtime::Payload>::TYPE,
             <StrictToggled as ::outbox_runtime::Payload>::FORMERLY,
@@ -777,14 +780,14 @@ impl ::outbox_runtime::EventSet for StrictSet {
                 )
                 .map_err(|source| {
                     ::outbox_runtime::DecodeError::Upcast {
-                        ty: <StrictToggled as ::outbox_runtime::Payload>::TYPE,
+                        event_type: <StrictToggled as ::outbox_runtime::Payload>::TYPE,
                         from: raw.version,
                         source,
                     }
                 });
         }
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
-            ty: ::core::clone::Clone::clone(&raw.ty),
+            event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
 }
@@ -802,7 +805,7 @@ impl ::core::convert::From<StrictClosed> for StrictSet {
 }
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< StrictOpened as
+        ! ::outbox_runtime::__private::names_overlap(< StrictOpened as
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictClosed as ::outbox_runtime::Payload > ::TYPE, < StrictClosed
         as ::outbox_runtime::Payload > ::FORMERLY),
@@ -811,14 +814,14 @@ const _: () = {
 };
 const _: () = {
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< StrictOpened as
+        ! ::outbox_runtime::__private::names_overlap(< StrictOpened as
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictToggled as ::outbox_runtime::Payload > ::TYPE, <
         StrictToggled as ::outbox_runtime::Payload > ::FORMERLY),
         "`StrictOpened` and `StrictToggled` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
     );
     ::core::assert!(
-        ! ::outbox_runtime::__private::share_a_name(< StrictClosed as
+        ! ::outbox_runtime::__private::names_overlap(< StrictClosed as
         ::outbox_runtime::Payload > ::TYPE, < StrictClosed as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictToggled as ::outbox_runtime::Payload > ::TYPE, <
         StrictToggled as ::outbox_runtime::Payload > ::FORMERLY),
