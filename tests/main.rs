@@ -32,15 +32,18 @@ mod admin;
 mod aggregate;
 #[cfg(feature = "brokers")]
 mod brokers;
+mod cli;
 mod consumer;
 #[cfg(feature = "brokers")]
 mod crash;
 mod drill;
 mod end_to_end;
 mod event;
-mod guide;
-mod reference;
+mod notify;
 mod relay;
-mod rooms;
+mod replay;
+mod repo;
+mod retention;
 mod schema;
 mod store;
+mod telemetry;

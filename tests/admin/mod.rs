@@ -1,8 +1,7 @@
 //! Operating a running outbox.
 
-mod alerts;
-pub mod cli;
-mod consumers;
-mod help;
-mod hostile;
+pub mod publication;
+pub mod repair_inbox;
+pub mod repair_outbox;
 mod roles;
+pub mod sampler;

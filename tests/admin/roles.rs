@@ -2,15 +2,15 @@
 //! is needed, and what the book says that a role cannot do is refused.
 
 mod consumer;
-mod login;
-mod needed;
+mod fixture;
+mod grants;
+mod least_privilege;
 mod operator;
-mod page;
+mod producer;
 mod relay;
-mod writer;
 
-use login::{Login, Stage, on_both};
-use needed::{assert_denied, unneeded};
+use fixture::{Login, Stage, on_both};
+use least_privilege::{assert_denied, unneeded};
 use outbox_runtime::{Consumer, Delivery, Relay, Tx};
 
 use crate::{

@@ -9,8 +9,8 @@ use outbox_runtime::{
 use sea_orm::DbErr;
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         guarded::{ERRORS, Guarded, error_named, nested::Nested, plain::Plain, versioned::Versioned},
         tally::Tally,
     },

@@ -5,9 +5,10 @@ use sea_orm::ActiveValue::NotSet;
 use uuid::Uuid;
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
-        account::{self, Account},
+        account,
+        account::Account,
         cart::Cart,
         customer::Customer,
         order::{Order, OrderRaised},

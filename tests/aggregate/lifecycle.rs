@@ -1,8 +1,8 @@
 //! One root from its first save to its delete.
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         cart::Cart,
         customer::Customer,
         order::Order,

@@ -1,19 +1,19 @@
 //! Row, sequence and events in one transaction.
 
-mod cancelled;
-mod connection;
-mod half_way;
+mod cancellation;
+mod concurrency;
 mod hooks;
+mod idempotency;
+mod ignored_errors;
 mod keys;
 mod lifecycle;
 mod model;
-mod once;
-mod race;
+mod partial_save;
+mod pending_events;
 mod retry;
 mod rollback;
+mod root_reuse;
+mod round_trips;
 mod savepoint;
-mod spent;
-mod statements;
-mod swallowed;
+mod sqlite_recovery;
 mod transact;
-mod waiting;

@@ -14,10 +14,12 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
-        account::{self, Account, AccountEvent},
-        tally::{self, Tally, TallyEvent},
+        account,
+        account::{Account, AccountEvent},
+        tally,
+        tally::{Tally, TallyEvent},
     },
     support::{Failed, TestDb, begin_writing, drop_after, each_database},
 };

@@ -5,10 +5,11 @@ use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _
 use uuid::Uuid;
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         customer::Customer,
-        order::{self, Order, OrderRaised},
+        order,
+        order::{Order, OrderRaised},
         tally::Tally,
     },
     support::{Failed, TestDb, drop_after, each_database},

@@ -5,7 +5,8 @@ use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
 
 use crate::{
-    fixtures::{self, order::Order, tally::Tally},
+    fixtures,
+    fixtures::{order::Order, tally::Tally},
     support::{Failed, Kind, TestDb, each_database},
 };
 

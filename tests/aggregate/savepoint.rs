@@ -4,8 +4,9 @@ use outbox_runtime::{LoadError, SaveError, Tx, TxError, prelude::*};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 use crate::{
-    fixtures::{self, account::Account, cart::Cart, tally::Tally},
-    support::{Failed, Kind, TestDb, crank::drop_after, each_database, proxy::Wiretap},
+    fixtures,
+    fixtures::{account::Account, cart::Cart, tally::Tally},
+    support::{Failed, Kind, TestDb, cancellation::drop_after, each_database, proxy::Wiretap},
 };
 
 fn refused<T>(outcome: Result<T, SaveError>) -> bool {

@@ -13,7 +13,8 @@ use sea_orm::{ConnectionTrait as _, IsolationLevel, SqliteTransactionMode, Trans
 use tokio::sync::{Barrier, Semaphore};
 
 use crate::{
-    fixtures::{self, account::Account, tally::Tally},
+    fixtures,
+    fixtures::{account::Account, tally::Tally},
     support::{Failed, Kind, TestDb, each_database},
 };
 

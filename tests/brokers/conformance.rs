@@ -10,7 +10,7 @@ use outbox_runtime::{
     testing::conformance::{Broker, Case, check},
 };
 
-use super::pair::{Kafka, Nats, Rabbit, Redis};
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
 
 macro_rules! each_case {
     ($($name:ident: $case:ident),* $(,)?) => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{Consumer, Delivery, NatsSource, Publisher as _, Tx, testing::conformance::Broker as _};
 use tokio::sync::oneshot;
 
-use super::pair::Nats;
+use super::adapters::Nats;
 use crate::{
     consumer::{
         fixture::{Added, add, event, make_ledger, within},

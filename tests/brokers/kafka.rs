@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::support::{
-    server::{Server, Software, tansu},
+    broker_server::{Server, Software, tansu},
     signal::Signal,
 };
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
-use super::pair::{Kafka, Nats, Rabbit, Redis};
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     drill::{child::Child, scale, tell},
     fixtures,

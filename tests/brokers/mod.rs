@@ -1,17 +1,17 @@
 //! Real brokers, with servers of the test's own: the conformance suite, and what is particular to each.
 
+pub mod adapters;
+mod cloudevents_sdk;
 mod conformance;
-mod foreign;
+mod foreign_messages;
 mod handover;
 mod http;
 mod kafka;
 mod killed;
-mod old;
-pub mod pair;
 mod program;
+mod propagation;
+mod rabbitmq;
 mod rebalance;
 mod redis;
-mod replicated;
-mod sdk;
 mod settings;
-mod traced;
+mod upcasting;

@@ -7,7 +7,7 @@ use outbox_runtime::{
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
-use super::pair::{Kafka, Nats, Rabbit, Redis};
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{drill::say, fixtures::order::OrderEvent};
 
 fn setting(name: &str) -> String {

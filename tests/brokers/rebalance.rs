@@ -12,7 +12,7 @@ use tokio::{
     task::JoinHandle,
 };
 
-use super::pair::Kafka;
+use super::adapters::Kafka;
 use crate::{
     consumer::fixture::{Added, add, effects, event, make_ledger},
     support::{Kind, TestDb},

@@ -7,7 +7,7 @@ use outbox_runtime::{
 };
 use tokio::time::timeout;
 
-use super::pair::Redis;
+use super::adapters::Redis;
 use crate::consumer::fixture::event;
 
 async fn ask<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {

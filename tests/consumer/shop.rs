@@ -7,12 +7,10 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
+use super::fixture::{make_ledger, within};
 use crate::{
-    consumer::fixture::{make_ledger, within},
-    fixtures::{
-        self,
-        order::{Order, OrderPlaced, OrderRaised},
-    },
+    fixtures,
+    fixtures::order::{Order, OrderPlaced, OrderRaised},
     relay::{orders, patient, pending},
     support::{Failed, TestDb, publisher::Recorder},
 };

@@ -11,14 +11,15 @@ use outbox_runtime::testing::fault::FaultPoint;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    checker::{self, Found},
+    checker,
+    checker::Found,
+    fault::{Role, Trouble},
     program::REPLAY_LEASE,
     stack::{Place, Stack},
-    trouble::{Role, Trouble},
 };
 use crate::{
     drill::{child::Child, faked},
-    support::{link::Weather, signal::Signal},
+    support::{network::Weather, signal::Signal},
 };
 
 /// For what is expected to happen; reached only by a case that fails.

@@ -17,7 +17,7 @@ use outbox_runtime::{
     redis,
 };
 
-use crate::brokers::pair::{Kafka, Nats, Rabbit, Redis};
+use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
 
 pub type Journal = Vec<(String, i64)>;
 

@@ -4,20 +4,20 @@
 //! `tests/run crash` runs [`FIXED_CASES`], `tests/run crash-matrix` runs every case, and `tests/run crash-mutations`
 //! verifies that the checker detects known bugs.
 
-mod broken;
 mod case;
 mod checker;
+mod fault;
 mod journal;
+mod mutations;
 mod program;
 mod stack;
-mod trouble;
 
 use std::env;
 
 use futures_util::stream::{self, StreamExt as _};
 use outbox_runtime::testing::fault::FaultPoint;
 
-use self::{case::Case, stack::Place, trouble::Trouble};
+use self::{case::Case, fault::Trouble, stack::Place};
 
 /// The cases of the default tier. They cover each database, each broker and each commit on an event's path.
 const FIXED_CASES: [Case; 8] = [

@@ -20,7 +20,7 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use uuid::Uuid;
 
 use crate::{
-    brokers::pair::{Kafka, Nats, Rabbit, Redis},
+    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
     drill::say,
     fixtures::order::{Order, OrderEvent},
 };

@@ -5,14 +5,11 @@ use std::fmt;
 use outbox_runtime::testing::{conformance::Broker as _, fault::FaultPoint};
 use tempfile::NamedTempFile;
 
-use super::{
-    journal::{self, Journal},
-    trouble::Trouble,
-};
+use super::{fault::Trouble, journal, journal::Journal};
 use crate::{
-    brokers::pair::{Kafka, Nats, Rabbit, Redis},
+    brokers::adapters::{Kafka, Nats, Rabbit, Redis},
     fixtures,
-    support::{Kind, TestDb, link::Link, servers::DatabaseServer},
+    support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
 };
 
 /// Databases and broker.

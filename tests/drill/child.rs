@@ -7,7 +7,7 @@ use tokio::{
     process::{Child as Process, ChildStdout, Command},
 };
 
-use crate::support::signal::{self, Signal};
+use crate::support::{signal, signal::Signal};
 
 /// This binary in another process, which runs [`super::program`]. It is killed when it is dropped.
 #[derive(Debug)]

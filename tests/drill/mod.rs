@@ -2,29 +2,29 @@
 //!
 //! `tests/run drills` runs them at full scale by setting `OUTBOX_TEST_FULL`.
 
-mod alarm;
 mod backlog;
-mod charged;
+mod backlog_stats;
 pub mod child;
-mod clock;
-mod crowd;
-mod held;
+mod clock_skew;
+mod duplicate_work;
+mod effects;
+mod frozen_relay;
+mod held_backlog;
+mod hold_release;
+mod hot_aggregate;
 mod killed;
+mod late_commits;
+mod membership;
 mod outage;
 mod program;
-mod released;
 mod renewal;
-mod shared;
 mod sqlite;
-mod stopped;
-mod sweep;
-mod writers;
 
 use std::{collections::HashMap, time::Duration};
 
 use outbox_runtime::{Envelope, PublishError, Publisher};
 
-pub use clock::faked;
+pub use clock_skew::faked;
 pub use program::say;
 
 use crate::support::{Kind, TestDb, mysql_series, publisher::Recorder};

@@ -54,7 +54,7 @@ async fn run(url: String) {
     });
     let db = Database::connect(options).await.unwrap();
     if let (Some(gateway), Some(event)) = (setting("GATEWAY"), setting("EVENT")) {
-        return super::charged::pay(db, &gateway, &event).await;
+        return super::effects::pay(db, &gateway, &event).await;
     }
     let mut relay = Relay::builder(db.clone(), Aloud { gate: setting("GATE").map(PathBuf::from) });
     if let Some(lease) = setting("LEASE") {

@@ -6,7 +6,8 @@ use outbox_runtime::{TxPolicy, transact};
 
 use super::{assert_once_and_in_order, scale};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     relay::{orders, patient, pending},
     support::{Failed, Kind, TestDb, publisher::Recorder},
 };

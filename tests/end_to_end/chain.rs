@@ -3,8 +3,8 @@
 use outbox_runtime::{Consumer, Delivery, LocalBus, Tx};
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         account::{Account, AccountEvent},
         order::{Order, OrderEvent},
     },

@@ -21,10 +21,8 @@ use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
 use crate::{
-    fixtures::{
-        self,
-        order::{Order, OrderEvent},
-    },
+    fixtures,
+    fixtures::order::{Order, OrderEvent},
     relay::{orders, pending, quick},
     support::{Failed, Kind, TestDb, drop_after, each_database},
 };

@@ -2,7 +2,7 @@
 
 mod chain;
 mod invariants;
-mod machine;
 mod pooler;
 mod reference;
+mod state_machine;
 mod trace;

@@ -6,8 +6,8 @@ use outbox_runtime::{Consumer, Delivery, LocalBus, Notifications, Notifier, Rela
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         order::{Order, OrderEvent},
         payload::{Everything, Parcel, ParcelEvent},
     },

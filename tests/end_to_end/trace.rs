@@ -16,10 +16,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use crate::{
-    fixtures::{
-        self,
-        order::{Order, OrderEvent},
-    },
+    fixtures,
+    fixtures::order::{Order, OrderEvent},
     support::{Kind, TestDb},
 };
 

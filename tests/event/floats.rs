@@ -8,10 +8,8 @@ use proptest::{
 };
 
 use crate::{
-    fixtures::{
-        self,
-        payload::{Everything, Parcel, ParcelEvent},
-    },
+    fixtures,
+    fixtures::payload::{Everything, Parcel, ParcelEvent},
     support::{Kind, TestDb, each_database},
 };
 

@@ -1,7 +1,7 @@
 //! What an event may hold, and that it comes back.
 
 mod floats;
-mod hostile;
+mod invalid_payloads;
+mod malformed_input;
 mod redact;
-mod refused;
 mod round_trip;

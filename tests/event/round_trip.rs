@@ -8,10 +8,8 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{
-    fixtures::{
-        self,
-        payload::{Empty, Everything, Parcel, ParcelEvent},
-    },
+    fixtures,
+    fixtures::payload::{Empty, Everything, Parcel, ParcelEvent},
     support::{TestDb, each_database, publisher::Recorder},
 };
 

@@ -13,7 +13,8 @@ use outbox_runtime::{Envelope, PublishError, Publisher, RetryPolicy};
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Gated, Recorder},

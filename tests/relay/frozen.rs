@@ -10,7 +10,8 @@ use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait a
 
 use super::{age, orders, patient, quick};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     support::{
         Kind, TestDb,
         proxy::Wiretap,

@@ -7,7 +7,8 @@ use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _}
 
 use super::{orders, pending, quick};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     support::{Kind, TestDb, publisher::Recorder},
 };
 

@@ -3,15 +3,13 @@
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use outbox_runtime::{CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError, Retention, Tx, metrics};
 
-use super::{
-    archive::{Mood, Shelf},
-    orders, patient, quick,
-    retention::{HOUR, age, keeping, published_long_ago, soon},
-};
+use super::{orders, patient, quick};
 use crate::{
-    fixtures::{
-        self,
-        order::{Order, OrderEvent},
+    fixtures,
+    fixtures::order::{Order, OrderEvent},
+    retention::{
+        archive::{Mood, Shelf},
+        policy::{HOUR, age, keeping, published_long_ago, soon},
     },
     support::{
         Kind, TestDb,

@@ -1,42 +1,31 @@
 //! From the outbox to a publisher.
 
-mod archive;
-mod cleanup;
-mod confirm;
-mod connections;
-mod failure;
-mod frozen;
-mod handover;
-mod health;
-mod hold;
-mod idle;
-mod lease;
-mod listen;
-mod load;
-mod lost_claim;
-mod mariadb;
+pub mod backpressure;
+pub mod concurrent_repair;
+pub mod config;
+pub mod connections;
+pub mod database_errors;
+pub mod database_settings;
+pub mod failure;
+pub mod failure_isolation;
+pub mod frozen;
+pub mod handover;
+pub mod health;
+pub mod holds;
+pub mod idle;
+pub mod leases;
+pub mod lost_claim;
+pub mod mariadb;
 pub mod metrics;
-mod mid_repair;
-mod missing;
-mod open;
-mod outage;
-mod pass;
-mod plans;
-mod publish;
-mod regression;
-mod repair;
-mod replay;
-mod replay_gaps;
-mod replay_renamed;
-mod retention;
-mod sampled;
-mod scheduled;
-mod setback;
-mod settings;
-mod stubborn;
-mod surroundings;
-mod wake;
-mod ways;
+pub mod missing_topic;
+pub mod open_transactions;
+pub mod outage;
+pub mod plans;
+pub mod publish;
+pub mod regression;
+pub mod routing;
+pub mod scanner;
+pub mod scheduled;
 
 use std::time::Duration;
 
@@ -46,8 +35,7 @@ use uuid::Uuid;
 
 use crate::{fixtures::order::Order, support::TestDb};
 
-pub use listen::store_in_silence;
-pub use retention::age;
+pub use crate::{notify::listener::store_in_silence, retention::policy::age};
 
 /// A relay whose leases are short, so that tests of hand-over need not wait.
 pub fn quick<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {

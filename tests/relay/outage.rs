@@ -20,7 +20,8 @@ use uuid::Uuid;
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    fixtures::{self, order::Order, tally::Tally},
+    fixtures,
+    fixtures::{order::Order, tally::Tally},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Recorder},

@@ -3,7 +3,8 @@
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     support::{Kind, TestDb, publisher::Recorder},
 };
 

@@ -7,7 +7,8 @@ use uuid::Uuid;
 
 use super::{orders, patient, pending, quick};
 use crate::{
-    fixtures::{self, order::Order},
+    fixtures,
+    fixtures::order::Order,
     support::{
         TestDb, each_database,
         publisher::{Gated, Recorder},

@@ -14,7 +14,8 @@ use uuid::Uuid;
 
 use super::{lane_of, orders, patient, pending, quick};
 use crate::{
-    fixtures::{self, account::Account, order::Order, tally::Tally},
+    fixtures,
+    fixtures::{account::Account, order::Order, tally::Tally},
     support::{
         Kind, TestDb, each_database,
         proxy::Wiretap,

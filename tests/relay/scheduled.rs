@@ -12,10 +12,8 @@ use outbox_runtime::{
 
 use super::{orders, patient, pending};
 use crate::{
-    fixtures::{
-        self,
-        order::{Order, OrderRaised},
-    },
+    fixtures,
+    fixtures::order::{Order, OrderRaised},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},

@@ -1,7 +1,7 @@
 //! Events that change: what the lock of their schemas finds.
 
-mod against;
 mod aggregates;
+mod git_baseline;
 mod lock;
 mod payloads;
 mod upgrade;

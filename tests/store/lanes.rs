@@ -3,8 +3,8 @@
 use outbox_runtime::{SaveError, lane_of, prelude::*};
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         order::Order,
         payload::{Empty, Parcel},
         seat::Seat,

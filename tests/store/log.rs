@@ -4,8 +4,8 @@ use outbox_runtime::{Tx, prelude::*};
 use sea_orm::{Database, EntityTrait as _};
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         payload::{Everything, Parcel, ParcelEvent},
         tally::Tally,
     },

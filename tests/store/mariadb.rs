@@ -6,8 +6,8 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::sync::oneshot;
 
 use crate::{
+    fixtures,
     fixtures::{
-        self,
         customer::Customer,
         payload::{Empty, Parcel},
         tally::Tally,

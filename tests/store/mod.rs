@@ -3,6 +3,6 @@
 mod lanes;
 mod log;
 mod mariadb;
-mod migrate;
+mod migrations;
 mod schema_version;
 mod upgrade;

@@ -11,7 +11,7 @@ use sea_orm::ConnectionTrait as _;
 use sea_orm_migration::SchemaManager;
 
 use crate::{
-    admin::cli::{done, outbox},
+    cli::outbox::{done, outbox},
     consumer::fixture::{Broker, add, make_ledger, within},
     relay::quick,
     support::{Kind, TestDb, each_database, publisher::Recorder},

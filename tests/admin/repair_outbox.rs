@@ -1,0 +1,197 @@
+//! What an operator does about events that the broker refuses.
+
+use outbox_runtime::{
+    Envelope, PublishError, Retention,
+    admin::repair::{self, Audit, RepairError, RepairFilter, Target},
+};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::{
+    fixtures,
+    fixtures::order::{OrderPlaced, OrderRaised},
+    relay::{orders, patient, pending, quick},
+    support::{
+        TestDb, each_database,
+        publisher::{Failing, Recorder},
+    },
+};
+
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
+
+/// Refuses raises by 13 cents.
+fn superstitious() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {
+    Failing {
+        recorder: Recorder::new(),
+        judge: |event: &Envelope| match event.payload["by_cents"].as_i64() {
+            Some(13) => Err(PublishError::rejected("unlucky")),
+            _ => Ok(()),
+        },
+    }
+}
+
+each_database! {
+    async fn a_payload_is_replaced_and_the_original_kept(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let id = orders(&db, 1, 20).await[0].to_string();
+        let publisher = superstitious();
+        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+        let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+        let [event] = &*held else { panic!("{held:?}") };
+        assert_eq!((event.event_type.as_str(), event.aggregate_sequence, event.attempts), ("order.raised", 14, 1));
+        assert_eq!(event.payload, json!({ "by_cents": 13 }));
+        assert!(event.error.as_deref().unwrap().contains("unlucky"));
+
+        let event_id = event.event_id;
+        let other = repair::replace(&db.conn, Target::Outbox, event_id, &OrderPlaced { total_cents: 1 }, AUDIT).await;
+        assert!(matches!(other, Err(RepairError::TypeMismatch { .. })), "{other:?}");
+        let invalid = json!({ "by_cents": "x" });
+        let unreadable = repair::replace_json(&db.conn, Target::Outbox, event_id, invalid, AUDIT).await;
+        assert!(matches!(unreadable, Err(RepairError::Undecodable(_))), "{unreadable:?}");
+        let nobody = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
+        assert!(matches!(nobody, Err(RepairError::InvalidAudit)), "{nobody:?}");
+        let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7()).await;
+        assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
+        let still = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+        assert_eq!(still, held, "a refused repair changes nothing");
+        assert_eq!(db.rows("outbox_repairs").await, 0);
+
+        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        publisher.recorder.wait_for(20).await;
+        let log = publisher.recorder.log();
+        assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
+        assert_eq!((log[13].context.event_id, &log[13].payload), (event_id, &json!({ "by_cents": 14 })));
+        relay.stop().await.unwrap();
+        let original = db.texts("SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_sequence = 14").await;
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&original[0]).unwrap(), json!({ "by_cents": 13 }));
+        assert_eq!(db.texts("SELECT actor FROM outbox_repairs").await, ["ada"]);
+        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn who_repaired_what_outlives_the_event(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let id = orders(&db, 1, 16).await[0].to_string();
+        let publisher = superstitious();
+        let relay = quick(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 13 }, AUDIT).await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
+        let second_audit = Audit { actor: "bob", reason: "twice unlucky" };
+        repair::skip(&db.conn, Target::Outbox, event_id, second_audit).await.unwrap();
+        publisher.recorder.wait_for(16).await;
+        db.until("SELECT count(*) FROM outbox_events", 0).await;
+        relay.stop().await.unwrap();
+        assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
+        for (who, kind, why) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
+            let noted = format!(
+                "SELECT count(*) FROM outbox_audit WHERE actor = '{who}' AND kind = '{kind}' AND reason = '{why}' \
+                   AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
+                   AND aggregate_id = '{id}' AND aggregate_sequence = 14"
+            );
+            assert_eq!(db.count(&noted).await, 1, "{who}");
+        }
+    }
+}
+
+each_database! {
+    async fn an_event_of_an_unknown_type_can_be_skipped_and_not_replaced(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        orders(&db, 1, 16).await;
+        db.run("UPDATE outbox_events SET event_type = 'order.forgotten' WHERE aggregate_sequence = 14").await;
+        let publisher = superstitious();
+        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let unlinked = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({}), AUDIT).await;
+        assert!(matches!(unlinked, Err(RepairError::UnknownType(_))), "{unlinked:?}");
+        let typed = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        assert!(matches!(typed, Err(RepairError::TypeMismatch { .. })), "{typed:?}");
+        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
+        publisher.recorder.wait_for(16).await;
+        let log = publisher.recorder.log();
+        assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
+        assert_eq!(log[13].payload, json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason }));
+        relay.stop().await.unwrap();
+    }
+}
+
+each_database! {
+    async fn an_event_that_the_log_has_lost_can_be_skipped(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let id = orders(&db, 1, 16).await[0].to_string();
+        let publisher = superstitious();
+        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+        db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
+        let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let replaced = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        assert!(matches!(replaced, Err(RepairError::NotInLog(_))), "{replaced:?}");
+        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
+        publisher.recorder.wait_for(16).await;
+        assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
+        let marker = publisher.recorder.log().remove(13);
+        assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::SKIPPED_EVENT));
+        assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(AUDIT.reason)));
+        relay.stop().await.unwrap();
+        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn p3_everything_that_an_outage_has_quarantined_goes_with_one_call(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let ids = orders(&db, 40, 15).await;
+        let publisher = superstitious();
+        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        relay.status().wait_for(|status| status.quarantined == 40).await.unwrap();
+        relay.stop().await.unwrap();
+        assert_eq!(repair::list(&db.conn, Target::Outbox, None, 100).await.unwrap().len(), 40);
+        let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
+        let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
+        assert_eq!((page.len(), next.len()), (15, 25));
+        let none = RepairFilter { event_type: Some("order.placed"), ..RepairFilter::default() };
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none).await.unwrap(), 0);
+        let all = RepairFilter { event_type: Some("order.raised"), aggregate_type: Some("order") };
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all).await.unwrap(), 40);
+        // The broker takes everything now.
+        let healed = publisher.recorder.clone();
+        let relay = patient(&db.conn, healed.clone()).start().await.unwrap();
+        healed.wait_for(600).await;
+        for id in ids {
+            assert_eq!(healed.sequences(&id.to_string()), (1..=15).collect::<Vec<i64>>());
+        }
+        relay.stop().await.unwrap();
+        assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn p7_a_repair_in_one_database_leaves_the_other_alone(here: TestDb) {
+        let there = TestDb::new(here.kind).await;
+        let (publisher, elsewhere) = (superstitious(), superstitious());
+        let mut relays = Vec::new();
+        for (db, publisher) in [(&here, &publisher), (&there, &elsewhere)] {
+            fixtures::create_tables(db).await;
+            orders(db, 1, 16).await;
+            let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+            relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
+            relays.push(relay);
+        }
+        let before = repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap();
+        let event_id = repair::list(&here.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let refused = repair::replace(&there.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        assert!(matches!(refused, Err(RepairError::NotHeld(_))), "{refused:?}");
+        repair::replace(&here.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await.unwrap();
+        publisher.recorder.wait_for(16).await;
+        assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
+        assert_eq!(repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap(), before);
+        assert_eq!((there.rows("outbox_repairs").await, elsewhere.recorder.ids().len()), (0, 13));
+        for relay in relays {
+            relay.stop().await.unwrap();
+        }
+    }
+}

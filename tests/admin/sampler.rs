@@ -1,0 +1,95 @@
+//! The gauges say what stands in the tables, on each database.
+
+#![allow(clippy::float_cmp, reason = "whole numbers")]
+
+use std::collections::BTreeMap;
+
+use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
+use outbox_runtime::{StoreError, admin::Sampler, metrics};
+
+use crate::{
+    fixtures,
+    relay::orders,
+    retention::policy::age,
+    support::{Kind, TestDb, each_database},
+};
+
+/// Gauges by name and labels.
+fn gauges(snapshotter: &Snapshotter) -> BTreeMap<String, f64> {
+    let mut gauges = BTreeMap::new();
+    for (key, _, description, value) in snapshotter.snapshot().into_vec() {
+        let DebugValue::Gauge(value) = value else { continue };
+        assert!(description.is_some(), "{key:?} has no meaning");
+        let labels: Vec<String> =
+            key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
+        let known = metrics::ALL.iter().find(|metric| metric.name == key.key().name()).unwrap();
+        assert_eq!(known.labels.len(), labels.len(), "{key:?}");
+        gauges.insert(format!("{}{{{}}}", key.key().name(), labels.join(",")), value.into_inner());
+    }
+    gauges
+}
+
+const PARKED: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, \
+    envelope, reason) SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap' FROM outbox_events";
+
+each_database! {
+    async fn gauges_follow_the_tables(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let recorder = DebuggingRecorder::new();
+        let snapshotter = recorder.snapshotter();
+        // The future stays on this thread between two looks at the recorder.
+        let sampler = Sampler::new(db.conn.clone());
+        orders(&db, 3, 2).await;
+        age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
+        db.run(PARKED).await;
+        sample(&sampler, &recorder).await;
+        let seen = gauges(&snapshotter);
+        assert_eq!(seen["outbox_pending_events{}"], 6.0);
+        assert_eq!(seen["outbox_pending_events_estimated{}"], 0.0);
+        assert!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{seen:?}");
+        assert!(seen["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{seen:?}");
+        assert_eq!(seen["outbox_live_relays{}"], 0.0);
+        assert_eq!(seen["outbox_unclaimed_lanes{}"], 64.0);
+        assert_eq!(seen["outbox_held_aggregates{state=quarantined}"], 0.0);
+        assert_eq!(seen["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
+        let sized = seen.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
+        assert_eq!(sized > 0, db.kind != Kind::Sqlite, "{seen:?}");
+        assert_eq!(seen.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
+
+        // Nobody knows how old the oldest is behind those that are looked at.
+        let later = db.either("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
+        db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
+        sample(&sampler, &recorder).await;
+        let seen = gauges(&snapshotter);
+        let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
+        assert!(unknown.iter().all(|name| seen[*name].is_nan()), "{seen:?}");
+
+        // What is gone is zero, and not what it was.
+        db.run("DELETE FROM outbox_pending").await;
+        db.run("DELETE FROM consumer_parked").await;
+        sample(&sampler, &recorder).await;
+        let seen = gauges(&snapshotter);
+        assert_eq!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
+        assert_eq!(seen["outbox_oldest_ready_age_seconds{}"], 0.0);
+        assert_eq!(seen["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
+    }
+}
+
+/// Each poll sees the recorder, whatever thread it is on.
+async fn sample(sampler: &Sampler, recorder: &DebuggingRecorder) {
+    let mut sampling = std::pin::pin!(sampler.sample());
+    std::future::poll_fn(|cx| {
+        ::metrics::with_local_recorder(recorder, || {
+            metrics::describe();
+            sampling.as_mut().poll(cx)
+        })
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn a_database_without_our_tables_is_an_error() {
+    let db = TestDb::empty(Kind::Sqlite).await;
+    assert!(matches!(Sampler::new(db.conn.clone()).sample().await, Err(StoreError::NotMigrated)));
+}

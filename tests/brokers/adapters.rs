@@ -1,0 +1,244 @@
+//! A publisher and a source of each broker, as the conformance suite and others use them.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::atomic::{AtomicU32, Ordering},
+    time::Duration,
+};
+
+use outbox_runtime::{
+    BoxError, NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource,
+    async_nats, lapin,
+    redis::{AsyncConnectionConfig, Client, aio::MultiplexedConnection},
+    testing::conformance::Broker,
+};
+
+use lapin::options::{ExchangeDeleteOptions, QueueDeleteOptions};
+
+pub use super::kafka::Kafka;
+use crate::support::{
+    broker_server::{Server, Software},
+    database::server_address,
+    network::{Link, Weather},
+};
+
+pub struct Nats {
+    port: u16,
+    /// `None`: another process has it.
+    server: Option<Server>,
+}
+
+impl Nats {
+    pub async fn start() -> Self {
+        let server = Server::start(Software::Nats).await;
+        let nats = Self { port: server.port, server: Some(server) };
+        let stream = async_nats::jetstream::stream::Config {
+            name: "outbox".into(),
+            subjects: vec!["outbox.*".into()],
+            ..Default::default()
+        };
+        async_nats::jetstream::new(nats.client().await).create_stream(stream).await.unwrap();
+        nats
+    }
+
+    pub fn at(port: u16) -> Self {
+        Self { port, server: None }
+    }
+
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub async fn client(&self) -> async_nats::Client {
+        let options = async_nats::ConnectOptions::new();
+        // Another process may be started while the server is away.
+        let options = if self.server.is_some() { options } else { options.retry_on_initial_connect() };
+        options.connect(format!("127.0.0.1:{}", self.port)).await.unwrap()
+    }
+}
+
+impl Broker for Nats {
+    type Publisher = NatsPublisher;
+    type Source = NatsSource;
+
+    async fn publisher(&self) -> Result<NatsPublisher, BoxError> {
+        Ok(NatsPublisher::new(self.client().await))
+    }
+
+    async fn source(&self, group: &str) -> Result<NatsSource, BoxError> {
+        Ok(NatsSource::new(self.client().await, group).ack_wait(Duration::from_secs(2)))
+    }
+
+    async fn interrupt(&self) -> Result<bool, BoxError> {
+        self.server.as_ref().unwrap().kill().await;
+        Ok(true)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        self.server.as_ref().unwrap().restart().await;
+        Ok(())
+    }
+
+    fn oversized_payload_bytes(&self) -> Option<usize> {
+        Some(1 << 20)
+    }
+}
+
+pub struct Redis {
+    port: u16,
+    /// `None`: another process has it.
+    server: Option<Server>,
+}
+
+impl Redis {
+    pub async fn start() -> Self {
+        let server = Server::start(Software::Redis).await;
+        Self { port: server.port, server: Some(server) }
+    }
+
+    pub fn at(port: u16) -> Self {
+        Self { port, server: None }
+    }
+
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    pub fn client(&self) -> Client {
+        Client::open(format!("redis://127.0.0.1:{}/", self.port)).unwrap()
+    }
+
+    /// For what a test asks by itself. Unless told otherwise the client gives up after half a second.
+    pub async fn connection(&self) -> MultiplexedConnection {
+        let patience = Some(Duration::from_secs(30));
+        let config = AsyncConnectionConfig::new().set_connection_timeout(patience).set_response_timeout(patience);
+        self.client().get_multiplexed_async_connection_with_config(&config).await.unwrap()
+    }
+}
+
+impl Broker for Redis {
+    type Publisher = RedisPublisher;
+    type Source = RedisSource;
+
+    async fn publisher(&self) -> Result<RedisPublisher, BoxError> {
+        Ok(RedisPublisher::new(self.client())?.max_message_size(1 << 20))
+    }
+
+    async fn source(&self, group: &str) -> Result<RedisSource, BoxError> {
+        Ok(RedisSource::new(self.client(), group).lease(Duration::from_secs(2)))
+    }
+
+    async fn interrupt(&self) -> Result<bool, BoxError> {
+        self.server.as_ref().unwrap().kill().await;
+        Ok(true)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        self.server.as_ref().unwrap().restart().await;
+        Ok(())
+    }
+
+    fn oversized_payload_bytes(&self) -> Option<usize> {
+        Some(1 << 20)
+    }
+}
+
+/// The machine's server, which takes seconds to start, behind a way that can be cut. Each test has an exchange of its own.
+pub struct Rabbit {
+    address: SocketAddr,
+    /// `None`: another process has it.
+    link: Option<Link>,
+    /// A server of the test's own.
+    server: Option<Server>,
+    is_replicated: bool,
+    exchange: String,
+}
+
+impl Rabbit {
+    pub async fn start() -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let server = server_address("OUTBOX_TEST_RABBITMQ");
+        let exchange = format!("outbox-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::SeqCst));
+        let link = Link::to(server).await;
+        Self { address: link.address, link: Some(link), server: None, is_replicated: false, exchange }
+    }
+
+    pub async fn of_its_own(is_replicated: bool) -> Self {
+        let server = Server::start(Software::RabbitMq).await;
+        let address = (Ipv4Addr::LOCALHOST, server.port).into();
+        Self { address, link: None, server: Some(server), is_replicated, exchange: "outbox".into() }
+    }
+
+    pub fn at(port: u16, exchange: &str) -> Self {
+        Self {
+            address: (Ipv4Addr::LOCALHOST, port).into(),
+            link: None,
+            server: None,
+            is_replicated: false,
+            exchange: exchange.into(),
+        }
+    }
+
+    pub fn port(&self) -> u16 {
+        self.address.port()
+    }
+
+    pub fn address(&self) -> String {
+        format!("amqp://guest:guest@{}", self.address)
+    }
+
+    fn broker(&self) -> RabbitConnector {
+        RabbitConnector::new(self.address())
+    }
+
+    pub fn exchange(&self) -> &str {
+        &self.exchange
+    }
+
+    /// Its queues would outlive the test. Groups are named after the exchange.
+    pub async fn clean(&self) {
+        let connection =
+            lapin::Connection::connect(&self.address(), lapin::ConnectionProperties::default()).await.unwrap();
+        let channel = connection.create_channel().await.unwrap();
+        for partition in 0..outbox_runtime::PARTITIONS {
+            let queue = format!("{}.{partition}", self.exchange);
+            channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await.unwrap();
+        }
+        channel.exchange_delete(self.exchange.as_str().into(), ExchangeDeleteOptions::default()).await.unwrap();
+    }
+}
+
+impl Broker for Rabbit {
+    type Publisher = RabbitPublisher;
+    type Source = RabbitSource;
+
+    async fn publisher(&self) -> Result<RabbitPublisher, BoxError> {
+        let exchange = self.exchange.clone();
+        Ok(RabbitPublisher::new(self.broker()).exchange(move |_| exchange.clone()).max_message_size(1 << 20))
+    }
+
+    async fn source(&self, _: &str) -> Result<RabbitSource, BoxError> {
+        let source = RabbitSource::new(self.broker(), &self.exchange).exchange(&self.exchange);
+        Ok(if self.is_replicated { source.quorum_queues() } else { source })
+    }
+
+    async fn interrupt(&self) -> Result<bool, BoxError> {
+        match &self.server {
+            Some(server) => server.kill().await,
+            None => self.link.as_ref().unwrap().turns(Weather::Cut).await,
+        }
+        Ok(true)
+    }
+
+    async fn restore(&self) -> Result<(), BoxError> {
+        match &self.server {
+            Some(server) => server.restart().await,
+            None => self.link.as_ref().unwrap().turns(Weather::Fair).await,
+        }
+        Ok(())
+    }
+
+    fn oversized_payload_bytes(&self) -> Option<usize> {
+        Some(1 << 20)
+    }
+}

@@ -1,0 +1,75 @@
+//! One trace through each real broker, also when the event is sent once more.
+
+use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
+use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
+use outbox_runtime::{
+    Consumer, Delivery, Relay, Tx,
+    replay::{Replay, Selection},
+    testing::conformance::Broker,
+};
+use tracing::{Instrument as _, info_span};
+use tracing_opentelemetry::OpenTelemetrySpanExt as _;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use crate::{
+    fixtures,
+    fixtures::order::{Order, OrderEvent},
+    support::{Kind, TestDb},
+};
+
+/// On one thread, so that its subscriber sees all of it.
+async fn is_one_trace(broker: &impl Broker) {
+    let exporter = InMemorySpanExporter::default();
+    let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
+
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    let billing = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+    let mut status = billing.status();
+    tokio::spawn(billing.run(broker.source("billing").await.unwrap()));
+    let relay = Relay::builder(db.conn.clone(), broker.publisher().await.unwrap()).start().await.unwrap();
+
+    let span = info_span!("POST /orders");
+    let trace = span.context().span().span_context().trace_id();
+    async { Order::place(4_200).save(&db.conn).await.unwrap() }.instrument(span).await;
+    status.wait_for(|status| status.applied == 1).await.unwrap();
+    relay.stop().await.unwrap();
+    Replay::to_publisher(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
+    status.wait_for(|status| status.duplicates == 1).await.unwrap();
+
+    // The threads of the driver end, and with them the last spans that they keep open.
+    db.conn.clone().close().await.unwrap();
+    let all = exporter.get_finished_spans().unwrap();
+    let delivered: Vec<_> = all.iter().filter(|span| span.name == "outbox.deliver").collect();
+    assert!(!delivered.is_empty());
+    assert!(delivered.iter().all(|span| span.span_context.trace_id() == trace), "{delivered:?}");
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn through_kafka() {
+    is_one_trace(&Kafka::start().await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn through_nats() {
+    is_one_trace(&Nats::start().await).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn through_rabbitmq() {
+    let rabbit = Rabbit::start().await;
+    is_one_trace(&rabbit).await;
+    rabbit.clean().await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn through_redis() {
+    is_one_trace(&Redis::start().await).await;
+}

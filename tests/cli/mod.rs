@@ -1,0 +1,6 @@
+//! The command-line interface.
+
+pub mod consumers;
+pub mod help;
+pub mod invalid_input;
+pub mod outbox;

@@ -1,0 +1,4 @@
+//! Notifications of commits.
+
+pub mod listener;
+pub mod signal;

@@ -1,0 +1,9 @@
+//! Replays and consumer rebuilds.
+
+pub mod gaps;
+pub mod publisher;
+pub mod rebuild;
+pub mod rebuild_failures;
+pub mod rebuild_live;
+pub mod redelivery;
+pub mod renamed_aggregates;

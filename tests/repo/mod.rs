@@ -1,0 +1,5 @@
+//! Consistency of the source code and documentation.
+
+pub mod guide;
+pub mod layering;
+pub mod reference;

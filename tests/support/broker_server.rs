@@ -1,0 +1,121 @@
+//! Brokers of a test's own: each test has one, on a port of its own, with what it keeps in a folder of its own.
+
+use std::{
+    env,
+    net::{Ipv4Addr, TcpListener},
+    path::PathBuf,
+    process::Stdio,
+    sync::Mutex,
+};
+
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, BufReader},
+    process::{Child, Command},
+    sync::mpsc,
+};
+
+use super::{signal, signal::Signal};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Software {
+    /// Its `tansu` speaks Kafka's protocol; it keeps nothing on disk.
+    Kafka,
+    Nats,
+    /// It takes ten seconds to start.
+    RabbitMq,
+    Redis,
+}
+
+#[derive(Debug)]
+pub struct Server {
+    software: Software,
+    pub port: u16,
+    dir: TempDir,
+    child: Mutex<Option<Child>>,
+}
+
+impl Server {
+    pub async fn start(software: Software) -> Self {
+        let server = Self { software, port: free_port(), dir: tempfile::tempdir().unwrap(), child: Mutex::default() };
+        server.restart().await;
+        server
+    }
+
+    fn command(&self) -> (Command, &'static str) {
+        let (port, dir) = (self.port.to_string(), self.dir.path());
+        let mut command;
+        let ready = match self.software {
+            Software::Kafka => {
+                command = Command::new(tansu().unwrap());
+                let url = format!("tcp://127.0.0.1:{port}");
+                command.args(["broker", "--listener-url", &url, "--advertised-listener-url", &url]);
+                command.args(["--storage-engine", "memory://tansu/"]);
+                "ready in"
+            }
+            Software::Nats => {
+                command = Command::new("nats-server");
+                command.args(["-a", "127.0.0.1", "-p", &port, "-js", "-sd"]).arg(dir);
+                "Server is ready"
+            }
+            Software::RabbitMq => {
+                command = super::database_server::serve("rabbitmq", dir, self.port);
+                "completed with"
+            }
+            Software::Redis => {
+                command = Command::new("redis-server");
+                command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--appendonly", "yes"]);
+                command.args(["--appendfsync", "always", "--proto-max-bulk-len", "1mb", "--dir"]).arg(dir);
+                "Ready to accept connections"
+            }
+        };
+        (command, ready)
+    }
+
+    /// Starts it, again if it was stopped. Returns when it is ready.
+    pub async fn restart(&self) {
+        let (mut command, ready) = self.command();
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}: `tests/run` installs it"));
+        let (sender, mut lines) = mpsc::unbounded_channel();
+        tokio::spawn(read(child.stdout.take().unwrap(), sender.clone()));
+        tokio::spawn(read(child.stderr.take().unwrap(), sender));
+        let mut said = Vec::new();
+        loop {
+            let line = lines.recv().await.unwrap_or_else(|| panic!("{:?} has ended: {said:#?}", self.software));
+            if line.contains(ready) {
+                break;
+            }
+            said.push(line);
+        }
+        *self.child.lock().unwrap() = Some(child);
+    }
+
+    /// As a power cut.
+    pub async fn kill(&self) {
+        let child = self.child.lock().unwrap().take();
+        child.unwrap().kill().await.unwrap();
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        signal::send(self.child.lock().unwrap().as_ref().unwrap().id().unwrap(), signal);
+    }
+}
+
+fn free_port() -> u16 {
+    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+}
+
+/// To its end, or the server would stop at a full pipe.
+async fn read(output: impl AsyncRead + Unpin, lines: mpsc::UnboundedSender<String>) {
+    let mut output = BufReader::new(output).lines();
+    while let Ok(Some(line)) = output.next_line().await {
+        // Nobody listens any more once it is ready.
+        let _ = lines.send(line);
+    }
+}
+
+/// Returns the path of the `tansu` binary. Only the stages of `tests/run --full` provide it.
+pub fn tansu() -> Option<PathBuf> {
+    env::var_os("OUTBOX_TEST_TANSU").map(PathBuf::from)
+}

@@ -1,0 +1,64 @@
+//! Database servers of a test's own, which may be killed.
+
+use std::{net::Ipv4Addr, path::Path, process::Stdio, sync::Mutex};
+
+use sea_orm::Database;
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+
+use super::{Kind, signal, signal::Signal};
+
+#[derive(Debug)]
+pub struct DatabaseServer {
+    kind: Kind,
+    port: u16,
+    dir: TempDir,
+    child: Mutex<Option<Child>>,
+}
+
+impl DatabaseServer {
+    pub async fn start(kind: Kind) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let port = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
+        let server = Self { kind, port, dir, child: Mutex::default() };
+        server.restart().await;
+        server
+    }
+
+    pub fn url(&self) -> String {
+        let (scheme, user) = if self.kind == Kind::Postgres { ("postgres", "postgres") } else { ("mysql", "root") };
+        format!("{scheme}://{user}@127.0.0.1:{}", self.port)
+    }
+
+    /// Returns when it answers.
+    pub async fn restart(&self) {
+        let software = if self.kind == Kind::Postgres { "postgres" } else { "mysql" };
+        let mut server = serve(software, self.dir.path(), self.port);
+        server.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
+        *self.child.lock().unwrap() = Some(server.spawn().unwrap());
+        let url = if self.kind == Kind::Postgres { format!("{}/postgres", self.url()) } else { self.url() };
+        let answers = async {
+            // It says so to nobody but a log.
+            while Database::connect(&url).await.is_err() {
+                tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_mins(1), answers).await.expect("the server starts");
+    }
+
+    /// At once: nobody is said good-bye to, and nothing is written down.
+    pub async fn kill(&self) {
+        let mut child = self.child.lock().unwrap().take().unwrap();
+        // PostgreSQL's other processes would outlive a killed one, and the next server would refuse to start beside them.
+        let signal = if self.kind == Kind::Postgres { Signal::QUIT } else { Signal::KILL };
+        signal::send(child.id().unwrap(), signal);
+        child.wait().await.unwrap();
+    }
+}
+
+/// Returns a command that runs a server in the foreground, in the version that `tests/run` selected.
+pub fn serve(software: &str, dir: &Path, port: u16) -> Command {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/serve"));
+    command.arg(software).arg(dir).arg(port.to_string());
+    command
+}

@@ -1,0 +1,3 @@
+//! Alerts, dashboards and runbooks.
+
+pub mod alerts;
