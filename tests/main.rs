@@ -1,6 +1,6 @@
 //! Integration tests.
 //!
-//! Plain `cargo test` runs those that need only `SQLite`. The others are marked `#[ignore]` or sit behind the `brokers`
+//! Plain `cargo test` runs those that need only SQLite. The others are marked `#[ignore]` or sit behind the `brokers`
 //! feature, and `tests/run` runs them.
 #![cfg_attr(
     not(feature = "brokers"),
@@ -22,7 +22,7 @@
     clippy::items_after_statements,
     clippy::needless_for_each,
     unreachable_pub,
-    reason = "a test fails by panicking, and tells a story from top to bottom"
+    reason = "tests fail by panicking and are easier to read as one linear function"
 )]
 
 mod fixtures;

@@ -1,8 +1,8 @@
-# What takes a week, looked at once an hour.
+# Tests that span a week and therefore use an hourly evaluation interval.
 rule_files: [alerts.yml]
 evaluation_interval: 1h
 tests:
-  - name: tables that double within a week, small and large
+  - name: doubling within a week fires only for large tables
     interval: 1h
     input_series:
       - { series: 'outbox_pending_events{job="depot"}', values: 0+0x200 }

@@ -1,4 +1,4 @@
-//! Operating a running outbox.
+//! The `admin` API and database roles.
 
 pub mod publication;
 pub mod repair_inbox;

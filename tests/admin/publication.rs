@@ -16,25 +16,25 @@ use uuid::Uuid;
 use crate::{
     fixtures,
     fixtures::order::Order,
-    relay::quick,
+    relay::fast_relay,
     support::{
         TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
     },
 };
 
-const LONG: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-async fn placed(db: &TestDb) -> Uuid {
+async fn place_order(db: &TestDb) -> Uuid {
     Order::place(1).save(&db.conn).await.unwrap().events[0].event_id
 }
 
 each_database! {
-    async fn it_waits_for_the_acknowledgement(db: TestDb) {
+    async fn waits_for_broker_acknowledgement(db: TestDb) {
         fixtures::create_tables(&db).await;
         let publisher = Gated::new();
-        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
-        let event_id = placed(&db).await;
+        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        let event_id = place_order(&db).await;
         publisher.wait_for_arrivals(1).await;
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
 
@@ -50,15 +50,15 @@ each_database! {
 }
 
 each_database! {
-    async fn without_a_relay_it_is_not_yet_and_never_failed(db: TestDb) {
+    async fn event_stays_pending_without_a_relay(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let event_id = placed(&db).await;
+        let event_id = place_order(&db).await;
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::ZERO).await.unwrap(), Pending);
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(100)).await.unwrap(), Pending);
-        // A relay of another program says nothing to this one.
+        // Simulate a relay in another process, which sends no in-process signal.
         let waiting = tokio::spawn({
             let db = db.conn.clone();
-            async move { wait_for_publication(&db, event_id, LONG).await }
+            async move { wait_for_publication(&db, event_id, TIMEOUT).await }
         });
         db.conn.execute_unprepared("DELETE FROM outbox_pending").await.unwrap();
         assert_eq!(waiting.await.unwrap().unwrap(), Published);
@@ -66,35 +66,35 @@ each_database! {
 }
 
 each_database! {
-    async fn what_was_never_committed_is_unknown(db: TestDb) {
+    async fn uncommitted_event_is_unknown(db: TestDb) {
         fixtures::create_tables(&db).await;
-        assert_eq!(wait_for_publication(&db.conn, Uuid::now_v7(), LONG).await.unwrap(), Unknown);
+        assert_eq!(wait_for_publication(&db.conn, Uuid::now_v7(), TIMEOUT).await.unwrap(), Unknown);
         let tx = db.conn.begin().await.unwrap();
         let event_id = Order::place(1).save(&tx).await.unwrap().events[0].event_id;
         tx.rollback().await.unwrap();
-        assert_eq!(wait_for_publication(&db.conn, event_id, LONG).await.unwrap(), Unknown);
+        assert_eq!(wait_for_publication(&db.conn, event_id, TIMEOUT).await.unwrap(), Unknown);
     }
 }
 
 each_database! {
-    async fn a_quarantined_event_is_not_yet_published_until_it_is_repaired(db: TestDb) {
+    async fn quarantined_event_is_pending_until_repaired(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let judge = |event: &Envelope| match event.event_type.as_str() {
+        let decide = |event: &Envelope| match event.event_type.as_str() {
             outbox_runtime::SKIPPED_EVENT => Ok(()),
             _ => Err(PublishError::rejected("too large")),
         };
-        let (quarantined, mut seen) = tokio::sync::mpsc::unbounded_channel();
-        let relay = quick(&db.conn, Failing { recorder: Recorder::new(), judge })
-            .on_quarantine(move |event| quarantined.send(event.event_id).unwrap())
+        let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
+        let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+            .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
             .start()
             .await
             .unwrap();
-        let event_id = placed(&db).await;
-        assert_eq!(seen.recv().await, Some(event_id));
+        let event_id = place_order(&db).await;
+        assert_eq!(quarantined_rx.recv().await, Some(event_id));
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
         let audit = Audit { actor: "test", reason: "too large" };
         repair::skip(&db.conn, Target::Outbox, event_id, audit).await.unwrap();
-        assert_eq!(wait_for_publication(&db.conn, event_id, LONG).await.unwrap(), Published);
+        assert_eq!(wait_for_publication(&db.conn, event_id, TIMEOUT).await.unwrap(), Published);
         relay.stop().await.unwrap();
     }
 }

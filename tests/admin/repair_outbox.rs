@@ -1,4 +1,4 @@
-//! What an operator does about events that the broker refuses.
+//! Repairs of events that the broker rejects.
 
 use outbox_runtime::{
     Envelope, PublishError, Retention,
@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::{
     fixtures,
     fixtures::order::{OrderPlaced, OrderRaised},
-    relay::{orders, patient, pending, quick},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -19,11 +19,11 @@ use crate::{
 
 const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
 
-/// Refuses raises by 13 cents.
-fn superstitious() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {
+/// Returns a publisher that rejects events with `by_cents == 13`.
+fn rejecting_publisher() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {
     Failing {
         recorder: Recorder::new(),
-        judge: |event: &Envelope| match event.payload["by_cents"].as_i64() {
+        decide: |event: &Envelope| match event.payload["by_cents"].as_i64() {
             Some(13) => Err(PublishError::rejected("unlucky")),
             _ => Ok(()),
         },
@@ -31,11 +31,11 @@ fn superstitious() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + C
 }
 
 each_database! {
-    async fn a_payload_is_replaced_and_the_original_kept(db: TestDb) {
+    async fn replace_publishes_new_payload_and_keeps_original(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 1, 20).await[0].to_string();
-        let publisher = superstitious();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        let id = save_orders(&db, 1, 20).await[0].to_string();
+        let publisher = rejecting_publisher();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         let [event] = &*held else { panic!("{held:?}") };
@@ -47,14 +47,14 @@ each_database! {
         let other = repair::replace(&db.conn, Target::Outbox, event_id, &OrderPlaced { total_cents: 1 }, AUDIT).await;
         assert!(matches!(other, Err(RepairError::TypeMismatch { .. })), "{other:?}");
         let invalid = json!({ "by_cents": "x" });
-        let unreadable = repair::replace_json(&db.conn, Target::Outbox, event_id, invalid, AUDIT).await;
-        assert!(matches!(unreadable, Err(RepairError::Undecodable(_))), "{unreadable:?}");
-        let nobody = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
-        assert!(matches!(nobody, Err(RepairError::InvalidAudit)), "{nobody:?}");
+        let undecodable = repair::replace_json(&db.conn, Target::Outbox, event_id, invalid, AUDIT).await;
+        assert!(matches!(undecodable, Err(RepairError::Undecodable(_))), "{undecodable:?}");
+        let no_actor = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
+        assert!(matches!(no_actor, Err(RepairError::InvalidAudit)), "{no_actor:?}");
         let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7()).await;
         assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
-        let still = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
-        assert_eq!(still, held, "a refused repair changes nothing");
+        let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+        assert_eq!(still_held, held, "a failed repair must change nothing");
         assert_eq!(db.rows("outbox_repairs").await, 0);
 
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
@@ -71,11 +71,11 @@ each_database! {
 }
 
 each_database! {
-    async fn who_repaired_what_outlives_the_event(db: TestDb) {
+    async fn audit_rows_outlive_the_event(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 1, 16).await[0].to_string();
-        let publisher = superstitious();
-        let relay = quick(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
+        let id = save_orders(&db, 1, 16).await[0].to_string();
+        let publisher = rejecting_publisher();
+        let relay = fast_relay(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 13 }, AUDIT).await.unwrap();
@@ -86,24 +86,24 @@ each_database! {
         db.until("SELECT count(*) FROM outbox_events", 0).await;
         relay.stop().await.unwrap();
         assert_eq!((db.rows("outbox_repairs").await, db.rows("outbox_audit").await), (0, 2));
-        for (who, kind, why) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
-            let noted = format!(
-                "SELECT count(*) FROM outbox_audit WHERE actor = '{who}' AND kind = '{kind}' AND reason = '{why}' \
+        for (actor, kind, reason) in [("ada", "replace", AUDIT.reason), ("bob", "skip", "twice unlucky")] {
+            let audit_sql = format!(
+                "SELECT count(*) FROM outbox_audit WHERE actor = '{actor}' AND kind = '{kind}' AND reason = '{reason}' \
                    AND event_id = '{event_id}' AND event_type = 'order.raised' AND aggregate_type = 'order' \
                    AND aggregate_id = '{id}' AND aggregate_sequence = 14"
             );
-            assert_eq!(db.count(&noted).await, 1, "{who}");
+            assert_eq!(db.count(&audit_sql).await, 1, "{actor}");
         }
     }
 }
 
 each_database! {
-    async fn an_event_of_an_unknown_type_can_be_skipped_and_not_replaced(db: TestDb) {
+    async fn unknown_event_type_can_be_skipped_but_not_replaced(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 1, 16).await;
+        save_orders(&db, 1, 16).await;
         db.run("UPDATE outbox_events SET event_type = 'order.forgotten' WHERE aggregate_sequence = 14").await;
-        let publisher = superstitious();
-        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+        let publisher = rejecting_publisher();
+        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         let unlinked = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({}), AUDIT).await;
@@ -114,17 +114,20 @@ each_database! {
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
         assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
-        assert_eq!(log[13].payload, json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason }));
+        assert_eq!(
+            log[13].payload,
+            json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason })
+        );
         relay.stop().await.unwrap();
     }
 }
 
 each_database! {
-    async fn an_event_that_the_log_has_lost_can_be_skipped(db: TestDb) {
+    async fn event_missing_from_log_can_be_skipped(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 1, 16).await[0].to_string();
-        let publisher = superstitious();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        let id = save_orders(&db, 1, 16).await[0].to_string();
+        let publisher = rejecting_publisher();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
@@ -142,11 +145,11 @@ each_database! {
 }
 
 each_database! {
-    async fn p3_everything_that_an_outage_has_quarantined_goes_with_one_call(db: TestDb) {
+    async fn p3_retry_all_publishes_quarantined_events_in_order(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 40, 15).await;
-        let publisher = superstitious();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        let ids = save_orders(&db, 40, 15).await;
+        let publisher = rejecting_publisher();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 40).await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!(repair::list(&db.conn, Target::Outbox, None, 100).await.unwrap().len(), 40);
@@ -157,12 +160,12 @@ each_database! {
         assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none).await.unwrap(), 0);
         let all = RepairFilter { event_type: Some("order.raised"), aggregate_type: Some("order") };
         assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all).await.unwrap(), 40);
-        // The broker takes everything now.
-        let healed = publisher.recorder.clone();
-        let relay = patient(&db.conn, healed.clone()).start().await.unwrap();
-        healed.wait_for(600).await;
+        // The broker now accepts every event.
+        let healthy = publisher.recorder.clone();
+        let relay = long_lease_relay(&db.conn, healthy.clone()).start().await.unwrap();
+        healthy.wait_for(600).await;
         for id in ids {
-            assert_eq!(healed.sequences(&id.to_string()), (1..=15).collect::<Vec<i64>>());
+            assert_eq!(healthy.sequences(&id.to_string()), (1..=15).collect::<Vec<i64>>());
         }
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
@@ -170,26 +173,26 @@ each_database! {
 }
 
 each_database! {
-    async fn p7_a_repair_in_one_database_leaves_the_other_alone(here: TestDb) {
-        let there = TestDb::new(here.kind).await;
-        let (publisher, elsewhere) = (superstitious(), superstitious());
+    async fn p7_repair_does_not_affect_another_database(db_a: TestDb) {
+        let db_b = TestDb::new(db_a.kind).await;
+        let (publisher, other_publisher) = (rejecting_publisher(), rejecting_publisher());
         let mut relays = Vec::new();
-        for (db, publisher) in [(&here, &publisher), (&there, &elsewhere)] {
+        for (db, publisher) in [(&db_a, &publisher), (&db_b, &other_publisher)] {
             fixtures::create_tables(db).await;
-            orders(db, 1, 16).await;
-            let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+            save_orders(db, 1, 16).await;
+            let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
             relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
             relays.push(relay);
         }
-        let before = repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap();
-        let event_id = repair::list(&here.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let refused = repair::replace(&there.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
-        assert!(matches!(refused, Err(RepairError::NotHeld(_))), "{refused:?}");
-        repair::replace(&here.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await.unwrap();
+        let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
+        let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
+        let result = repair::replace(&db_b.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        assert!(matches!(result, Err(RepairError::NotHeld(_))), "{result:?}");
+        repair::replace(&db_a.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
-        assert_eq!(repair::list(&there.conn, Target::Outbox, None, 10).await.unwrap(), before);
-        assert_eq!((there.rows("outbox_repairs").await, elsewhere.recorder.ids().len()), (0, 13));
+        assert_eq!(repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap(), before);
+        assert_eq!((db_b.rows("outbox_repairs").await, other_publisher.recorder.ids().len()), (0, 13));
         for relay in relays {
             relay.stop().await.unwrap();
         }

@@ -1,5 +1,5 @@
-//! Who may do what in the database: each program does its work with the rights that the book gives to its role, every one of them
-//! is needed, and what the book says that a role cannot do is refused.
+//! Checks the database roles that the book documents. Each role's privileges must be sufficient and necessary for its
+//! workload, and statements outside the role must be denied.
 
 mod consumer;
 mod fixture;
@@ -9,8 +9,8 @@ mod operator;
 mod producer;
 mod relay;
 
-use fixture::{Login, Stage, on_both};
-use least_privilege::{assert_denied, unneeded};
+use fixture::{Client, RoleFixture, on_both_databases};
+use least_privilege::{assert_denied, unneeded_grants};
 use outbox_runtime::{Consumer, Delivery, Relay, Tx};
 
 use crate::{
@@ -19,35 +19,36 @@ use crate::{
     support::publisher::Recorder,
 };
 
-/// The role is enough for the work, and each of its rights is needed on one of the two databases at least.
-async fn assert_exact(role: &str, work: impl AsyncFn(&Stage, &Login), denied: &[&str]) {
-    let [postgres, mariadb] = on_both(true, async |stage| {
-        let program = stage.login(&[role]).await;
-        work(stage, &program).await;
-        assert_denied(&program, denied).await;
-        unneeded(stage, role, &program).await
+/// Asserts that `role` can run `workload` but none of `denied`, and that each of its privileges is needed on at least
+/// one database.
+async fn assert_minimal(role: &str, workload: impl AsyncFn(&RoleFixture, &Client), denied: &[&str]) {
+    let [postgres, mariadb] = on_both_databases(true, async |fixture| {
+        let client = fixture.login_as(&[role]).await;
+        workload(fixture, &client).await;
+        assert_denied(&client, denied).await;
+        unneeded_grants(fixture, role, &client).await
     })
     .await;
-    let spare: Vec<_> = postgres.intersection(&mariadb).collect();
-    assert!(spare.is_empty(), "{role} does without {spare:#?}");
+    let excess: Vec<_> = postgres.intersection(&mariadb).collect();
+    assert!(excess.is_empty(), "{role} does not need {excess:#?}");
 }
 
-/// The role is enough for the work without the rights that the book marks with `Only`.
-async fn assert_enough(role: &str, work: impl AsyncFn(&Stage, &Login), denied: &[&str]) {
-    on_both(false, async |stage| {
-        let program = stage.login(&[role]).await;
-        work(stage, &program).await;
-        assert_denied(&program, denied).await;
+/// Asserts that `role`, without its optional privileges, can run `workload` but none of `denied`.
+async fn assert_sufficient(role: &str, workload: impl AsyncFn(&RoleFixture, &Client), denied: &[&str]) {
+    on_both_databases(false, async |fixture| {
+        let client = fixture.login_as(&[role]).await;
+        workload(fixture, &client).await;
+        assert_denied(&client, denied).await;
     })
     .await;
 }
 
-/// What handlers emit, the program of the example may save.
+/// The book's example user is both consumer and writer, so its handlers can save aggregates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn one_login_may_have_several_roles() {
-    on_both(false, async |stage| {
-        let shop = stage.shop().await;
+async fn user_can_combine_roles() {
+    on_both_databases(false, async |fixture| {
+        let shop = fixture.login_as_shop().await;
         let consumer = Consumer::builder(shop.db.clone(), "shop").on(async |_: OrderEvent, _: Delivery, tx: &Tx| {
             Order::place(1).save(tx).await?;
             Ok(())
@@ -60,27 +61,27 @@ async fn one_login_may_have_several_roles() {
         broker.settle(&raised).await;
         drop(broker);
         within(running).await.unwrap().unwrap();
-        assert_eq!(stage.db.stored("orders").await, [1; 4]);
+        assert_eq!(fixture.db.stored("orders").await, [1; 4]);
     })
     .await;
 }
 
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join("\n")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn an_error_says_that_a_right_is_missing() {
-    on_both(false, async |stage| {
-        let nobody = stage.login(&[]).await.db;
-        let saved = Order::place(1).save(&nobody).await.map(drop).unwrap_err();
-        let started = Relay::builder(nobody.clone(), Recorder::new()).start().await.map(drop).unwrap_err();
+async fn errors_report_missing_privileges() {
+    on_both_databases(false, async |fixture| {
+        let unprivileged = fixture.login_as(&[]).await.db;
+        let saved = Order::place(1).save(&unprivileged).await.map(drop).unwrap_err();
+        let started = Relay::builder(unprivileged.clone(), Recorder::new()).start().await.map(drop).unwrap_err();
         let (_broker, source) = Broker::new();
-        let consumer = Consumer::builder(nobody.clone(), "billing").on(add::<1>);
+        let consumer = Consumer::builder(unprivileged.clone(), "billing").on(add::<1>);
         let consumed = within(consumer.run(source)).await.unwrap_err();
-        for text in [chain(&saved), chain(&started), chain(&consumed)] {
+        for text in [error_chain(&saved), error_chain(&started), error_chain(&consumed)] {
             assert!(text.contains(" right on them") || text.contains("lacks a right"), "{text}");
         }
     })

@@ -1,4 +1,4 @@
-//! The gauges say what stands in the tables, on each database.
+//! Gauges that `Sampler` reads from the database.
 
 #![allow(clippy::float_cmp, reason = "whole numbers")]
 
@@ -9,73 +9,73 @@ use outbox_runtime::{StoreError, admin::Sampler, metrics};
 
 use crate::{
     fixtures,
-    relay::orders,
+    relay::save_orders,
     retention::policy::age,
     support::{Kind, TestDb, each_database},
 };
 
-/// Gauges by name and labels.
+/// Returns gauge values keyed by `name{labels}`.
 fn gauges(snapshotter: &Snapshotter) -> BTreeMap<String, f64> {
     let mut gauges = BTreeMap::new();
     for (key, _, description, value) in snapshotter.snapshot().into_vec() {
         let DebugValue::Gauge(value) = value else { continue };
-        assert!(description.is_some(), "{key:?} has no meaning");
+        assert!(description.is_some(), "{key:?} has no description");
         let labels: Vec<String> =
             key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
-        let known = metrics::ALL.iter().find(|metric| metric.name == key.key().name()).unwrap();
-        assert_eq!(known.labels.len(), labels.len(), "{key:?}");
+        let definition = metrics::ALL.iter().find(|metric| metric.name == key.key().name()).unwrap();
+        assert_eq!(definition.labels.len(), labels.len(), "{key:?}");
         gauges.insert(format!("{}{{{}}}", key.key().name(), labels.join(",")), value.into_inner());
     }
     gauges
 }
 
-const PARKED: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, \
-    envelope, reason) SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap' FROM outbox_events";
+const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, \
+    aggregate_sequence, envelope, reason) \
+    SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap' FROM outbox_events";
 
 each_database! {
-    async fn gauges_follow_the_tables(db: TestDb) {
+    async fn gauges_reflect_table_contents(db: TestDb) {
         fixtures::create_tables(&db).await;
         let recorder = DebuggingRecorder::new();
         let snapshotter = recorder.snapshotter();
-        // The future stays on this thread between two looks at the recorder.
         let sampler = Sampler::new(db.conn.clone());
-        orders(&db, 3, 2).await;
+        save_orders(&db, 3, 2).await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-        db.run(PARKED).await;
+        db.run(PARK_ALL_EVENTS).await;
         sample(&sampler, &recorder).await;
-        let seen = gauges(&snapshotter);
-        assert_eq!(seen["outbox_pending_events{}"], 6.0);
-        assert_eq!(seen["outbox_pending_events_estimated{}"], 0.0);
-        assert!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{seen:?}");
-        assert!(seen["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{seen:?}");
-        assert_eq!(seen["outbox_live_relays{}"], 0.0);
-        assert_eq!(seen["outbox_unclaimed_lanes{}"], 64.0);
-        assert_eq!(seen["outbox_held_aggregates{state=quarantined}"], 0.0);
-        assert_eq!(seen["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
-        let sized = seen.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
-        assert_eq!(sized > 0, db.kind != Kind::Sqlite, "{seen:?}");
-        assert_eq!(seen.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
+        let values = gauges(&snapshotter);
+        assert_eq!(values["outbox_pending_events{}"], 6.0);
+        assert_eq!(values["outbox_pending_events_estimated{}"], 0.0);
+        assert!(values["outbox_oldest_pending_seconds{aggregate_type=order}"] >= 7_200.0, "{values:?}");
+        assert!(values["outbox_oldest_ready_age_seconds{}"] >= 7_200.0, "{values:?}");
+        assert_eq!(values["outbox_live_relays{}"], 0.0);
+        assert_eq!(values["outbox_unclaimed_lanes{}"], 64.0);
+        assert_eq!(values["outbox_held_aggregates{state=quarantined}"], 0.0);
+        assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 6.0);
+        let size_gauges = values.keys().filter(|name| name.starts_with(metrics::TABLE_BYTES)).count();
+        assert_eq!(size_gauges > 0, db.kind != Kind::Sqlite, "{values:?}");
+        assert_eq!(values.contains_key("outbox_notify_queue_usage_ratio{}"), db.kind == Kind::Postgres);
 
-        // Nobody knows how old the oldest is behind those that are looked at.
-        let later = db.either("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
+        // The age is unknown when all sampled rows are scheduled for later.
+        let later = db.by_kind("9000000000000000", "'2100-01-01T00:00:00Z'", "'2100-01-01 00:00:00'");
         db.run(&format!("UPDATE outbox_pending SET available_at = {later}")).await;
         sample(&sampler, &recorder).await;
-        let seen = gauges(&snapshotter);
+        let values = gauges(&snapshotter);
         let unknown = ["outbox_oldest_pending_seconds{aggregate_type=order}", "outbox_oldest_ready_age_seconds{}"];
-        assert!(unknown.iter().all(|name| seen[*name].is_nan()), "{seen:?}");
+        assert!(unknown.iter().all(|name| values[*name].is_nan()), "{values:?}");
 
-        // What is gone is zero, and not what it was.
+        // Gauges are reset to zero when their rows are deleted.
         db.run("DELETE FROM outbox_pending").await;
         db.run("DELETE FROM consumer_parked").await;
         sample(&sampler, &recorder).await;
-        let seen = gauges(&snapshotter);
-        assert_eq!(seen["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
-        assert_eq!(seen["outbox_oldest_ready_age_seconds{}"], 0.0);
-        assert_eq!(seen["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
+        let values = gauges(&snapshotter);
+        assert_eq!(values["outbox_oldest_pending_seconds{aggregate_type=order}"], 0.0);
+        assert_eq!(values["outbox_oldest_ready_age_seconds{}"], 0.0);
+        assert_eq!(values["outbox_consumer_parked_events{consumer=billing,reason=gap}"], 0.0);
     }
 }
 
-/// Each poll sees the recorder, whatever thread it is on.
+/// Samples once. Installs the thread-local recorder on every poll, since the future may change threads.
 async fn sample(sampler: &Sampler, recorder: &DebuggingRecorder) {
     let mut sampling = std::pin::pin!(sampler.sample());
     std::future::poll_fn(|cx| {
@@ -89,7 +89,7 @@ async fn sample(sampler: &Sampler, recorder: &DebuggingRecorder) {
 }
 
 #[tokio::test]
-async fn a_database_without_our_tables_is_an_error() {
+async fn sampling_unmigrated_database_fails() {
     let db = TestDb::empty(Kind::Sqlite).await;
     assert!(matches!(Sampler::new(db.conn.clone()).sample().await, Err(StoreError::NotMigrated)));
 }

@@ -1,4 +1,4 @@
-//! Time-outs around a save leave the pool as it was.
+//! Cancelled saves and failed savepoints must not corrupt a connection's transaction state.
 
 use std::time::Duration;
 
@@ -13,46 +13,46 @@ use crate::{
 };
 
 each_database! {
-    async fn s3_saves_cut_off_by_time_outs_leave_a_pooled_connection_outside_any_transaction(db: TestDb) {
-        if !db.can_be_cut_off() {
+    async fn s3_cancelled_save_leaves_no_open_transaction(db: TestDb) {
+        if !db.is_cancel_safe() {
             return;
         }
         fixtures::create_tables(&db).await;
         let pool = db.connect_with(1).await;
-        let (mut in_time, mut cut_off) = (0, 0);
+        let (mut completed, mut cancelled) = (0, 0);
         for id in 0..300 {
             let mut tally = Tally::open(id, 0);
             let saved = if id % 3 == 0 {
-                let patience = Duration::from_micros(rand::rng().random_range(0..4_000));
-                tokio::time::timeout(patience, tally.save(&pool)).await.ok()
+                let timeout = Duration::from_micros(rand::rng().random_range(0..4_000));
+                tokio::time::timeout(timeout, tally.save(&pool)).await.ok()
             } else {
-                // A time-out seldom strikes BEGIN, which is the await that matters most.
+                // A timeout rarely interrupts BEGIN, the most important await point, so also cancel by poll count.
                 drop_after(rand::rng().random_range(1..8), rand::rng().random(), tally.save(&pool)).await
             };
             match saved {
                 Some(saved) => {
                     saved.unwrap();
-                    in_time += 1;
+                    completed += 1;
                 }
-                None => cut_off += 1,
+                None => cancelled += 1,
             }
-            // At once, since the next COMMIT would hide what this save had left open.
+            // Check immediately, because the next COMMIT would hide a transaction left open by this save.
             pool.execute_unprepared(&format!("INSERT INTO tallies VALUES ({}, 7, false)", 1_000 + id)).await.unwrap();
             let seen = db.count(&format!("SELECT count(*) FROM tallies WHERE id = {}", 1_000 + id)).await;
             assert_eq!(seen, 1, "after save {id} the connection was inside a transaction");
         }
-        assert!(cut_off > 10, "{in_time} saves came to their end, {cut_off} did not");
+        assert!(cancelled > 10, "{completed} saves completed, {cancelled} were cancelled");
         let [rows, events, pending, sequences] = db.stored("tallies").await;
         assert_eq!([rows - 300, events, pending], [sequences; 3]);
-        assert!(events >= in_time);
+        assert!(events >= completed);
     }
 }
 
-/// The driver undoes one level too many when a savepoint cannot be opened, as `PostgreSQL` refuses it after a failed statement.
+/// PostgreSQL rejects `SAVEPOINT` after a failed statement, and sqlx then rolls back one level too many.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_savepoint_refused_two_levels_down_takes_nothing_else_with_it() {
-    for how in ["rollback", "drop", "commit"] {
+async fn failed_nested_savepoint_keeps_outer_writes() {
+    for ending in ["rollback", "drop", "commit"] {
         let db = TestDb::new(Kind::Postgres).await;
         fixtures::create_tables(&db).await;
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
@@ -60,7 +60,7 @@ async fn a_savepoint_refused_two_levels_down_takes_nothing_else_with_it() {
             let savepoint = tx.begin().await?;
             assert!(savepoint.execute_unprepared("SELECT nothing FROM nowhere").await.is_err());
             assert!(savepoint.begin().await.is_err());
-            match how {
+            match ending {
                 "rollback" => drop(savepoint.rollback().await),
                 "commit" => drop(savepoint.commit().await),
                 _ => drop(savepoint),
@@ -70,8 +70,8 @@ async fn a_savepoint_refused_two_levels_down_takes_nothing_else_with_it() {
             Ok(())
         })
         .await;
-        // One with a failed statement in it cannot be committed, and is undone.
-        assert!(outcome.is_ok(), "{how}: {outcome:?}");
-        assert_eq!(db.stored("tallies").await, [3, 2, 2, 2], "{how}");
+        // A savepoint that contains a failed statement is rolled back even on `commit`.
+        assert!(outcome.is_ok(), "{ending}: {outcome:?}");
+        assert_eq!(db.stored("tallies").await, [3, 2, 2, 2], "{ending}");
     }
 }

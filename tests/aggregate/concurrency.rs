@@ -1,4 +1,4 @@
-//! Many at once on one aggregate.
+//! Concurrent writes to one aggregate.
 
 use std::time::Duration;
 
@@ -19,17 +19,17 @@ use crate::{
     support::{Failed, Kind, TestDb, each_database},
 };
 
-const MANY: usize = 32;
+const WRITERS: usize = 32;
 
-fn patient() -> TxPolicy {
+fn many_retries() -> TxPolicy {
     TxPolicy::default().max_attempts(500).delays(Duration::from_millis(1), Duration::from_millis(10))
 }
 
 each_database! {
-    async fn many_payments_of_one_order_under_its_lock_pay_it_once(db: TestDb) {
+    async fn row_lock_prevents_double_payment(db: TestDb) {
         fixtures::create_tables(&db).await;
         let id = Order::place(100).save(&db.conn).await.unwrap().id;
-        let payments = (0..MANY).map(|_| {
+        let payments = (0..WRITERS).map(|_| {
             let conn = db.conn.clone();
             tokio::spawn(async move {
                 transact(&conn, TxPolicy::default(), async move |tx| -> Result<bool, Failed> {
@@ -41,7 +41,8 @@ each_database! {
                 .await
             })
         });
-        let paid = join_all(payments).await.into_iter().filter(|paid| *paid.as_ref().unwrap().as_ref().unwrap()).count();
+        let paid =
+            join_all(payments).await.into_iter().filter(|paid| *paid.as_ref().unwrap().as_ref().unwrap()).count();
         assert_eq!(paid, 1);
         let log = db.log().await;
         assert_eq!(log.len(), 2);
@@ -50,13 +51,13 @@ each_database! {
 }
 
 each_database! {
-    async fn optimistic_credits_are_all_counted_because_conflicts_rerun(db: TestDb) {
+    async fn optimistic_retries_lose_no_updates(db: TestDb) {
         fixtures::create_tables(&db).await;
         Account::open(7).save(&db.conn).await.unwrap();
-        let credits = (0..MANY).map(|_| {
+        let credits = (0..WRITERS).map(|_| {
             let conn = db.conn.clone();
             tokio::spawn(async move {
-                transact(&conn, patient(), async move |tx| -> Result<(), Failed> {
+                transact(&conn, many_retries(), async move |tx| -> Result<(), Failed> {
                     let mut account = Account::load(tx, 7).await?;
                     account.credit(3);
                     account.save(tx).await?;
@@ -75,17 +76,18 @@ each_database! {
 }
 
 each_database! {
-    async fn a_stale_optimistic_root_is_a_conflict_and_writes_nothing(db: TestDb) {
+    async fn stale_root_returns_conflict_and_writes_nothing(db: TestDb) {
         fixtures::create_tables(&db).await;
         Account::open(7).save(&db.conn).await.unwrap();
-        let (mut first, mut second) = (Account::load(&db.conn, 7).await.unwrap(), Account::load(&db.conn, 7).await.unwrap());
+        let (mut first, mut second) =
+            (Account::load(&db.conn, 7).await.unwrap(), Account::load(&db.conn, 7).await.unwrap());
         first.credit(1);
         first.save(&db.conn).await.unwrap();
         second.credit(10);
         assert!(matches!(second.save(&db.conn).await, Err(SaveError::Conflict { aggregate: "account" })));
         assert!(matches!(second.delete(&db.conn).await, Err(SaveError::Conflict { .. })));
         assert_eq!(db.stored("accounts").await, [1, 1, 1, 1]);
-        // The one that won goes on: its version was raised with the row.
+        // The first root is still usable because its version was incremented along with the row's.
         first.credit(1);
         first.save(&db.conn).await.unwrap();
         first.delete(&db.conn).await.unwrap();
@@ -94,12 +96,12 @@ each_database! {
 }
 
 each_database! {
-    async fn c1_emitters_on_one_aggregate_never_share_a_sequence(db: TestDb) {
+    async fn c1_concurrent_saves_get_distinct_sequence_numbers(db: TestDb) {
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
-        // Own saves of roots that were read without a lock: the row loses updates, the sequence does not.
+        // These roots were read without a lock. Row updates may be lost, but sequence numbers must be unique.
         let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
-        let emitters = (0..MANY).map(|_| {
+        let emitters = (0..WRITERS).map(|_| {
             let (conn, row) = (db.conn.clone(), row.clone());
             tokio::spawn(async move {
                 let mut tally = Tally::from(row);
@@ -111,24 +113,25 @@ each_database! {
         let mut sequences = Vec::new();
         for emitter in join_all(emitters).await {
             let pair = emitter.unwrap();
-            assert_eq!(pair[0] + 1, pair[1], "events of one save follow each other");
+            assert_eq!(pair[0] + 1, pair[1], "events of one save must be consecutive");
             sequences.extend(pair);
         }
         sequences.sort_unstable();
         assert_eq!(sequences, (2..=65).collect::<Vec<_>>());
-        let twice = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, \
-            payload, occurred_at) SELECT '0193d7f0-0000-7000-8000-000000000000', aggregate_type, aggregate_id, aggregate_sequence, event_type, \
-            schema_version, payload, occurred_at FROM outbox_events WHERE aggregate_sequence = 5";
+        let duplicate = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, \
+            event_type, schema_version, payload, occurred_at) SELECT '0193d7f0-0000-7000-8000-000000000000', \
+            aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at \
+            FROM outbox_events WHERE aggregate_sequence = 5";
         use sea_orm::ConnectionTrait as _;
-        assert!(db.conn.execute_unprepared(twice).await.is_err(), "the table itself refuses a second event 5");
+        assert!(db.conn.execute_unprepared(duplicate).await.is_err(), "the table must reject a duplicate sequence");
     }
 }
 
 each_database! {
-    /// `MariaDB` shows a transaction the rows as they were when it began, unless they are read with a lock.
-    async fn a_save_that_changes_no_column_answers_with_the_row_as_it_is(db: TestDb) {
+    /// On MariaDB, a non-locking read would return the stale row from the transaction's snapshot.
+    async fn save_without_changes_returns_current_row(db: TestDb) {
         if db.kind == Kind::Sqlite {
-            // There is one writer at a time.
+            // SQLite allows only one writer at a time.
             return;
         }
         fixtures::create_tables(&db).await;
@@ -154,8 +157,8 @@ each_database! {
 }
 
 each_database! {
-    /// Nothing of its own row is changed, so SeaORM would not look at it.
-    async fn a_nested_root_that_is_gone_has_no_more_events(db: TestDb) {
+    /// No column of the root changed, so SeaORM alone would not detect that the row is missing.
+    async fn deleted_nested_root_cannot_store_events(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut cart = Cart::open("c1", "ana");
         cart.add("pen");

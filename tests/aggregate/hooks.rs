@@ -1,5 +1,5 @@
-//! A hook may return any error, those included that SeaORM returns for a missing row, also after the row was
-//! written: the row is never committed without its event.
+//! SeaORM hooks can fail before or after the row is written, even with the errors that SeaORM uses for a missing row.
+//! The row must never be committed without its events.
 
 use outbox_runtime::{
     __private::{delete, save},
@@ -24,7 +24,7 @@ enum Op {
     Delete,
 }
 
-const REFUSALS: [(Op, &str); 6] = [
+const HOOK_CASES: [(Op, &str); 6] = [
     (Op::Insert, "before_save"),
     (Op::Insert, "after_save"),
     (Op::Update, "before_save"),
@@ -33,18 +33,18 @@ const REFUSALS: [(Op, &str); 6] = [
     (Op::Delete, "after_delete"),
 ];
 
-/// `stored` is the root with id 1, saved.
-async fn attempt<A: Guarded, C: OutboxConnection>(op: Op, orders: &str, stored: &A, db: &C) -> SaveError {
-    let mut root = if op == Op::Insert { A::open(2, orders) } else { stored.clone() };
+/// Runs `op`, expects it to fail and returns the error. Updates and deletes use a clone of `stored`.
+async fn run_failing<A: Guarded, C: OutboxConnection>(op: Op, directive: &str, stored: &A, db: &C) -> SaveError {
+    let mut root = if op == Op::Insert { A::open(2, directive) } else { stored.clone() };
     if op != Op::Insert {
-        root.touch(orders);
+        root.touch(directive);
     }
     let before = format!("{:?}", root.__parts().1.pending());
     let error = match op {
         Op::Delete => delete(&mut root, db).await.map(drop),
         _ => save(&mut root, db).await.map(drop),
     };
-    assert_eq!(format!("{:?}", root.__parts().1.pending()), before, "the events are kept");
+    assert_eq!(format!("{:?}", root.__parts().1.pending()), before, "pending events must be kept");
     error.unwrap_err()
 }
 
@@ -57,30 +57,30 @@ async fn prepare<A: Guarded>(db: &TestDb) -> A {
     stored
 }
 
-/// Nothing but what `prepare` stored.
+/// Asserts that the database contains only the data written by `prepare`.
 async fn assert_untouched<A: Guarded>(db: &TestDb, case: &str) {
     assert_eq!(db.stored(A::TABLE).await, [1; 4], "{case}");
     assert_eq!(db.count(&format!("SELECT count(*) FROM {} WHERE orders = ''", A::TABLE)).await, 1, "{case}");
     assert_eq!((db.rows("notes").await, db.rows("tallies").await), (0, 0), "{case}");
 }
 
-async fn a_hooks_error_is_its_own<A: Guarded>(db: TestDb) {
+async fn assert_hook_errors_roll_back<A: Guarded>(db: TestDb) {
     let stored = prepare::<A>(&db).await;
-    for (op, hook) in REFUSALS {
+    for (op, hook) in HOOK_CASES {
         for error in ERRORS {
             let case = &format!("{} {op:?} {hook} {error}", A::TABLE);
-            let orders = &format!("{hook} {error}");
-            let assert_hooks = |met: SaveError| match met {
+            let directive = &format!("{hook} {error}");
+            let assert_hook_error = |actual: SaveError| match actual {
                 SaveError::Db { source, .. } => assert_eq!(source, error_named(error), "{case}"),
                 other => panic!("{case}: {other:?}"),
             };
 
-            assert_hooks(attempt(op, orders, &stored, &db.conn).await);
+            assert_hook_error(run_failing(op, directive, &stored, &db.conn).await);
             assert_untouched::<A>(&db, case).await;
 
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
-                assert_hooks(attempt(op, orders, &stored, tx).await);
+                assert_hook_error(run_failing(op, directive, &stored, tx).await);
                 Ok(())
             })
             .await;
@@ -88,7 +88,7 @@ async fn a_hooks_error_is_its_own<A: Guarded>(db: TestDb) {
             assert_untouched::<A>(&db, case).await;
 
             let tx = db.begin().await;
-            assert_hooks(attempt(op, orders, &stored, &tx).await);
+            assert_hook_error(run_failing(op, directive, &stored, &tx).await);
             tx.commit().await.unwrap();
             assert_untouched::<A>(&db, case).await;
         }
@@ -96,70 +96,70 @@ async fn a_hooks_error_is_its_own<A: Guarded>(db: TestDb) {
 }
 
 each_database! {
-    async fn a_hooks_error_on_a_plain_root_is_its_own_and_nothing_is_committed(db: TestDb) {
-        a_hooks_error_is_its_own::<Plain>(db).await;
+    async fn hook_error_rolls_back_plain_root(db: TestDb) {
+        assert_hook_errors_roll_back::<Plain>(db).await;
     }
 }
 
 each_database! {
-    async fn a_hooks_error_on_a_versioned_root_is_its_own_and_nothing_is_committed(db: TestDb) {
-        a_hooks_error_is_its_own::<Versioned>(db).await;
+    async fn hook_error_rolls_back_versioned_root(db: TestDb) {
+        assert_hook_errors_roll_back::<Versioned>(db).await;
     }
 }
 
 each_database! {
-    async fn a_hooks_error_on_a_nested_root_is_its_own_and_nothing_is_committed(db: TestDb) {
-        a_hooks_error_is_its_own::<Nested>(db).await;
+    async fn hook_error_rolls_back_nested_root(db: TestDb) {
+        assert_hook_errors_roll_back::<Nested>(db).await;
     }
 }
 
-/// The row is not there, and the hook that runs before this is seen has written something.
-async fn what_a_hook_wrote_for_a_missing_row<A: Guarded>(db: TestDb) {
+/// The hook inserts a note before the save discovers that the root's row is missing.
+async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
     drop(prepare::<A>(&db).await);
-    for (op, orders) in [(Op::Update, "before_save note"), (Op::Delete, "before_delete note")] {
-        let ghost = A::ghost(9, orders);
+    for (op, directive) in [(Op::Update, "before_save note"), (Op::Delete, "before_delete note")] {
+        let missing = A::missing(9, directive);
         let outcome = transact(&db.conn, TxPolicy::default().max_attempts(1), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
-            let error = attempt(op, orders, &ghost, tx).await;
+            let error = run_failing(op, directive, &missing, tx).await;
             assert!(matches!(error, SaveError::NotFound { .. } | SaveError::Conflict { .. }), "{op:?}: {error:?}");
             Ok(())
         })
         .await;
         assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?}: {outcome:?}");
-        assert_untouched::<A>(&db, orders).await;
+        assert_untouched::<A>(&db, directive).await;
         let tx = db.begin().await;
-        attempt(op, orders, &ghost, &tx).await;
+        run_failing(op, directive, &missing, &tx).await;
         tx.commit().await.unwrap();
-        assert_untouched::<A>(&db, orders).await;
+        assert_untouched::<A>(&db, directive).await;
     }
 }
 
 each_database! {
-    async fn what_a_hook_wrote_for_a_missing_plain_row_is_not_committed(db: TestDb) {
-        what_a_hook_wrote_for_a_missing_row::<Plain>(db).await;
+    async fn missing_plain_row_rolls_back_hook_writes(db: TestDb) {
+        assert_missing_row_rolls_back_hook_writes::<Plain>(db).await;
     }
 }
 
 each_database! {
-    async fn what_a_hook_wrote_for_a_missing_versioned_row_is_not_committed(db: TestDb) {
-        what_a_hook_wrote_for_a_missing_row::<Versioned>(db).await;
+    async fn missing_versioned_row_rolls_back_hook_writes(db: TestDb) {
+        assert_missing_row_rolls_back_hook_writes::<Versioned>(db).await;
     }
 }
 
 each_database! {
-    async fn after_delete_does_not_run_for_a_row_that_was_not_there(db: TestDb) {
+    async fn after_delete_is_skipped_for_missing_row(db: TestDb) {
         drop(prepare::<Plain>(&db).await);
-        let mut ghost = Plain::ghost(9, "after_delete Custom");
-        assert!(matches!(ghost.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
-        ghost.discard();
+        let mut missing = Plain::missing(9, "after_delete Custom");
+        assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { .. })));
+        missing.discard();
     }
 }
 
 each_database! {
-    async fn hooks_that_write_do_so_with_the_row(db: TestDb) {
+    async fn hook_writes_commit_with_row(db: TestDb) {
         let mut stored = prepare::<Plain>(&db).await;
-        for (nth, orders) in (1..).zip(["before_save note", "after_save note"]) {
-            stored.touch(orders);
+        for (nth, directive) in (1..).zip(["before_save note", "after_save note"]) {
+            stored.touch(directive);
             stored.save(&db.conn).await.unwrap();
             assert_eq!(db.rows("notes").await, nth);
         }
@@ -171,90 +171,91 @@ each_database! {
 }
 
 each_database! {
-    async fn a_nested_row_is_not_found_only_if_it_is_not_there(db: TestDb) {
+    async fn nested_root_returns_not_found_only_for_missing_row(db: TestDb) {
         let stored = prepare::<Nested>(&db).await;
-        let orders = "before_save RecordNotUpdated";
-        let error = attempt(Op::Update, orders, &stored, &db.conn).await;
+        let directive = "before_save RecordNotUpdated";
+        let error = run_failing(Op::Update, directive, &stored, &db.conn).await;
         assert!(matches!(error, SaveError::Db { source: DbErr::RecordNotUpdated, .. }), "{error:?}");
-        let ghost = Nested::ghost(9, "");
+        let missing = Nested::missing(9, "");
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
-            let error = attempt(Op::Update, "", &ghost, tx).await;
+            let error = run_failing(Op::Update, "", &missing, tx).await;
             assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
             Ok(())
         })
         .await
         .unwrap();
-        let error = attempt(Op::Delete, "", &ghost, &db.conn).await;
+        let error = run_failing(Op::Delete, "", &missing, &db.conn).await;
         assert!(matches!(error, SaveError::NotFound { .. }), "{error:?}");
         assert_eq!((db.rows("tallies").await, db.rows("guarded_nested").await), (1, 1));
     }
 }
 
-/// `PostgreSQL` ends the transaction with it, and would answer the commit with success. The others go on.
-async fn a_hidden_failure_is_noticed<A: Guarded>(db: TestDb) {
+/// A hook ignores a failed statement. PostgreSQL aborts the transaction but would report success for `COMMIT`. On the
+/// other databases the transaction continues.
+async fn assert_ignored_error_is_detected<A: Guarded>(db: TestDb) {
     let stored = prepare::<A>(&db).await;
-    let goes_on = db.kind != Kind::Postgres;
+    let tx_survives = db.kind != Kind::Postgres;
     let mut rows = 1;
     for hook in ["before_save", "after_save"] {
-        let orders = format!("{hook} silence");
+        let directive = format!("{hook} silence");
         for op in [Op::Insert, Op::Update] {
-            let mut root = if op == Op::Insert { A::open(rows + 1, &orders) } else { stored.clone() };
+            let mut root = if op == Op::Insert { A::open(rows + 1, &directive) } else { stored.clone() };
             if op == Op::Update {
-                root.touch(&orders);
+                root.touch(&directive);
             }
-            // An event would be refused by an aborted transaction.
+            // Remove the events, because a failed append would itself reveal the aborted transaction.
             root.__parts_mut().1.clear();
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
                 let _ = save(&mut root.clone(), tx).await;
-                if goes_on { Err(Failed::OnPurpose) } else { Ok(()) }
+                if tx_survives { Err(Failed::OnPurpose) } else { Ok(()) }
             })
             .await;
-            assert!(goes_on || matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?} {hook}: {outcome:?}");
-            assert_eq!(save(&mut root, &db.conn).await.is_ok(), goes_on, "{op:?} {hook}");
-            rows += i64::from(goes_on && op == Op::Insert);
+            assert!(tx_survives || matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?} {hook}: {outcome:?}");
+            assert_eq!(save(&mut root, &db.conn).await.is_ok(), tx_survives, "{op:?} {hook}");
+            rows += i64::from(tx_survives && op == Op::Insert);
             assert_eq!(db.rows(A::TABLE).await, rows, "{op:?} {hook}");
         }
     }
 }
 
 each_database! {
-    async fn a_failed_statement_that_the_hook_of_a_plain_root_keeps_to_itself_is_noticed(db: TestDb) {
-        a_hidden_failure_is_noticed::<Plain>(db).await;
+    async fn error_ignored_by_plain_root_hook_is_detected(db: TestDb) {
+        assert_ignored_error_is_detected::<Plain>(db).await;
     }
 }
 
 each_database! {
-    async fn a_failed_statement_that_the_hook_of_a_nested_root_keeps_to_itself_is_noticed(db: TestDb) {
-        a_hidden_failure_is_noticed::<Nested>(db).await;
+    async fn error_ignored_by_nested_root_hook_is_detected(db: TestDb) {
+        assert_ignored_error_is_detected::<Nested>(db).await;
     }
 }
 
-/// Here by a trigger, elsewhere by a deadlock or a full disk. What follows would commit by itself: a row without its event, or an
-/// event without its row.
-async fn a_hidden_end_is_noticed<A: Guarded>() {
+/// A hook ignores an error that rolled back the transaction. A trigger simulates a deadlock or a full disk. Later
+/// statements would autocommit, storing a row without its event or an event without its row.
+async fn assert_ignored_rollback_is_detected<A: Guarded>() {
     let db = TestDb::new(Kind::Sqlite).await;
     let stored = prepare::<A>(&db).await;
     db.run("CREATE TRIGGER full BEFORE INSERT ON notes BEGIN SELECT RAISE(ROLLBACK, 'full'); END").await;
-    for (op, hook) in REFUSALS {
-        let orders = format!("{hook} hidden note");
-        attempt(op, &orders, &stored, &db.conn).await;
-        assert_untouched::<A>(&db, &orders).await;
+    for (op, hook) in HOOK_CASES {
+        let directive = format!("{hook} hidden note");
+        run_failing(op, &directive, &stored, &db.conn).await;
+        assert_untouched::<A>(&db, &directive).await;
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
-            attempt(op, &orders, &stored, tx).await;
+            run_failing(op, &directive, &stored, tx).await;
             Ok(())
         })
         .await;
-        assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?} {orders}: {outcome:?}");
-        assert_untouched::<A>(&db, &orders).await;
+        assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?} {directive}: {outcome:?}");
+        assert_untouched::<A>(&db, &directive).await;
     }
 }
 
 #[tokio::test]
-async fn nothing_is_stored_after_a_hook_has_hidden_that_the_transaction_is_over() {
-    a_hidden_end_is_noticed::<Plain>().await;
-    a_hidden_end_is_noticed::<Versioned>().await;
-    a_hidden_end_is_noticed::<Nested>().await;
+async fn auto_rollback_ignored_by_hook_stores_nothing() {
+    assert_ignored_rollback_is_detected::<Plain>().await;
+    assert_ignored_rollback_is_detected::<Versioned>().await;
+    assert_ignored_rollback_is_detected::<Nested>().await;
 }

@@ -1,4 +1,4 @@
-//! A request that comes more than once is done once, and answered alike.
+//! `transact_once` applies a repeated request once and returns the same response each time.
 
 use std::{
     sync::{
@@ -25,37 +25,39 @@ use crate::{
     support::{Failed, Kind, TestDb, drop_after, each_database, proxy::Wiretap},
 };
 
-fn patient() -> TxPolicy {
+fn many_retries() -> TxPolicy {
     TxPolicy::default().max_attempts(100).delays(Duration::from_millis(1), Duration::from_millis(20))
 }
 
-/// Each time another id, so that an answer tells which work it is of.
+/// Places an order with a new ID, so the response identifies the execution that produced it.
 async fn place(db: &DatabaseConnection, key: &str, cents: i64) -> Result<Uuid, Failed> {
     let request = IdempotencyKey::new(key, cents.to_string());
-    transact_once(db, request, patient(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
+    transact_once(db, request, many_retries(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
 }
 
 each_database! {
-    async fn a_repeat_is_given_the_stored_answer_and_another_request_is_refused(db: TestDb) {
+    async fn repeated_key_returns_stored_response_only_for_same_request(db: TestDb) {
         fixtures::create_tables(&db).await;
         let first = place(&db.conn, "a", 5).await.unwrap();
         assert_eq!(place(&db.conn, "a", 5).await.unwrap(), first);
-        let refused = place(&db.conn, "a", 6).await;
-        assert!(matches!(&refused, Err(Failed::Request(IdempotencyError::Reused { key })) if key == "a"), "{refused:?}");
+        let result = place(&db.conn, "a", 6).await;
+        assert!(matches!(&result, Err(Failed::Request(IdempotencyError::Reused { key })) if key == "a"), "{result:?}");
         assert_eq!(db.stored("orders").await, [1; 4]);
         // Keys are compared byte by byte on every database.
         for key in ["A", "a ", "ä"] {
             assert_ne!(place(&db.conn, key, 5).await.unwrap(), first, "{key:?}");
         }
         assert_eq!(db.stored("orders").await, [4; 4]);
-        // What was stored is not of the type that is asked for today.
-        let changed = transact_once(&db.conn, IdempotencyKey::new("a", "5"), patient(), async |_: &Tx| Ok::<i32, Failed>(1)).await;
+        // The stored response does not deserialize into the requested type.
+        let changed =
+            transact_once(&db.conn, IdempotencyKey::new("a", "5"), many_retries(), async |_: &Tx| Ok::<i32, Failed>(1))
+                .await;
         assert!(matches!(changed, Err(Failed::Request(IdempotencyError::Changed { .. }))), "{changed:?}");
     }
 }
 
 each_database! {
-    async fn sixteen_at_once_have_one_effect_and_one_answer(db: TestDb) {
+    async fn concurrent_duplicates_commit_once(db: TestDb) {
         fixtures::create_tables(&db).await;
         let pool = db.connect_with(16).await;
         let levels = [None, Some(IsolationLevel::RepeatableRead), Some(IsolationLevel::Serializable)];
@@ -64,25 +66,25 @@ each_database! {
             let requests = (0..16).map(|_| {
                 let (pool, start) = (pool.clone(), Arc::clone(&start));
                 tokio::spawn(async move {
-                    let policy = level.map_or(patient(), |level| patient().isolation(level));
-                    let request = IdempotencyKey::new(format!("at once {nth}"), "5");
+                    let policy = level.map_or(many_retries(), |level| many_retries().isolation(level));
+                    let request = IdempotencyKey::new(format!("concurrent {nth}"), "5");
                     start.wait().await;
                     let place = async |tx: &Tx| Ok::<_, Failed>(Order::place(5).save(tx).await?.id);
                     transact_once(&pool, request, policy, place).await.unwrap()
                 })
             });
-            let answers: Vec<Uuid> = join_all(requests).await.into_iter().map(Result::unwrap).collect();
-            assert!(answers.iter().all(|answer| *answer == answers[0]), "{level:?}: {answers:?}");
+            let responses: Vec<Uuid> = join_all(requests).await.into_iter().map(Result::unwrap).collect();
+            assert!(responses.iter().all(|response| *response == responses[0]), "{level:?}: {responses:?}");
             assert_eq!(db.stored("orders").await, [i64::try_from(nth).unwrap() + 1; 4], "{level:?}");
         }
     }
 }
 
 each_database! {
-    async fn when_the_first_fails_one_that_waits_does_the_work(db: TestDb) {
+    async fn waiting_duplicate_runs_when_first_request_fails(db: TestDb) {
         fixtures::create_tables(&db).await;
         let (runs, pool) = (Arc::new(AtomicU32::new(0)), db.connect_with(4).await);
-        let waiting = db.either(
+        let waiting = db.by_kind(
             "SELECT 3",
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
             "SELECT count(*) FROM information_schema.innodb_trx t JOIN information_schema.processlist p \
@@ -92,7 +94,7 @@ each_database! {
         let requests = (0..4).map(|_| {
             let (pool, runs, db) = (pool.clone(), Arc::clone(&runs), Arc::clone(&db));
             tokio::spawn(async move {
-                transact_once(&pool, IdempotencyKey::new("key", "5"), patient(), async move |tx: &Tx| {
+                transact_once(&pool, IdempotencyKey::new("key", "5"), many_retries(), async move |tx: &Tx| {
                     let id = Order::place(5).save(tx).await?.id;
                     if runs.fetch_add(1, Ordering::SeqCst) == 0 {
                         db.until(waiting, 3).await;
@@ -103,49 +105,49 @@ each_database! {
                 .await
             })
         });
-        let answers: Vec<_> = join_all(requests).await.into_iter().map(Result::unwrap).collect();
-        let ids: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().ok()).collect();
-        assert_eq!((ids.len(), runs.load(Ordering::SeqCst)), (3, 2), "{answers:?}");
-        assert!(ids.iter().all(|id| *id == ids[0]), "{answers:?}");
+        let responses: Vec<_> = join_all(requests).await.into_iter().map(Result::unwrap).collect();
+        let ids: Vec<_> = responses.iter().filter_map(|response| response.as_ref().ok()).collect();
+        assert_eq!((ids.len(), runs.load(Ordering::SeqCst)), (3, 2), "{responses:?}");
+        assert!(ids.iter().all(|id| *id == ids[0]), "{responses:?}");
         assert_eq!(db.stored("orders").await, [1; 4]);
     }
 }
 
 each_database! {
-    async fn a_program_that_ends_before_it_answers_leaves_nothing_or_all(db: TestDb) {
+    async fn retry_after_cancellation_commits_once(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let (mut answered, mut done) = (0, 0);
+        let (mut completed, mut done) = (0, 0);
         for step in 0..40 {
-            let key = format!("cut off at {step}");
-            // On MariaDB nothing may be dropped half-way: there the answer is lost behind the end.
-            let first = if db.can_be_cut_off() {
+            let key = format!("cancelled at {step}");
+            // Statements cannot be cancelled safely on MariaDB, so the first request runs to completion there.
+            let first = if db.is_cancel_safe() {
                 drop_after(step, step % 2 == 0, place(&db.conn, &key, 5)).await
             } else {
                 Some(place(&db.conn, &key, 5).await)
             };
-            answered += u32::from(first.is_some());
-            // What its connection left open is undone before others see it.
+            completed += u32::from(first.is_some());
+            // Retry on another connection. Any transaction left open by the first request must be rolled back.
             let placed = place(&db.connect_with(1).await, &key, 5).await.unwrap();
             if let Some(first) = first {
                 assert_eq!(first.unwrap(), placed);
             }
             done += 1;
-            assert_eq!(db.stored("orders").await, [done; 4], "cut off at {step}");
+            assert_eq!(db.stored("orders").await, [done; 4], "cancelled at {step}");
         }
-        assert!(answered > 0);
+        assert!(completed > 0);
     }
 }
 
-/// COMMIT has taken place, and the answer to it never arrives.
+/// The transaction commits, but the proxy withholds the response to `COMMIT`.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_lost_answer_to_commit_is_made_good_by_the_repeat() {
+async fn retry_after_lost_commit_response_returns_stored_response() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
-    tap.keep_answers(Some("COMMIT"));
+    tap.withhold_replies(Some("COMMIT"));
     let first = tokio::spawn(async move { place(&pool, "key", 5).await });
-    tap.wait_for_kept(1).await;
+    tap.wait_for_withheld(1).await;
     first.abort();
     assert!(first.await.unwrap_err().is_cancelled());
     let placed = db.texts("SELECT CAST(id AS text) FROM orders").await;
@@ -154,17 +156,19 @@ async fn a_lost_answer_to_commit_is_made_good_by_the_repeat() {
 }
 
 each_database! {
-    async fn keys_and_answers_have_limits_and_nothing_is_stored_beyond_them(db: TestDb) {
+    async fn invalid_key_or_response_stores_nothing(db: TestDb) {
         fixtures::create_tables(&db).await;
-        for (key, fits) in [("🫖".repeat(255), true), ("k".repeat(256), false), (String::new(), false), ("a\0".into(), false)] {
+        for (key, is_valid) in
+            [("🫖".repeat(255), true), ("k".repeat(256), false), (String::new(), false), ("a\0".into(), false)]
+        {
             let outcome = place(&db.conn, &key, 5).await;
-            assert_eq!(outcome.is_ok(), fits, "{outcome:?}");
-            assert!(fits || matches!(outcome, Err(Failed::Request(IdempotencyError::Key { .. }))));
+            assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
+            assert!(is_valid || matches!(outcome, Err(Failed::Request(IdempotencyError::Key { .. }))));
         }
-        // A text has quotation marks around it.
-        let answer = async |text: String| {
+        // A JSON string needs two extra bytes for its quotes.
+        let respond_with = async |text: String| {
             let request = IdempotencyKey::new(format!("{} bytes", text.len()), "");
-            transact_once(&db.conn, request, patient(), async |tx: &Tx| {
+            transact_once(&db.conn, request, many_retries(), async |tx: &Tx| {
                 Order::place(5).save(tx).await?;
                 Ok::<_, Failed>(text.clone())
             })
@@ -172,25 +176,25 @@ each_database! {
         };
         let largest = "x".repeat(MAX_STORED_RESPONSE - 2);
         for _ in 0..2 {
-            assert!(answer(largest.clone()).await.unwrap() == largest);
+            assert!(respond_with(largest.clone()).await.unwrap() == largest);
         }
-        let refused = answer(largest + "x").await;
+        let result = respond_with(largest + "x").await;
         let bytes = MAX_STORED_RESPONSE + 1;
-        assert!(matches!(refused, Err(Failed::Request(IdempotencyError::TooLarge { bytes: found })) if found == bytes));
-        // NaN becomes null, which is no number: better now than at the repeat.
-        let lost = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), patient(), async |tx: &Tx| {
+        assert!(matches!(result, Err(Failed::Request(IdempotencyError::TooLarge { bytes: found })) if found == bytes));
+        // NaN serializes as `null`, which cannot be read back. The first request must fail, not its retry.
+        let unreadable = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), many_retries(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             Ok::<_, Failed>(f64::NAN)
         });
-        assert!(matches!(lost.await, Err(Failed::Request(IdempotencyError::Response(_)))));
+        assert!(matches!(unreadable.await, Err(Failed::Request(IdempotencyError::Response(_)))));
         assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([2; 4], 2));
     }
 }
 
 each_database! {
-    async fn a_swallowed_failure_is_told_as_by_transact(db: TestDb) {
+    async fn ignored_error_aborts_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let outcome = transact_once(&db.conn, IdempotencyKey::new("key", ""), patient(), async |tx: &Tx| {
+        let outcome = transact_once(&db.conn, IdempotencyKey::new("key", ""), many_retries(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             let _ = tx.execute_unprepared("SELECT nothing FROM nowhere").await;
             Ok::<_, Failed>(())
@@ -202,10 +206,10 @@ each_database! {
 }
 
 each_database! {
-    async fn old_requests_are_forgotten_a_thousand_at_a_time_and_young_ones_kept(db: TestDb) {
+    async fn expired_keys_are_deleted_in_batches(db: TestDb) {
         fixtures::create_tables(&db).await;
         let old = place(&db.conn, "old", 5).await.unwrap();
-        let yesterday = db.either(
+        let yesterday = db.by_kind(
             "recorded_at - 86400000000 - 60000000",
             "recorded_at - interval '24 hours 1 minute'",
             "recorded_at - INTERVAL 1441 MINUTE",
@@ -214,19 +218,19 @@ each_database! {
         let insert = "INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint, response)";
         db.run(&format!("{insert} VALUES {}", rows.join(", "))).await;
         db.run(&format!("UPDATE outbox_idempotency_keys SET recorded_at = {yesterday}")).await;
-        let young = place(&db.conn, "young", 5).await.unwrap();
-        let mut gone = Vec::new();
+        let recent = place(&db.conn, "recent", 5).await.unwrap();
+        let mut deleted = Vec::new();
         for _ in 0..3 {
-            gone.push(delete_expired_idempotency_keys(&db.conn, IDEMPOTENCY_KEY_RETENTION).await.unwrap());
+            deleted.push(delete_expired_idempotency_keys(&db.conn, IDEMPOTENCY_KEY_RETENTION).await.unwrap());
         }
-        assert_eq!((gone, db.rows("outbox_idempotency_keys").await), (vec![1_000, 1, 0], 1));
-        assert_eq!(place(&db.conn, "young", 5).await.unwrap(), young);
-        assert_ne!(place(&db.conn, "old", 5).await.unwrap(), old, "it is a new request again");
+        assert_eq!((deleted, db.rows("outbox_idempotency_keys").await), (vec![1_000, 1, 0], 1));
+        assert_eq!(place(&db.conn, "recent", 5).await.unwrap(), recent);
+        assert_ne!(place(&db.conn, "old", 5).await.unwrap(), old, "an expired key starts a new request");
     }
 }
 
 each_database! {
-    async fn works_in_a_spawned_task_with_a_borrowed_environment(db: TestDb) {
+    async fn borrowing_closure_works_in_spawned_task(db: TestDb) {
         fixtures::create_tables(&db).await;
         let conn = db.conn.clone();
         let task = tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! A closure that passes over an error and returns `Ok`: nothing is committed unless a savepoint has undone it.
+//! If a `transact` closure ignores an error and returns `Ok`, nothing is committed unless the failed statement was
+//! rolled back to a savepoint.
 
 use outbox_runtime::{Tx, TxError, prelude::*};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
@@ -9,16 +10,16 @@ use crate::{
     support::{Failed, Kind, TestDb, each_database},
 };
 
-const BROKEN: &str = "SELECT nothing FROM nowhere";
+const INVALID_SQL: &str = "SELECT nothing FROM nowhere";
 
 each_database! {
-    async fn a_swallowed_statement_error_is_aborted_and_nothing_is_committed(db: TestDb) {
+    async fn ignored_statement_error_aborts_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         let kept = std::sync::Mutex::new(None);
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let mut tally = Tally::open(1, 0);
             tally.save(tx).await?;
-            assert!(tx.execute_unprepared(BROKEN).await.is_err());
+            assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
             *kept.lock().unwrap() = Some(tally);
             Ok(())
         })
@@ -31,29 +32,29 @@ each_database! {
 }
 
 each_database! {
-    async fn a_statement_error_undone_by_a_savepoint_does_not_stop_the_commit(db: TestDb) {
+    async fn savepoint_rollback_recovers_from_statement_error(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             let savepoint = tx.begin().await?;
             Tally::open(2, 0).save(&savepoint).await?;
-            assert!(savepoint.execute_unprepared(BROKEN).await.is_err());
+            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
             savepoint.rollback().await?;
-            // A savepoint that is dropped is rolled back as well.
+            // Dropping a savepoint also rolls it back.
             let savepoint = tx.begin().await?;
-            assert!(savepoint.execute_unprepared(BROKEN).await.is_err());
+            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
             drop(savepoint);
-            // And the form with a callback.
-            let undone = tx
+            // So does an error from the callback of `transaction`.
+            let rolled_back = tx
                 .transaction::<_, (), Failed>(|savepoint| {
                     Box::pin(async move {
                         Tally::open(4, 0).save(savepoint).await?;
-                        savepoint.execute_unprepared(BROKEN).await?;
+                        savepoint.execute_unprepared(INVALID_SQL).await?;
                         Ok(())
                     })
                 })
                 .await;
-            assert!(undone.is_err());
+            assert!(rolled_back.is_err());
             Tally::open(3, 0).save(tx).await?;
             Ok(())
         })
@@ -64,54 +65,56 @@ each_database! {
 }
 
 each_database! {
-    async fn a_savepoint_committed_with_a_failure_inside_is_never_half_stored(db: TestDb) {
+    async fn committing_failed_savepoint_stores_nothing(db: TestDb) {
         fixtures::create_tables(&db).await;
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             let savepoint = tx.begin().await?;
             Tally::open(2, 0).save(&savepoint).await?;
-            assert!(savepoint.execute_unprepared(BROKEN).await.is_err());
+            assert!(savepoint.execute_unprepared(INVALID_SQL).await.is_err());
             savepoint.commit().await?;
             Ok(())
         })
         .await;
         match db.kind {
-            // RELEASE of an aborted savepoint is an error itself.
+            // PostgreSQL rejects RELEASE of an aborted savepoint.
             Kind::Postgres => assert!(matches!(outcome, Err(Failed::Db(_))), "{outcome:?}"),
-            Kind::Sqlite | Kind::MariaDb => assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}"),
+            Kind::Sqlite | Kind::MariaDb => {
+                assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
+            }
         }
         assert_eq!(db.stored("tallies").await, [0; 4]);
     }
 }
 
 each_database! {
-    async fn a_savepoint_left_open_is_unfinished(db: TestDb) {
+    async fn open_savepoint_makes_transact_return_unfinished(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let left = std::sync::Mutex::new(None);
+        let leaked = std::sync::Mutex::new(None);
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             Tally::open(1, 0).save(tx).await?;
             let savepoint = tx.begin().await?;
             Tally::open(2, 0).save(&savepoint).await?;
-            *left.lock().unwrap() = Some(savepoint);
+            *leaked.lock().unwrap() = Some(savepoint);
             Ok(())
         })
         .await;
         assert!(matches!(outcome, Err(Failed::Tx(TxError::Unfinished))), "{outcome:?}");
-        drop(left);
+        drop(leaked);
         assert_eq!(db.stored("tallies").await, [0; 4]);
     }
 }
 
-/// `PostgreSQL` only: `SQLite` has no aborted state that plain SQL could leave again.
+/// PostgreSQL only: the other databases have no aborted state for `ROLLBACK TO SAVEPOINT` to clear.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_savepoint_in_plain_sql_heals_on_postgres() {
+async fn raw_sql_savepoint_recovers_on_postgres() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         tx.execute_unprepared("SAVEPOINT mine").await?;
-        assert!(tx.execute_unprepared(BROKEN).await.is_err());
+        assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
         tx.execute_unprepared("ROLLBACK TO SAVEPOINT mine").await?;
         Tally::open(2, 0).save(tx).await?;
         Ok(())
@@ -121,16 +124,16 @@ async fn a_savepoint_in_plain_sql_heals_on_postgres() {
     assert_eq!(db.stored("tallies").await, [2, 2, 2, 2]);
 }
 
-/// `PostgreSQL` refuses a savepoint in an aborted transaction; the driver then rolls back one level too many,
-/// and what followed would have been committed statement by statement.
+/// PostgreSQL rejects `SAVEPOINT` in an aborted transaction. sqlx then rolls back one level too many, so later
+/// statements would autocommit.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn after_a_savepoint_could_not_be_opened_nothing_is_let_through() {
+async fn writes_fail_after_savepoint_begin_fails() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
-        assert!(tx.execute_unprepared(BROKEN).await.is_err());
+        assert!(tx.execute_unprepared(INVALID_SQL).await.is_err());
         assert!(tx.begin().await.is_err());
         assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)").await.is_err());
         assert!(Tally::open(3, 0).save(tx).await.is_err());
@@ -142,15 +145,15 @@ async fn after_a_savepoint_could_not_be_opened_nothing_is_let_through() {
     assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
-/// A savepoint whose opening is dropped half-way has the same effect in the driver.
+/// sqlx rolls back one level too many when a nested `begin` is cancelled.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn after_the_opening_of_a_savepoint_was_dropped_nothing_is_let_through() {
+async fn writes_fail_after_savepoint_begin_is_cancelled() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
-        // The server may answer within one poll.
+        // Repeat until `begin` is cancelled, because it can complete within one poll.
         while let Some(opened) = crate::support::drop_after(1, false, tx.begin()).await {
             opened?.commit().await?;
         }
@@ -163,13 +166,16 @@ async fn after_the_opening_of_a_savepoint_was_dropped_nothing_is_let_through() {
     assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
-/// `SQLite` ends a transaction by itself when its disk is full; here a trigger asks for the same.
+/// The trigger simulates the automatic rollback that SQLite performs when the disk is full.
 #[tokio::test]
-async fn after_the_database_ended_the_transaction_nothing_is_let_through() {
+async fn writes_fail_after_auto_rollback_in_save() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    db.run("CREATE TRIGGER full BEFORE INSERT ON outbox_events WHEN NEW.aggregate_id = '2' BEGIN SELECT RAISE(ROLLBACK, 'full'); END")
-        .await;
+    db.run(
+        "CREATE TRIGGER full BEFORE INSERT ON outbox_events WHEN NEW.aggregate_id = '2' \
+         BEGIN SELECT RAISE(ROLLBACK, 'full'); END",
+    )
+    .await;
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         assert!(Tally::open(2, 0).save(tx).await.is_err());
@@ -180,25 +186,24 @@ async fn after_the_database_ended_the_transaction_nothing_is_let_through() {
     .await;
     assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
     assert_eq!(db.stored("tallies").await, [0; 4]);
-    // The connection is as good as new.
+    // The pool is still usable.
     for id in 10..30 {
         Tally::open(id, 0).save(&db.conn).await.unwrap();
     }
     assert!(Tally::open(2, 0).save(&db.conn).await.is_err());
     assert_eq!(db.stored("tallies").await, [20; 4]);
-    // Also after something was rolled back on it, as seen by others.
-    let one = db.connect_with(1).await;
+    // After both kinds of rollback on one connection, its next save is visible to other connections.
+    let pool = db.connect_with(1).await;
     for id in 30..35 {
-        assert!(Tally::open(2, 0).save(&one).await.is_err(), "ended by the database");
-        assert!(Tally::open(10, 0).save(&one).await.is_err(), "rolled back by us");
-        Tally::open(id, 0).save(&one).await.unwrap();
+        assert!(Tally::open(2, 0).save(&pool).await.is_err(), "expected a rollback by the trigger");
+        assert!(Tally::open(10, 0).save(&pool).await.is_err(), "expected a duplicate key error");
+        Tally::open(id, 0).save(&pool).await.unwrap();
         assert_eq!(db.count(&format!("SELECT count(*) FROM tallies WHERE id = {id}")).await, 1);
     }
 }
 
-/// The same by a plain statement.
 #[tokio::test]
-async fn after_a_statement_ended_the_transaction_nothing_is_let_through() {
+async fn writes_fail_after_auto_rollback_in_statement() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
     db.run("CREATE TRIGGER full BEFORE INSERT ON tallies WHEN NEW.id = 2 BEGIN SELECT RAISE(ROLLBACK, 'full'); END")
@@ -220,33 +225,36 @@ async fn after_a_statement_ended_the_transaction_nothing_is_let_through() {
     assert_eq!(db.stored("tallies").await, [20; 4]);
 }
 
-/// The database goes on with a statement that nobody waits for.
+/// The database keeps executing a statement after its future is dropped.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_statement_that_was_cut_off_may_have_ended_the_transaction() {
+async fn failure_of_cancelled_statement_aborts_transaction() {
     for kind in [Kind::Sqlite, Kind::Postgres] {
         let db = TestDb::new(kind).await;
         fixtures::create_tables(&db).await;
         if kind == Kind::Sqlite {
-            db.run("CREATE TRIGGER full BEFORE INSERT ON tallies WHEN NEW.id = 2 BEGIN SELECT RAISE(ROLLBACK, 'full'); END")
-                .await;
+            db.run(
+                "CREATE TRIGGER full BEFORE INSERT ON tallies WHEN NEW.id = 2 \
+                 BEGIN SELECT RAISE(ROLLBACK, 'full'); END",
+            )
+            .await;
         } else {
             db.run("INSERT INTO tallies VALUES (2, 0, false)").await;
         }
-        for (goes_on, is_inside) in [(false, false), (true, false), (true, true)] {
-            if is_inside && kind == Kind::Postgres {
-                // There the savepoint undoes it.
+        for (writes_again, in_savepoint) in [(false, false), (true, false), (true, true)] {
+            if in_savepoint && kind == Kind::Postgres {
+                // On PostgreSQL, rolling back the savepoint recovers from the error.
                 continue;
             }
             let before = db.rows("tallies").await;
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
-                let savepoint = if is_inside { Some(tx.begin().await?) } else { None };
-                let cut_off =
+                let savepoint = if in_savepoint { Some(tx.begin().await?) } else { None };
+                let statement =
                     savepoint.as_ref().unwrap_or(tx).execute_unprepared("INSERT INTO tallies VALUES (2, 0, false)");
-                // The answer may be there at once.
-                assert!(crate::support::drop_after(1, false, cut_off).await.is_none_or(|answer| answer.is_err()));
-                if goes_on {
+                // The statement can complete within one poll.
+                assert!(crate::support::drop_after(1, false, statement).await.is_none_or(|result| result.is_err()));
+                if writes_again {
                     assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (3, 0, false)").await.is_err());
                     assert!(tx.begin().await.is_err());
                     assert!(Tally::open(4, 0).save(tx).await.is_err());

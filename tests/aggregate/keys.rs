@@ -1,4 +1,4 @@
-//! The aggregate id is the row's key as text, whatever type that has.
+//! Conversion of primary keys to aggregate IDs.
 
 use outbox_runtime::SaveError;
 use sea_orm::ActiveValue::NotSet;
@@ -30,7 +30,7 @@ fn parcel(id: &str) -> Parcel {
 }
 
 each_database! {
-    async fn every_type_of_key_becomes_the_aggregate_id(db: TestDb) {
+    async fn every_key_type_converts_to_aggregate_id(db: TestDb) {
         fixtures::create_tables(&db).await;
         let id = Uuid::now_v7();
         assert_eq!(Order::place_as(id, 1).save(&db.conn).await.unwrap().aggregate_id, id.to_string());
@@ -52,46 +52,47 @@ each_database! {
 }
 
 each_database! {
-    async fn texts_of_every_kind_are_ids_up_to_255_characters(db: TestDb) {
+    async fn text_keys_allow_up_to_255_characters(db: TestDb) {
         fixtures::create_tables(&db).await;
         let (longest, too_long) = ("🦀".repeat(255), "🦀".repeat(256));
-        for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()] {
+        for id in ["", " ", "a/b", "~", "a~1b", "日本", "e\u{301}", "é", "'; --", "%_", "\"", "null", longest.as_str()]
+        {
             let saved = parcel(id).save(&db.conn).await.unwrap_or_else(|error| panic!("{id:?}: {error:?}"));
             assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-            let mut again = Parcel::from(saved.model);
-            again.emit(Empty {});
-            assert_eq!(again.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
-            again.emit(Empty {});
-            assert_eq!(again.delete(&db.conn).await.unwrap().aggregate_id, id);
+            let mut reloaded = Parcel::from(saved.model);
+            reloaded.emit(Empty {});
+            assert_eq!(reloaded.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2, "{id:?}");
+            reloaded.emit(Empty {});
+            assert_eq!(reloaded.delete(&db.conn).await.unwrap().aggregate_id, id);
         }
-        let refused = parcel(&too_long).save(&db.conn).await;
+        let result = parcel(&too_long).save(&db.conn).await;
         match db.kind {
-            // The column is no longer than our limit.
-            Kind::MariaDb => assert!(matches!(refused, Err(SaveError::Db { .. })), "{refused:?}"),
+            // The key column has the same length limit, so the insert fails first.
+            Kind::MariaDb => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
             _ => assert!(
-                matches!(&refused, Err(SaveError::Key { aggregate: "parcel", problem }) if problem.contains("256")),
-                "{refused:?}"
+                matches!(&result, Err(SaveError::Key { aggregate: "parcel", problem }) if problem.contains("256")),
+                "{result:?}"
             ),
         }
-        let refused = parcel(&too_long).delete(&db.conn).await;
-        assert!(matches!(refused, Err(SaveError::Key { .. })));
-        let refused = parcel("a\0b").save(&db.conn).await;
+        let result = parcel(&too_long).delete(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Key { .. })));
+        let result = parcel("a\0b").save(&db.conn).await;
         match db.kind {
-            Kind::Sqlite | Kind::MariaDb => assert!(matches!(refused, Err(SaveError::Key { .. })), "{refused:?}"),
-            Kind::Postgres => assert!(matches!(refused, Err(SaveError::Db { .. })), "{refused:?}"),
+            Kind::Sqlite | Kind::MariaDb => assert!(matches!(result, Err(SaveError::Key { .. })), "{result:?}"),
+            Kind::Postgres => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
         }
         assert_eq!(db.stored("parcels").await, [0, 39, 39, 13]);
     }
 }
 
 each_database! {
-    async fn two_spellings_are_two_aggregates(db: TestDb) {
+    async fn aggregate_ids_are_compared_exactly(db: TestDb) {
         fixtures::create_tables(&db).await;
         for (id, sequence) in [("AbC", 1), ("aBc", 1), ("abc", 1), ("abc ", 1), ("ａｂｃ", 1)] {
             assert_eq!(parcel(id).save(&db.conn).await.unwrap().events[0].aggregate_sequence, sequence, "{id:?}");
         }
         assert_eq!(db.rows("outbox_sequences").await, 5);
-        // The same id of another type is another aggregate as well.
+        // Aggregates of different types have separate sequences even if their IDs are equal.
         Tally::open(5, 0).save(&db.conn).await.unwrap();
         let mut account = Account::open(5);
         account.credit(1);
@@ -100,7 +101,7 @@ each_database! {
 }
 
 each_database! {
-    async fn parts_of_a_composite_key_cannot_be_confused(db: TestDb) {
+    async fn composite_key_encoding_is_unambiguous(db: TestDb) {
         fixtures::create_tables(&db).await;
         for (show, number, id) in [
             ("a", 1, "a/1"),
@@ -114,24 +115,24 @@ each_database! {
             let mut seat = Seat::take(show, number, "x");
             let saved = seat.save(&db.conn).await.unwrap();
             assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, 1));
-            // A delete encodes it in the same way.
+            // Deletes use the same encoding.
             seat.emit(crate::fixtures::seat::SeatTaken { by: "nobody".into() });
             assert_eq!(seat.delete(&db.conn).await.unwrap().aggregate_id, id);
         }
-        // Encoded, not raw, it must fit: each `/` takes two characters.
+        // The limit applies to the encoded key, in which each `/` takes two characters.
         assert!(matches!(Seat::take(&"/".repeat(127), 1, "x").save(&db.conn).await, Err(SaveError::Key { .. })));
         Seat::take(&"/".repeat(126), 1, "x").save(&db.conn).await.unwrap();
     }
 }
 
 each_database! {
-    async fn a_key_that_is_not_set_is_refused_before_a_delete(db: TestDb) {
+    async fn delete_rejects_unset_key(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut account = Account::new(account::ActiveModel { id: NotSet, ..Default::default() });
         assert!(matches!(account.delete(&db.conn).await, Err(SaveError::Key { aggregate: "account", .. })));
         let mut order = Order::place(1);
         order.emit(OrderRaised { by_cents: 0 });
-        assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "it was never inserted");
+        assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "the row does not exist");
         assert_eq!(db.stored("orders").await, [0; 4]);
     }
 }

@@ -1,4 +1,4 @@
-//! One root from its first save to its delete.
+//! Inserting, updating and deleting aggregate roots.
 
 use crate::{
     fixtures,
@@ -12,7 +12,7 @@ use crate::{
 };
 
 each_database! {
-    async fn every_shape_of_aggregate_is_saved(db: TestDb) {
+    async fn saves_every_kind_of_aggregate(db: TestDb) {
         fixtures::create_tables(&db).await;
         let saved = Order::place(500).save(&db.conn).await.unwrap();
         assert_eq!((saved.total_cents, saved.events[0].aggregate_sequence), (500, 1));

@@ -1,4 +1,4 @@
-//! Row, sequence and events in one transaction.
+//! Tests that a save writes the row, its sequence number and its events in one transaction.
 
 mod cancellation;
 mod concurrency;

@@ -1,4 +1,4 @@
-//! INV-1 and INV-2 against a model: whatever many writers do, the rows are the fold of their events.
+//! Randomized test of INV-1 and INV-2: after concurrent writes, folding the events reproduces the rows.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -26,7 +26,7 @@ use crate::{
 
 const AGGREGATES: i64 = 10;
 
-/// What a writer knows of the events that it emitted.
+/// The IDs of a writer's events, grouped by the transaction outcome that the writer observed.
 #[derive(Default)]
 struct Ledger {
     committed: HashSet<Uuid>,
@@ -34,25 +34,25 @@ struct Ledger {
     rolled_back: HashSet<Uuid>,
 }
 
-/// The events of the attempt that runs now; those of earlier attempts were rolled back.
+/// The event IDs of the current attempt, followed by those that were already rolled back.
 #[derive(Clone, Default)]
 struct Attempt(Arc<Mutex<(Vec<Uuid>, Vec<Uuid>)>>);
 
 impl Attempt {
     fn restart(&self) {
-        let (now, before) = &mut *self.0.lock().unwrap();
-        before.append(now);
+        let (current, rolled_back) = &mut *self.0.lock().unwrap();
+        rolled_back.append(current);
     }
-    fn note<A: Aggregate>(&self, root: &A) {
+    fn record<A: Aggregate>(&self, root: &A) {
         let ids = root.__parts().1.pending().iter().map(outbox_runtime::PendingEvent::event_id);
         self.0.lock().unwrap().0.extend(ids);
     }
-    /// A savepoint takes its events with it.
-    fn undone<A: Aggregate>(&self, root: &A) {
-        let (now, before) = &mut *self.0.lock().unwrap();
+    /// Records the pending events of `root` as rolled back by a savepoint.
+    fn record_rolled_back<A: Aggregate>(&self, root: &A) {
+        let (current, rolled_back) = &mut *self.0.lock().unwrap();
         for event in root.__parts().1.pending() {
-            now.retain(|id| *id != event.event_id());
-            before.push(event.event_id());
+            current.retain(|id| *id != event.event_id());
+            rolled_back.push(event.event_id());
         }
     }
 }
@@ -64,27 +64,27 @@ struct Plan {
     second: i64,
     by: i64,
     roll_back: bool,
-    by_error: bool,
-    /// (polls, linger)
+    fail_statement: bool,
+    /// The `polls` and `linger` arguments of `drop_after`, if the command is to be cancelled.
     cancel: Option<(usize, bool)>,
 }
 
 impl Plan {
-    fn draw(rng: &mut StdRng) -> Self {
+    fn random(rng: &mut StdRng) -> Self {
         Self {
             command: rng.random_range(0..10),
             first: rng.random_range(0..AGGREGATES),
             second: rng.random_range(0..AGGREGATES),
             by: rng.random_range(-50..100),
             roll_back: rng.random_ratio(1, 3),
-            by_error: rng.random(),
+            fail_statement: rng.random(),
             cancel: rng.random_ratio(1, 10).then(|| (rng.random_range(1..40), rng.random())),
         }
     }
 
-    /// A third of the transactions end like this.
+    /// Returns an error if the plan calls for a rollback, as a third of the plans do.
     async fn end<C: sea_orm::ConnectionTrait>(&self, tx: &C) -> Result<(), Failed> {
-        match (self.roll_back, self.by_error) {
+        match (self.roll_back, self.fail_statement) {
             (true, true) => Ok(tx.execute_unprepared("SELECT nothing FROM nowhere").await.map(drop)?),
             (true, false) => Err(Failed::OnPurpose),
             (false, _) => Ok(()),
@@ -94,25 +94,25 @@ impl Plan {
     async fn run(self, db: &DatabaseConnection, attempt: Attempt) -> Result<(), Failed> {
         let policy = TxPolicy::default().delays(Duration::from_millis(1), Duration::from_millis(20));
         match self.command {
-            // Own transaction: refused if it is open already.
+            // A standalone save, which fails if the tally already exists.
             0 => {
                 let mut tally = Tally::open(self.first, self.by);
-                attempt.note(&tally);
+                attempt.record(&tally);
                 tally.save(db).await.map(drop)?;
             }
             1 => {
                 let mut tallies = [Tally::open(self.first, self.by), Tally::open(self.second, self.by)];
-                tallies.iter().for_each(|tally| attempt.note(tally));
+                tallies.iter().for_each(|tally| attempt.record(tally));
                 save_all(&mut tallies, db).await.map(drop)?;
             }
-            // Optimistic, on a bare connection: one of many wins.
+            // Optimistic locking without an enclosing transaction: only one concurrent writer succeeds.
             2 => {
                 let mut account = match Account::find(db, self.first).await? {
                     Some(account) => account,
                     None => Account::open(self.first),
                 };
                 account.credit(self.by);
-                attempt.note(&account);
+                attempt.record(&account);
                 account.save(db).await.map(drop)?;
             }
             3 => {
@@ -120,7 +120,7 @@ impl Plan {
                     attempt.restart();
                     let mut account = Account::load(tx, self.first).await?;
                     account.credit(self.by);
-                    attempt.note(&account);
+                    attempt.record(&account);
                     account.save(tx).await?;
                     self.end(tx).await
                 })
@@ -134,7 +134,7 @@ impl Plan {
                     if self.command == 5 {
                         tally.pay();
                     }
-                    attempt.note(&tally);
+                    attempt.record(&tally);
                     tally.save(tx).await?;
                     self.end(tx).await
                 })
@@ -145,18 +145,18 @@ impl Plan {
                     attempt.restart();
                     let mut tally = Tally::load(tx, self.first).await?;
                     tally.close();
-                    attempt.note(&tally);
+                    attempt.record(&tally);
                     tally.delete(tx).await?;
                     if self.by % 2 == 0 {
-                        let mut again = Tally::open(self.first, self.by);
-                        attempt.note(&again);
-                        again.save(tx).await?;
+                        let mut reopened = Tally::open(self.first, self.by);
+                        attempt.record(&reopened);
+                        reopened.save(tx).await?;
                     }
                     self.end(tx).await
                 })
                 .await?;
             }
-            // Two of them, in any order: deadlocks happen and are rerun.
+            // Locks two rows in random order, which causes deadlocks and retries.
             7 => {
                 transact(db, policy, async move |tx| {
                     attempt.restart();
@@ -167,42 +167,42 @@ impl Plan {
                     for tally in &mut both {
                         tally.raise(self.by);
                         tally.raise(1);
-                        attempt.note(tally);
+                        attempt.record(tally);
                     }
                     save_all(&mut both, tx).await?;
                     self.end(tx).await
                 })
                 .await?;
             }
-            // A savepoint that is undone, and the work beside it that is not.
+            // Rolls back one save with a savepoint, then saves again outside it.
             8 => {
                 transact(db, policy, async move |tx| {
                     attempt.restart();
                     let savepoint = tx.begin().await?;
                     let mut tally = Tally::load(&savepoint, self.first).await?;
                     tally.raise(1_000);
-                    attempt.undone(&tally);
+                    attempt.record_rolled_back(&tally);
                     tally.save(&savepoint).await?;
                     savepoint.rollback().await?;
                     let mut tally = Tally::load(tx, self.first).await?;
                     tally.raise(self.by);
-                    attempt.note(&tally);
+                    attempt.record(&tally);
                     tally.save(tx).await?;
                     self.end(tx).await
                 })
                 .await?;
             }
-            // The user's own transaction.
+            // A caller-managed transaction.
             _ => {
                 let tx = begin_writing(db).await?;
                 let mut tally = Tally::load(&tx, self.first).await?;
                 tally.raise(self.by);
-                attempt.note(&tally);
+                attempt.record(&tally);
                 tally.save(&tx).await?;
                 if self.second != self.first {
                     let mut other = Tally::load(&tx, self.second).await?;
                     other.pay();
-                    attempt.note(&other);
+                    attempt.record(&other);
                     other.save(&tx).await?;
                 }
                 self.end(&tx).await?;
@@ -216,57 +216,58 @@ impl Plan {
 async fn write(db: DatabaseConnection, mut rng: StdRng, commands: usize, done: watch::Sender<usize>) -> Ledger {
     let mut ledger = Ledger::default();
     for _ in 0..commands {
-        let plan = Plan::draw(&mut rng);
+        let plan = Plan::random(&mut rng);
         let attempt = Attempt::default();
         let work = plan.run(&db, attempt.clone());
-        // See `can_be_cut_off`.
+        // After a cancelled statement, a MariaDB connection may return the wrong response (sqlx issue 563).
         let cancel = plan.cancel.filter(|_| db.get_database_backend() != DbBackend::MySql);
         let outcome = match cancel {
             Some((polls, linger)) => drop_after(polls, linger, work).await,
             None => Some(work.await),
         };
-        let (now, before) = std::mem::take(&mut *attempt.0.lock().unwrap());
-        ledger.rolled_back.extend(before);
+        let (current, rolled_back) = std::mem::take(&mut *attempt.0.lock().unwrap());
+        ledger.rolled_back.extend(rolled_back);
         match outcome {
-            Some(Ok(())) => ledger.committed.extend(now),
+            Some(Ok(())) => ledger.committed.extend(current),
             None | Some(Err(Failed::Tx(TxError::Commit(_)) | Failed::Save(SaveError::Tx(TxError::Commit(_))))) => {
-                ledger.unknown.extend(now);
+                ledger.unknown.extend(current);
             }
-            Some(Err(_)) => ledger.rolled_back.extend(now),
+            Some(Err(_)) => ledger.rolled_back.extend(current),
         }
         done.send_modify(|done| *done += 1);
     }
     ledger
 }
 
-/// Reads while the others write: what is committed has no hole, and each of its events waits in the queue.
-async fn watch_prefixes(db: &TestDb, mut done: watch::Receiver<usize>, total: usize) -> usize {
-    let (mut looks, mut next) = (0, 0);
+/// Checks repeatedly, while the writers run, that sequences have no gaps and that every event has a pending row.
+/// Returns the number of checks.
+async fn check_during_writes(db: &TestDb, mut done: watch::Receiver<usize>, total: usize) -> usize {
+    let (mut checks, mut next) = (0, 0);
     loop {
         let seen = *done.wait_for(|done| *done >= next).await.unwrap();
-        let holes = db
+        let gaps = db
             .count(
                 "SELECT count(*) FROM (SELECT 1 AS hole FROM outbox_events GROUP BY aggregate_type, aggregate_id \
                 HAVING count(*) <> max(aggregate_sequence) OR min(aggregate_sequence) <> 1) AS holes",
             )
             .await;
-        assert_eq!(holes, 0, "a committed prefix has a hole");
+        assert_eq!(gaps, 0, "a committed sequence has a gap");
         let unqueued = db
             .count(
                 "SELECT count(*) FROM outbox_events e WHERE NOT EXISTS \
                 (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id)",
             )
             .await;
-        assert_eq!(unqueued, 0, "an event was committed and not queued");
-        looks += 1;
+        assert_eq!(unqueued, 0, "a committed event has no pending row");
+        checks += 1;
         if seen >= total {
-            return looks;
+            return checks;
         }
         next = seen + 1;
     }
 }
 
-/// The rows that the events add up to.
+/// Computes the expected tally and account rows from the event log.
 fn fold(log: &[crate::support::log::Logged]) -> (BTreeMap<i64, (i64, bool)>, BTreeMap<i64, i64>) {
     let (mut tallies, mut accounts) = (BTreeMap::new(), BTreeMap::new());
     let mut sequences = BTreeMap::new();
@@ -300,12 +301,14 @@ fn fold(log: &[crate::support::log::Logged]) -> (BTreeMap<i64, (i64, bool)>, BTr
 }
 
 each_database! {
-    async fn inv1_inv2_rows_are_exactly_the_fold_of_their_events(db: TestDb) {
+    async fn rows_match_events_under_concurrent_writes(db: TestDb) {
         fixtures::create_tables(&db).await;
         db.find_deadlocks_quickly().await;
         let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        #[allow(clippy::print_stderr, reason = "it is what a failure is repeated with")]
-        { eprintln!("OUTBOX_TEST_SEED={seed}"); }
+        #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
+        {
+            eprintln!("OUTBOX_TEST_SEED={seed}");
+        }
         let (writers, commands) = (32, 200);
         let mut seeds = StdRng::seed_from_u64(seed);
         let pool = db.connect_with(24).await;
@@ -313,8 +316,8 @@ each_database! {
         let tasks: Vec<_> = (0..writers)
             .map(|_| tokio::spawn(write(pool.clone(), StdRng::seed_from_u64(seeds.random()), commands, done.clone())))
             .collect();
-        let looks = watch_prefixes(&db, done.subscribe(), writers * commands).await;
-        assert!(looks > 3, "the reader only looked {looks} times");
+        let checks = check_during_writes(&db, done.subscribe(), writers * commands).await;
+        assert!(checks > 3, "only {checks} checks ran during the writes");
         let mut all = Ledger::default();
         for task in tasks {
             let ledger = task.await.unwrap();

@@ -1,4 +1,5 @@
-//! A joined save that stops between its row and its events, in a transaction that commits all the same.
+//! Saves that stop between writing the row and appending the events, in a transaction that the caller still tries to
+//! commit.
 
 use outbox_runtime::{OutboxTransaction, PayloadError, SaveError, Tx, TxError, prelude::*};
 
@@ -12,11 +13,11 @@ use crate::{
     support::{Failed, TestDb, drop_after, each_database},
 };
 
-const WAYS: [&str; 5] = ["after_save", "emit_with", "save_all", "key", "stored_already"];
+const FAILURE_MODES: [&str; 5] = ["after_save", "emit_with", "save_all", "key", "stored_already"];
 
-/// Fails after it has written at least one row.
-async fn fail_half_way<T: OutboxTransaction>(way: &str, tx: &T, stored: &Tally) -> SaveError {
-    match way {
+/// Runs a save that fails after writing at least one row.
+async fn fail_after_row_write<T: OutboxTransaction>(mode: &str, tx: &T, stored: &Tally) -> SaveError {
+    match mode {
         "after_save" => {
             let error = Customer::register("late").save(tx).await.unwrap_err();
             assert!(matches!(error, SaveError::Db { aggregate: "customer", .. }));
@@ -34,7 +35,7 @@ async fn fail_half_way<T: OutboxTransaction>(way: &str, tx: &T, stored: &Tally) 
             save_all(&mut customers, tx).await.unwrap_err()
         }
         "key" => {
-            // The key's column is as long as our limit on MariaDB, and its text may hold U+0000.
+            // On MariaDB the column itself would reject an overlong key, but it accepts U+0000.
             let is_mariadb = tx.get_database_backend() == sea_orm::DbBackend::MySql;
             let key = if is_mariadb { "k\0".to_owned() } else { "k".repeat(256) };
             let error = Parcel::with_id(key).save(tx).await.unwrap_err();
@@ -42,7 +43,7 @@ async fn fail_half_way<T: OutboxTransaction>(way: &str, tx: &T, stored: &Tally) 
             error
         }
         _ => {
-            // A clone of what was saved before: its row is updated once more, its events are refused.
+            // The clone updates the row again, then fails to append its duplicate event.
             let error = stored.clone().save(tx).await.unwrap_err();
             assert!(matches!(error, SaveError::AlreadyCommitted { aggregate: "tally", .. }), "{error:?}");
             error
@@ -50,8 +51,8 @@ async fn fail_half_way<T: OutboxTransaction>(way: &str, tx: &T, stored: &Tally) 
     }
 }
 
-/// A root whose next save will update its row and find its event stored.
-async fn twice(db: &TestDb) -> Tally {
+/// Returns a root with a pending row change and a pending event that is already stored.
+async fn root_with_stored_event(db: &TestDb) -> Tally {
     let mut tally = Tally::open(77, 0);
     tally.save(&db.conn).await.unwrap();
     tally.raise(5);
@@ -61,77 +62,77 @@ async fn twice(db: &TestDb) -> Tally {
     clone
 }
 
-async fn assert_only_the_beginning(db: &TestDb, way: &str) {
-    assert_eq!(db.stored("tallies").await, [1, 2, 2, 1], "{way}");
-    assert_eq!(db.count("SELECT total FROM tallies").await, 1, "{way}: the row was written without its event");
-    assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{way}");
+async fn assert_unchanged(db: &TestDb, mode: &str) {
+    assert_eq!(db.stored("tallies").await, [1, 2, 2, 1], "{mode}");
+    assert_eq!(db.count("SELECT total FROM tallies").await, 1, "{mode}: the row was written without its event");
+    assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
 }
 
 each_database! {
-    async fn a_swallowed_half_way_save_is_not_committed_by_transact_and_not_reported_as_committed(db: TestDb) {
+    async fn ignored_partial_save_aborts_transact(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let stored = twice(&db).await;
-        for way in WAYS {
+        let stored = root_with_stored_event(&db).await;
+        for mode in FAILURE_MODES {
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(1, 0).save(tx).await?;
-                fail_half_way(way, tx, &stored).await;
+                fail_after_row_write(mode, tx, &stored).await;
                 Ok(())
             })
             .await;
-            // Were this `Ok`, the caller would take the first save for stored.
-            assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{way}: {outcome:?}");
-            assert_only_the_beginning(&db, way).await;
+            // `Ok` would wrongly imply that the first save was committed.
+            assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{mode}: {outcome:?}");
+            assert_unchanged(&db, mode).await;
         }
         stored.discard();
     }
 }
 
 each_database! {
-    async fn a_swallowed_half_way_save_undone_by_a_savepoint_leaves_the_rest(db: TestDb) {
+    async fn savepoint_rollback_recovers_from_partial_save(db: TestDb) {
         use sea_orm::{TransactionSession as _, TransactionTrait as _};
         fixtures::create_tables(&db).await;
-        let stored = twice(&db).await;
-        for (id, way) in (1..).zip(WAYS) {
+        let stored = root_with_stored_event(&db).await;
+        for (id, mode) in (1..).zip(FAILURE_MODES) {
             transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 Tally::open(id, 0).save(tx).await?;
                 let savepoint = tx.begin().await?;
-                fail_half_way(way, &savepoint, &stored).await;
+                fail_after_row_write(mode, &savepoint, &stored).await;
                 savepoint.rollback().await?;
                 Ok(())
             })
             .await
             .unwrap();
-            assert_eq!(db.stored("tallies").await, [1 + id, 2 + id, 2 + id, 1 + id], "{way}");
-            assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{way}");
+            assert_eq!(db.stored("tallies").await, [1 + id, 2 + id, 2 + id, 1 + id], "{mode}");
+            assert_eq!((db.rows("customers").await, db.rows("parcels").await), (0, 0), "{mode}");
         }
         stored.discard();
     }
 }
 
 each_database! {
-    async fn a_swallowed_half_way_save_is_not_committed_by_the_users_own_transaction(db: TestDb) {
+    async fn caller_transaction_does_not_commit_partial_save(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let stored = twice(&db).await;
-        for way in WAYS {
+        let stored = root_with_stored_event(&db).await;
+        for mode in FAILURE_MODES {
             let tx = db.begin().await;
-            fail_half_way(way, &tx, &stored).await;
-            // PostgreSQL answers this COMMIT with success and stores nothing.
+            fail_after_row_write(mode, &tx, &stored).await;
+            // On PostgreSQL this COMMIT reports success but rolls back.
             tx.commit().await.unwrap();
-            assert_only_the_beginning(&db, way).await;
+            assert_unchanged(&db, mode).await;
         }
         stored.discard();
     }
 }
 
 each_database! {
-    async fn a_save_dropped_half_way_in_transact_is_unfinished(db: TestDb) {
-        if !db.can_be_cut_off() {
+    async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
+        if !db.is_cancel_safe() {
             return;
         }
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         let (mut dropped, mut saved) = (0, 0);
-        // How many polls a save takes depends on the machine; every number of them must be safe.
+        // The number of polls per save varies between machines. Cancellation must be safe after any of them.
         for polls in (1..8).cycle().take(2_000) {
             let finished = std::sync::atomic::AtomicBool::new(false);
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
@@ -157,6 +158,6 @@ each_database! {
                 return;
             }
         }
-        panic!("{dropped} saves were dropped half-way, {saved} were not");
+        panic!("{dropped} saves were cancelled, {saved} completed");
     }
 }

@@ -1,4 +1,4 @@
-//! Events that wait on a root: what becomes of them, and who is told.
+//! Saving, retracting and dropping the pending events of a root.
 
 use std::{
     io,
@@ -20,7 +20,7 @@ use crate::{
 };
 
 each_database! {
-    async fn a_save_with_events_but_no_changed_column_stores_them(db: TestDb) {
+    async fn save_stores_events_when_no_column_changed(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(1);
         order.save(&db.conn).await.unwrap();
@@ -32,12 +32,12 @@ each_database! {
 }
 
 each_database! {
-    async fn a_save_without_events_writes_the_row_only(db: TestDb) {
+    async fn save_without_events_writes_only_row(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(1);
         let event = order.pending()[0].event_id();
         assert!(order.retract(event));
-        assert!(!order.retract(event), "it is gone already");
+        assert!(!order.retract(event), "the event was already retracted");
         assert!(order.save(&db.conn).await.unwrap().events.is_empty());
         order.total_cents = Set(9);
         assert!(order.save(&db.conn).await.unwrap().events.is_empty());
@@ -47,23 +47,23 @@ each_database! {
 }
 
 each_database! {
-    async fn a_retracted_event_is_not_stored_and_the_others_are(db: TestDb) {
+    async fn retracted_event_is_not_stored(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut tally = Tally::open(1, 0);
         tally.raise(1);
         tally.raise(2);
-        let wrong = tally.pending()[1].event_id();
-        assert!(tally.retract(wrong));
+        let retracted = tally.pending()[1].event_id();
+        assert!(tally.retract(retracted));
         let saved = tally.save(&db.conn).await.unwrap();
         assert_eq!(saved.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2]);
         let log = db.log().await;
-        assert!(log.iter().all(|event| event.event_id != wrong.to_string()));
+        assert!(log.iter().all(|event| event.event_id != retracted.to_string()));
         assert_eq!(log[1].payload["by"], 2);
     }
 }
 
 each_database! {
-    async fn a_delete_carries_its_events_and_the_sequence_goes_on_after_a_new_birth(db: TestDb) {
+    async fn sequence_continues_after_delete_and_reinsert(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut seat = Seat::take("hamlet", 7, "ana");
         seat.save(&db.conn).await.unwrap();
@@ -77,17 +77,17 @@ each_database! {
 }
 
 each_database! {
-    async fn emit_with_needs_a_row_and_a_delete_has_none(db: TestDb) {
+    async fn delete_rejects_emit_with_events(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut customer = Customer::register("Ana");
         assert!(customer.pending()[0].payload().is_none());
         let id = customer.save(&db.conn).await.unwrap().id;
         assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": id, "name": "Ana" }));
         customer.emit_with(|row| crate::fixtures::customer::CustomerRegistered { id: row.id, name: "x".into() });
-        let refused = customer.delete(&db.conn).await;
-        assert!(matches!(refused, Err(SaveError::NoRow { event_type: "customer.registered" })));
+        let result = customer.delete(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered" })));
         assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
-        // The root is as good as before.
+        // The root is still usable.
         customer.save(&db.conn).await.unwrap();
         customer.promote();
         customer.delete(&db.conn).await.unwrap();
@@ -96,7 +96,7 @@ each_database! {
 }
 
 each_database! {
-    async fn hooks_of_the_users_own_see_the_transaction_and_may_refuse(db: TestDb) {
+    async fn hook_error_rolls_back_save_and_keeps_events(db: TestDb) {
         fixtures::create_tables(&db).await;
         for name in ["", "late"] {
             let mut customer = Customer::register(name);
@@ -113,11 +113,11 @@ each_database! {
     }
 }
 
-/// Runs `work` on this thread and returns what was logged.
+/// Collects log output in memory.
 #[derive(Clone, Default)]
-struct Sink(Arc<Mutex<Vec<u8>>>);
+struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl io::Write for Sink {
+impl io::Write for LogBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.lock().unwrap().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -127,51 +127,51 @@ impl io::Write for Sink {
     }
 }
 
-impl Sink {
-    fn lines(&self) -> String {
+impl LogBuffer {
+    fn take(&self) -> String {
         String::from_utf8(std::mem::take(&mut self.0.lock().unwrap())).unwrap()
     }
 }
 
-/// One thread: the subscriber is this thread's.
+/// Uses a current-thread runtime because the subscriber is thread-local.
 #[tokio::test]
 #[ignore = "installs a tracing subscriber; requires nextest"]
-async fn a_root_dropped_with_events_that_were_never_saved_is_warned_of() {
-    let sink = Sink::default();
-    let writer = sink.clone();
+async fn dropping_unsaved_events_logs_warning() {
+    let logs = LogBuffer::default();
+    let writer = logs.clone();
     let subscriber = tracing_subscriber::fmt().with_writer(move || writer.clone()).with_ansi(false).finish();
     let _guard = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    sink.lines();
+    logs.take();
 
     drop(Order::place(4_321));
-    let warned = sink.lines();
-    assert!(warned.contains("WARN") && warned.contains("never saved") && warned.contains("order.placed"), "{warned}");
-    assert!(!warned.contains("4321"), "payloads may hold personal data: {warned}");
+    let output = logs.take();
+    assert!(output.contains("WARN") && output.contains("never saved") && output.contains("order.placed"), "{output}");
+    assert!(!output.contains("4321"), "payloads may hold personal data: {output}");
 
     Order::place(1).discard();
     let mut saved = Order::place(1);
     saved.save(&db.conn).await.unwrap();
     drop(saved.clone());
-    // A save that was tried has told its caller.
-    let mut refused = Customer::register("");
-    assert!(refused.save(&db.conn).await.is_err());
-    drop(refused);
+    // A failed save has already returned an error, so dropping its root logs nothing.
+    let mut invalid = Customer::register("");
+    assert!(invalid.save(&db.conn).await.is_err());
+    drop(invalid);
     let failed = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
         Order::place(1).save(tx).await?;
         Err(Failed::OnPurpose)
     })
     .await;
     assert!(failed.is_err());
-    assert_eq!(sink.lines(), "");
+    assert_eq!(logs.take(), "");
 
-    // But what was emitted since the failed try was not tried.
-    let mut refused = Customer::register("");
-    assert!(refused.save(&db.conn).await.is_err());
-    refused.promote();
-    drop(refused);
+    // Events emitted after the last save attempt do cause a warning.
+    let mut invalid = Customer::register("");
+    assert!(invalid.save(&db.conn).await.is_err());
+    invalid.promote();
+    drop(invalid);
     saved.raise(1);
     drop(saved);
-    assert_eq!(sink.lines().matches("never saved").count(), 2);
+    assert_eq!(logs.take().matches("never saved").count(), 2);
 }

@@ -1,4 +1,4 @@
-//! A save that failed keeps what it needs for a second try, and a second try never publishes twice.
+//! A failed save can be retried, and a retry never stores an event twice.
 
 use outbox_runtime::{SaveError, TxError, prelude::*};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
@@ -15,21 +15,21 @@ use crate::{
     support::{Failed, TestDb, drop_after, each_database},
 };
 
-fn ids<A: outbox_runtime::Aggregate>(root: &A) -> Vec<Uuid> {
+fn pending_ids<A: outbox_runtime::Aggregate>(root: &A) -> Vec<Uuid> {
     root.__parts().1.pending().iter().map(outbox_runtime::PendingEvent::event_id).collect()
 }
 
 each_database! {
-    async fn a_failed_save_keeps_row_and_event_ids_and_the_second_try_succeeds(db: TestDb) {
+    async fn failed_save_can_be_retried_with_same_event_ids(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(5);
         order.raise(1);
-        let before = (ids(&order), order.pending()[0].occurred_at());
+        let before = (pending_ids(&order), order.pending()[0].occurred_at());
         db.run("ALTER TABLE outbox_pending RENAME TO hidden").await;
         let failed = order.save(&db.conn).await;
         assert!(matches!(failed, Err(SaveError::Db { aggregate: "order", .. })), "{failed:?}");
         db.run("ALTER TABLE hidden RENAME TO outbox_pending").await;
-        assert_eq!((ids(&order), order.pending()[0].occurred_at()), before);
+        assert_eq!((pending_ids(&order), order.pending()[0].occurred_at()), before);
         assert_eq!(db.stored("orders").await, [0; 4]);
         let saved = order.save(&db.conn).await.unwrap();
         assert_eq!(saved.events.iter().map(|event| event.event_id).collect::<Vec<_>>(), before.0);
@@ -39,31 +39,37 @@ each_database! {
 }
 
 each_database! {
-    async fn a_clone_saved_twice_is_already_committed(db: TestDb) {
+    async fn saving_clone_returns_already_committed(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(5);
         let mut clone = order.clone();
         order.save(&db.conn).await.unwrap();
-        assert!(matches!(clone.save(&db.conn).await, Err(SaveError::AlreadyCommitted { event_id, .. }) if event_id == ids(&clone)[0]));
-        // An auto-increment key would have made a second row.
+        assert!(matches!(
+            clone.save(&db.conn).await,
+            Err(SaveError::AlreadyCommitted { event_id, .. }) if event_id == pending_ids(&clone)[0]
+        ));
+        // With an auto-increment key the row insert succeeds, so only the event ID reveals the duplicate.
         let mut customer = Customer::register("Ana");
-        let mut twin = customer.clone();
+        let mut duplicate = customer.clone();
         customer.save(&db.conn).await.unwrap();
-        assert!(matches!(twin.save(&db.conn).await, Err(SaveError::AlreadyCommitted { aggregate: "customer", .. })));
+        assert!(matches!(
+            duplicate.save(&db.conn).await,
+            Err(SaveError::AlreadyCommitted { aggregate: "customer", .. })
+        ));
         assert_eq!((db.rows("orders").await, db.rows("customers").await, db.rows("outbox_events").await), (1, 1, 2));
     }
 }
 
 each_database! {
-    async fn already_committed_is_not_said_while_some_of_the_events_are_not(db: TestDb) {
+    async fn partly_stored_events_are_not_reported_as_committed(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(5);
         let mut clone = order.clone();
         order.save(&db.conn).await.unwrap();
-        // Who takes `AlreadyCommitted` for success would lose the second event.
+        // A caller that treats `AlreadyCommitted` as success would lose the second event.
         clone.raise(7);
-        let refused = clone.save(&db.conn).await;
-        assert!(matches!(refused, Err(SaveError::Db { .. })), "{refused:?}");
+        let result = clone.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
         let mut roots = [Order::place(1), order.clone()];
         roots[1] = clone.clone();
         assert!(matches!(save_all(&mut roots, &db.conn).await, Err(SaveError::Db { .. })));
@@ -72,60 +78,60 @@ each_database! {
 }
 
 each_database! {
-    async fn a_number_that_is_taken_is_not_taken_for_already_committed(db: TestDb) {
+    async fn sequence_collision_is_not_reported_as_committed(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(5);
         order.save(&db.conn).await.unwrap();
-        // A restored or damaged table of sequences.
+        // Simulate a restored or corrupted sequence table.
         db.run("DELETE FROM outbox_sequences").await;
         order.raise(1);
-        let refused = order.save(&db.conn).await;
-        assert!(matches!(refused, Err(SaveError::Db { .. })), "{refused:?}");
-        let refused = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-            let mut again = order.clone();
-            again.save(tx).await?;
+        let result = order.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
+        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+            let mut retry = order.clone();
+            retry.save(tx).await?;
             Ok(())
         })
         .await;
-        assert!(matches!(refused, Err(Failed::Save(SaveError::Db { .. }))), "{refused:?}");
+        assert!(matches!(result, Err(Failed::Save(SaveError::Db { .. }))), "{result:?}");
         order.discard();
     }
 }
 
 each_database! {
-    async fn a_retry_after_an_unknown_commit_says_already_committed(db: TestDb) {
+    async fn retry_after_lost_commit_response_returns_already_committed(db: TestDb) {
         fixtures::create_tables(&db).await;
-        // What the client sees when the answer of COMMIT is lost: the root as it was before.
+        // A clone taken before the save has the state of a root whose COMMIT response was lost.
         let mut insert = Tally::open(1, 0);
-        let mut again = insert.clone();
+        let mut retry = insert.clone();
         insert.save(&db.conn).await.unwrap();
-        assert!(matches!(again.save(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
+        assert!(matches!(retry.save(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
 
         let mut update = insert;
         update.raise(5);
-        let mut again = update.clone();
+        let mut retry = update.clone();
         update.save(&db.conn).await.unwrap();
-        assert!(matches!(again.save(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
+        assert!(matches!(retry.save(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
 
         let mut delete = update;
         delete.close();
-        let mut again = delete.clone();
+        let mut retry = delete.clone();
         delete.delete(&db.conn).await.unwrap();
-        assert!(matches!(again.delete(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
+        assert!(matches!(retry.delete(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
         assert_eq!(db.stored("tallies").await, [0, 3, 3, 1]);
     }
 }
 
 each_database! {
-    async fn a_save_that_was_dropped_anywhere_can_be_repeated(db: TestDb) {
-        if !db.can_be_cut_off() {
+    async fn cancelled_save_can_be_retried(db: TestDb) {
+        if !db.is_cancel_safe() {
             return;
         }
         fixtures::create_tables(&db).await;
         for polls in 1..40 {
             let mut tally = Tally::open(polls, 0);
-            let in_time = drop_after(usize::try_from(polls).unwrap(), polls % 2 == 0, tally.save(&db.conn)).await;
-            match in_time {
+            let completed = drop_after(usize::try_from(polls).unwrap(), polls % 2 == 0, tally.save(&db.conn)).await;
+            match completed {
                 Some(saved) => drop(saved.unwrap()),
                 None => match tally.save(&db.conn).await {
                     Ok(_) | Err(SaveError::AlreadyCommitted { .. }) => {}
@@ -148,29 +154,29 @@ each_database! {
 }
 
 each_database! {
-    async fn a_missing_row_is_not_found_and_nothing_is_written(db: TestDb) {
+    async fn missing_row_returns_not_found_and_writes_nothing(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let mut ghost = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
-        ghost.raise(5);
-        assert!(matches!(ghost.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
-        assert!(matches!(ghost.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
+        let mut missing = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
+        missing.raise(5);
+        assert!(matches!(missing.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
+        assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
         let tx = db.begin().await;
-        assert!(matches!(ghost.save(&tx).await, Err(SaveError::NotFound { .. })));
-        assert!(matches!(ghost.delete(&tx).await, Err(SaveError::NotFound { .. })));
-        // Nothing was written, so the transaction is as good as before.
+        assert!(matches!(missing.save(&tx).await, Err(SaveError::NotFound { .. })));
+        assert!(matches!(missing.delete(&tx).await, Err(SaveError::NotFound { .. })));
+        // Nothing was written, so the transaction is still usable.
         Order::place(1).save(&tx).await.unwrap();
         tx.commit().await.unwrap();
         transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-            let mut ghost = ghost.clone();
-            assert!(matches!(ghost.save(tx).await, Err(SaveError::NotFound { .. })));
+            let mut missing = missing.clone();
+            assert!(matches!(missing.save(tx).await, Err(SaveError::NotFound { .. })));
             Order::place(2).save(tx).await?;
             Ok(())
         })
         .await
         .unwrap();
         assert_eq!(db.stored("orders").await, [2; 4]);
-        // Without a changed column, too.
-        ghost.retract(ids(&ghost)[0]);
+        // The missing row is also detected when no column changed.
+        missing.retract(pending_ids(&missing)[0]);
         let mut unchanged = Order::from(order::Model { id: Uuid::now_v7(), status: "new".into(), total_cents: 1 });
         unchanged.emit(OrderRaised { by_cents: 0 });
         let outcome = unchanged.save(&db.conn).await;
@@ -179,20 +185,20 @@ each_database! {
 }
 
 each_database! {
-    async fn a_save_inside_an_open_transaction_of_a_full_pool_says_what_to_do(db: TestDb) {
+    async fn exhausted_pool_error_suggests_passing_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut options = sea_orm::ConnectOptions::new(db.url.clone());
         options.max_connections(1).acquire_timeout(std::time::Duration::from_secs(2)).connect_lazy(true);
         let pool = sea_orm::Database::connect(options).await.unwrap();
-        // Only the refusal is meant to take no longer.
+        // The short timeout is meant for the save below. Retry if connecting exceeds it on a slow machine.
         let tx = loop {
             if let Ok(tx) = pool.begin().await {
                 break tx;
             }
         };
-        let refused = Order::place(1).save(&pool).await.unwrap_err();
-        assert!(matches!(refused, SaveError::Tx(TxError::Begin(_))), "{refused:?}");
-        assert!(refused.to_string().contains("pass the transaction"), "{refused}");
+        let error = Order::place(1).save(&pool).await.unwrap_err();
+        assert!(matches!(error, SaveError::Tx(TxError::Begin(_))), "{error:?}");
+        assert!(error.to_string().contains("pass the transaction"), "{error}");
         tx.rollback().await.unwrap();
         let mut order = Order::place(1);
         while let Err(SaveError::Tx(TxError::Begin(_))) = order.save(&pool).await {}
@@ -201,7 +207,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_row_changed_behind_the_roots_back_is_seen_by_its_next_load(db: TestDb) {
+    async fn load_sees_external_update(db: TestDb) {
         fixtures::create_tables(&db).await;
         let id = Order::place(1).save(&db.conn).await.unwrap().id;
         let row = order::ActiveModel { id: Set(id), total_cents: Set(50), ..Default::default() };

@@ -1,4 +1,4 @@
-//! What a transaction takes back with it.
+//! Rollbacks and failed commits discard rows, events and sequence numbers together.
 
 use outbox_runtime::{SaveError, TxError, prelude::*};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
@@ -10,15 +10,15 @@ use crate::{
     support::{Failed, Kind, TestDb, each_database},
 };
 
-/// Orders whose total must be one of those allowed, which the database looks at only when it commits.
-/// `false`: `MariaDB` has no such constraints.
-async fn strict_orders(db: &TestDb) -> bool {
+/// Creates `orders` with a deferred foreign key, so that a total missing from `allowed` fails at commit. Returns
+/// `false` on MariaDB, which has no deferred constraints.
+async fn create_orders_with_deferred_constraint(db: &TestDb) -> bool {
     if db.kind == Kind::MariaDb {
         return false;
     }
     db.run("CREATE TABLE allowed (cents bigint PRIMARY KEY)").await;
     db.run("INSERT INTO allowed VALUES (100)").await;
-    let uuid = db.either("uuid_text", "uuid", "");
+    let uuid = db.by_kind("uuid_text", "uuid", "");
     db.run(&format!(
         "CREATE TABLE orders (id {uuid} PRIMARY KEY, status text NOT NULL, \
          total_cents bigint NOT NULL REFERENCES allowed (cents) DEFERRABLE INITIALLY DEFERRED)"
@@ -28,28 +28,28 @@ async fn strict_orders(db: &TestDb) -> bool {
 }
 
 each_database! {
-    async fn a_rolled_back_transaction_leaves_neither_row_nor_event(db: TestDb) {
+    async fn rollback_discards_row_and_events(db: TestDb) {
         fixtures::create_tables(&db).await;
         for by_drop in [false, true] {
             let tx = db.begin().await;
             Order::place(1).save(&tx).await.unwrap();
             if by_drop { drop(tx) } else { tx.rollback().await.unwrap() }
         }
-        let refused = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
             Order::place(1).save(tx).await?;
             Err(Failed::OnPurpose)
         })
         .await;
-        assert!(matches!(refused, Err(Failed::OnPurpose)));
+        assert!(matches!(result, Err(Failed::OnPurpose)));
         assert_eq!(db.stored("orders").await, [0; 4]);
 
-        // The number that was rolled back is given out again: no hole.
+        // The rolled-back sequence number is reused, so there is no gap.
         let mut tally = Tally::open(1, 0);
         tally.save(&db.conn).await.unwrap();
         let tx = db.begin().await;
-        let mut undone = Tally::load(&tx, 1).await.unwrap();
-        undone.raise(5);
-        assert_eq!(undone.save(&tx).await.unwrap().events[0].aggregate_sequence, 2);
+        let mut rolled_back = Tally::load(&tx, 1).await.unwrap();
+        rolled_back.raise(5);
+        assert_eq!(rolled_back.save(&tx).await.unwrap().events[0].aggregate_sequence, 2);
         tx.rollback().await.unwrap();
         tally.raise(7);
         assert_eq!(tally.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
@@ -58,7 +58,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_rolled_back_savepoint_takes_its_events_and_their_numbers_with_it(db: TestDb) {
+    async fn savepoint_rollback_discards_events_and_sequence_numbers(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
             let mut tally = Tally::open(1, 10);
@@ -81,7 +81,7 @@ each_database! {
         assert_eq!(db.stored("tallies").await, [2, 3, 3, 2]);
         assert_eq!(db.log().await[1].payload["total"], 15);
 
-        // The same in the user's own transaction.
+        // Repeat in a caller-managed transaction.
         let tx = db.begin().await;
         let savepoint = tx.begin().await.unwrap();
         Tally::open(4, 0).save(&savepoint).await.unwrap();
@@ -95,21 +95,21 @@ each_database! {
 }
 
 each_database! {
-    async fn a_failed_commit_stores_nothing_and_the_same_root_may_try_again(db: TestDb) {
-        if !strict_orders(&db).await {
+    async fn save_can_be_retried_after_failed_commit(db: TestDb) {
+        if !create_orders_with_deferred_constraint(&db).await {
             return;
         }
         let mut order = Order::place(99);
         let event = order.pending()[0].event_id();
-        let refused = order.save(&db.conn).await;
-        assert!(matches!(refused, Err(SaveError::Tx(TxError::Commit(_)))), "{refused:?}");
+        let result = order.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Tx(TxError::Commit(_)))), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         assert_eq!(order.pending()[0].event_id(), event);
         db.run("INSERT INTO allowed VALUES (99)").await;
         assert_eq!(order.save(&db.conn).await.unwrap().events[0].event_id, event);
         assert_eq!(db.stored("orders").await, [1, 1, 1, 1]);
 
-        // An update and a delete of it, too.
+        // An update can be retried too.
         order.raise(1_000);
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Tx(TxError::Commit(_)))));
         assert_eq!(db.stored("orders").await, [1, 1, 1, 1]);
@@ -121,19 +121,19 @@ each_database! {
 }
 
 each_database! {
-    async fn a_failed_commit_of_transact_is_typed_and_its_roots_are_spent(db: TestDb) {
-        if !strict_orders(&db).await {
+    async fn failed_transact_commit_leaves_roots_spent(db: TestDb) {
+        if !create_orders_with_deferred_constraint(&db).await {
             return;
         }
         let kept = std::sync::Mutex::new(None);
-        let refused = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
             let mut order = Order::place(98);
             order.save(tx).await?;
             *kept.lock().unwrap() = Some(order);
             Ok(())
         })
         .await;
-        assert!(matches!(refused, Err(Failed::Tx(TxError::Commit(_)))), "{refused:?}");
+        assert!(matches!(result, Err(Failed::Tx(TxError::Commit(_)))), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         let mut order = kept.into_inner().unwrap().unwrap();
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { aggregate: "order" })));
@@ -141,7 +141,7 @@ each_database! {
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { .. })));
         assert!(matches!(order.delete(&db.conn).await, Err(SaveError::Spent { .. })));
         assert_eq!(db.stored("orders").await, [0; 4]);
-        // Every connection of the pool is clean again.
+        // All pooled connections are still usable.
         for _ in 0..15 {
             Order::place(100).save(&db.conn).await.unwrap();
         }
@@ -150,8 +150,8 @@ each_database! {
 }
 
 each_database! {
-    async fn a_failed_commit_of_the_users_own_transaction_stores_nothing(db: TestDb) {
-        if !strict_orders(&db).await {
+    async fn failed_caller_commit_stores_nothing(db: TestDb) {
+        if !create_orders_with_deferred_constraint(&db).await {
             return;
         }
         let tx = db.begin().await;

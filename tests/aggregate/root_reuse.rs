@@ -1,4 +1,5 @@
-//! A root that was saved in a transaction may only go on where that transaction's end is known.
+//! A root saved in a transaction can be reused only in the same scope or once the transaction is known to have
+//! committed. Otherwise it is spent.
 
 use outbox_runtime::{SaveError, Tx, prelude::*};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
@@ -14,7 +15,7 @@ fn is_spent<T: std::fmt::Debug>(outcome: Result<T, SaveError>) -> bool {
 }
 
 each_database! {
-    async fn a_root_saved_in_the_users_own_transaction_is_spent(db: TestDb) {
+    async fn root_is_spent_after_save_in_caller_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         let tx = db.begin().await;
         let mut tally = Tally::open(1, 0);
@@ -33,7 +34,7 @@ each_database! {
 }
 
 each_database! {
-    async fn inside_one_tx_a_root_is_saved_again_at_the_same_depth_only(db: TestDb) {
+    async fn root_is_reusable_only_in_same_savepoint(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let mut outer = Tally::open(1, 0);
@@ -42,17 +43,17 @@ each_database! {
             outer.save(tx).await?;
             let savepoint = tx.begin().await?;
             outer.raise(2);
-            assert!(is_spent(outer.save(&savepoint).await), "deeper than it was saved");
+            assert!(is_spent(outer.save(&savepoint).await), "reused in a nested savepoint");
             let mut inner = Tally::open(2, 0);
             inner.save(&savepoint).await?;
             inner.raise(1);
             inner.save(&savepoint).await?;
             savepoint.commit().await?;
-            assert!(is_spent(inner.save(tx).await), "less deep than it was saved");
-            let another = tx.begin().await?;
-            assert!(is_spent(inner.save(&another).await), "as deep, but another savepoint");
-            another.commit().await?;
-            // `outer` still holds what could not be saved.
+            assert!(is_spent(inner.save(tx).await), "reused in the enclosing transaction");
+            let sibling = tx.begin().await?;
+            assert!(is_spent(inner.save(&sibling).await), "reused in a sibling savepoint");
+            sibling.commit().await?;
+            // `outer` still has the pending event from its rejected save.
             outer.save(tx).await?;
             outer.delete(tx).await?;
             assert!(matches!(outer.save(tx).await, Err(SaveError::Deleted { aggregate: "tally" })));
@@ -66,7 +67,7 @@ each_database! {
 }
 
 each_database! {
-    async fn after_a_savepoint_was_rolled_back_its_roots_are_spent(db: TestDb) {
+    async fn root_is_spent_after_savepoint_rollback(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut kept = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
             let savepoint = tx.begin().await?;
@@ -84,7 +85,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_root_returned_from_a_committed_transact_goes_on(db: TestDb) {
+    async fn root_is_reusable_after_transact_commits(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut tally = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
             let mut tally = Tally::open(1, 0);
@@ -111,7 +112,7 @@ each_database! {
 }
 
 each_database! {
-    async fn after_a_transact_that_rolled_back_its_roots_are_spent(db: TestDb) {
+    async fn root_is_spent_after_transact_rolls_back(db: TestDb) {
         fixtures::create_tables(&db).await;
         let kept = std::sync::Mutex::new(None);
         let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {

@@ -1,4 +1,4 @@
-//! How many round trips a save costs. `PostgreSQL` only: there is a wire to listen on.
+//! Statement counts of saves. PostgreSQL only, because the proxy decodes its wire protocol.
 
 use outbox_runtime::{Tx, prelude::*};
 use sea_orm::TransactionTrait as _;
@@ -9,7 +9,7 @@ use crate::{
     support::{Failed, Kind, TestDb, proxy::Wiretap},
 };
 
-/// The first words of each statement.
+/// Summarizes each statement as its operation and, for row changes, its table.
 fn kinds(statements: &[String]) -> Vec<String> {
     let kind = |sql: &String| {
         let sql = sql.split_whitespace().collect::<Vec<_>>();
@@ -27,7 +27,7 @@ fn kinds(statements: &[String]) -> Vec<String> {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn an_own_save_is_begin_row_append_commit() {
+async fn standalone_save_takes_four_statements() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -45,7 +45,7 @@ async fn an_own_save_is_begin_row_append_commit() {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_save_without_events_appends_nothing() {
+async fn save_without_events_skips_append() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -59,7 +59,7 @@ async fn a_save_without_events_appends_nothing() {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_joined_save_is_row_and_append_without_a_savepoint() {
+async fn save_in_transaction_needs_no_savepoint() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -82,7 +82,7 @@ async fn a_joined_save_is_row_and_append_without_a_savepoint() {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn save_all_appends_the_events_of_all_roots_in_one_statement() {
+async fn save_all_appends_in_one_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -97,7 +97,7 @@ async fn save_all_appends_the_events_of_all_roots_in_one_statement() {
     assert_eq!(kinds.iter().filter(|kind| *kind == "append").count(), 1);
     assert_eq!(kinds.iter().filter(|kind| *kind == "insert orders").count(), 100);
     assert_eq!(kinds.len(), 103);
-    // The answers stand in the order of the roots, each with its own events.
+    // Results are in the same order as the roots, and each contains only that root's events.
     for ((nth, saved), placed) in (0..).zip(saved).zip(placed) {
         assert_eq!(saved.total_cents, nth + 3);
         assert_eq!(saved.events.iter().map(|event| event.aggregate_sequence).collect::<Vec<_>>(), [1, 2, 3]);

@@ -1,4 +1,5 @@
-//! Savepoints: what is written on the outer transaction while one is open would be undone with it.
+//! Savepoint handling. Rolling back a savepoint also undoes writes made on the outer transaction while it was open, so
+//! saves and locking loads must use the innermost savepoint.
 
 use outbox_runtime::{LoadError, SaveError, Tx, TxError, prelude::*};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
@@ -9,23 +10,23 @@ use crate::{
     support::{Failed, Kind, TestDb, cancellation::drop_after, each_database, proxy::Wiretap},
 };
 
-fn refused<T>(outcome: Result<T, SaveError>) -> bool {
+fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
     matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally" }))
 }
 
 each_database! {
-    async fn a_save_on_the_outer_transaction_is_refused_while_a_savepoint_is_open(db: TestDb) {
+    async fn open_savepoint_rejects_save_on_outer_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let (mut new, mut stored) = (Tally::open(2, 0), Tally::load(tx, 1).await?);
             stored.close();
             let savepoint = tx.begin().await?;
-            assert!(refused(new.save(tx).await));
-            assert!(refused(save_all(std::slice::from_mut(&mut new), tx).await));
-            assert!(refused(stored.delete(tx).await));
+            assert!(is_savepoint_open_error(new.save(tx).await));
+            assert!(is_savepoint_open_error(save_all(std::slice::from_mut(&mut new), tx).await));
+            assert!(is_savepoint_open_error(stored.delete(tx).await));
             savepoint.rollback().await?;
-            // The roots and the transaction are as before.
+            // The roots and the transaction are still usable.
             new.save(tx).await?;
             stored.delete(tx).await?;
             Ok(())
@@ -37,21 +38,21 @@ each_database! {
 }
 
 each_database! {
-    async fn a_root_that_was_refused_is_saved_on_the_savepoint(db: TestDb) {
+    async fn rejected_root_can_be_saved_on_innermost_savepoint(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Tally::open(id, 0));
             let savepoint = tx.begin().await?;
             let inner = savepoint.begin().await?;
-            assert!(refused(first.save(tx).await));
-            assert!(refused(first.save(&savepoint).await));
+            assert!(is_savepoint_open_error(first.save(tx).await));
+            assert!(is_savepoint_open_error(first.save(&savepoint).await));
             first.save(&inner).await?;
             inner.commit().await?;
-            assert!(refused(second.save(tx).await));
+            assert!(is_savepoint_open_error(second.save(tx).await));
             second.save(&savepoint).await?;
             savepoint.commit().await?;
             third.save(tx).await?;
-            // Also when one is only dropped.
+            // Dropping a savepoint also makes the outer transaction usable again.
             drop(tx.begin().await?);
             third.raise(1);
             third.save(tx).await?;
@@ -64,17 +65,17 @@ each_database! {
 }
 
 each_database! {
-    async fn a_row_is_not_locked_on_the_outer_transaction_while_a_savepoint_is_open(db: TestDb) {
+    async fn open_savepoint_rejects_lock_on_outer_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         Account::open(1).save(&db.conn).await.unwrap();
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let savepoint = tx.begin().await?;
-            let refused = Tally::load(tx, 1).await;
-            assert!(matches!(refused, Err(LoadError::SavepointOpen { aggregate: "tally" })), "{refused:?}");
+            let result = Tally::load(tx, 1).await;
+            assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally" })), "{result:?}");
             assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
             let _ = Tally::load(&savepoint, 1).await?;
-            // This one locks nothing: its version is looked at when it is saved.
+            // `Account` uses optimistic locking, so loading it takes no lock.
             let _ = Account::load(tx, 1).await?;
             savepoint.rollback().await?;
             let _ = Tally::load(tx, 1).await?;
@@ -86,7 +87,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_plain_statement_on_the_outer_transaction_is_undone_with_the_savepoint(db: TestDb) {
+    async fn savepoint_rollback_undoes_statement_on_outer_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let savepoint = tx.begin().await?;
@@ -101,9 +102,9 @@ each_database! {
     }
 }
 
-/// The driver ends levels, not savepoints: ending the outer one undoes the inner one in its place.
-async fn outlives(db: &TestDb, by_drop: bool) {
-    let left = std::sync::Mutex::new(None);
+/// sqlx tracks only the nesting depth, so ending the outer savepoint rolls back the inner one instead.
+async fn assert_out_of_order_end_aborts(db: &TestDb, by_drop: bool) {
+    let leaked = std::sync::Mutex::new(None);
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
@@ -116,22 +117,22 @@ async fn outlives(db: &TestDb, by_drop: bool) {
         }
         assert!(Tally::open(3, 0).save(tx).await.is_err());
         assert!(tx.execute_unprepared("INSERT INTO tallies VALUES (4, 0, false)").await.is_err());
-        *left.lock().unwrap() = Some(inner);
+        *leaked.lock().unwrap() = Some(inner);
         Ok(())
     })
     .await;
     assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
-    drop(left);
+    drop(leaked);
     assert_eq!(db.stored("tallies").await, [0; 4]);
 }
 
 each_database! {
-    async fn after_a_savepoint_ended_before_one_inside_it_nothing_is_let_through(db: TestDb) {
+    async fn ending_savepoints_out_of_order_aborts_transaction(db: TestDb) {
         fixtures::create_tables(&db).await;
         for by_drop in [false, true] {
-            outlives(&db, by_drop).await;
+            assert_out_of_order_end_aborts(&db, by_drop).await;
         }
-        // The connection is as good as new.
+        // The pool is still usable.
         for id in 10..30 {
             Tally::open(id, 0).save(&db.conn).await.unwrap();
         }
@@ -139,10 +140,10 @@ each_database! {
     }
 }
 
-/// `PostgreSQL` only: there is a wire to listen on.
+/// PostgreSQL only, because the proxy decodes its wire protocol.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_save_is_refused_before_any_statement() {
+async fn rejected_save_sends_no_statement() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -151,8 +152,8 @@ async fn a_save_is_refused_before_any_statement() {
         let (mut tally, mut loaded) =
             (Tally::open(1, 0), Tally::from(fixtures::tally::Model { id: 2, total: 0, paid: false }));
         tap.take();
-        assert!(refused(tally.save(tx).await));
-        assert!(refused(loaded.delete(tx).await));
+        assert!(is_savepoint_open_error(tally.save(tx).await));
+        assert!(is_savepoint_open_error(loaded.delete(tx).await));
         assert!(Tally::load(tx, 1).await.is_err());
         assert!(tap.take().is_empty());
         tally.discard();
@@ -164,8 +165,8 @@ async fn a_save_is_refused_before_any_statement() {
 }
 
 each_database! {
-    /// Savepoints are a stack: ending one of two neighbours would end the other.
-    async fn a_second_savepoint_beside_an_open_one_is_refused(db: TestDb) {
+    /// Savepoints form a stack, so two siblings could not be ended independently.
+    async fn open_savepoint_rejects_sibling(db: TestDb) {
         fixtures::create_tables(&db).await;
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let one = tx.begin().await?;
@@ -184,9 +185,9 @@ each_database! {
 }
 
 each_database! {
-    /// Wherever a save and the commit of its savepoint are dropped: all is stored, or nothing.
-    async fn a_savepoints_dropped_commit_does_not_hide_a_dropped_save(db: TestDb) {
-        if !db.can_be_cut_off() {
+    /// The row and its event are stored together or not at all, wherever the save and the commit are cancelled.
+    async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
+        if !db.is_cancel_safe() {
             return;
         }
         fixtures::create_tables(&db).await;
@@ -208,20 +209,20 @@ each_database! {
     }
 }
 
-/// SeaORM saves such a root inside savepoints of the driver's. `PostgreSQL` refuses one after a failed statement, and the driver would
-/// lose count of them: what followed would be committed by itself.
+/// SeaORM saves nested roots inside sqlx savepoints. PostgreSQL rejects `SAVEPOINT` after a failed statement. sqlx
+/// would then lose track of the nesting depth, and later statements would autocommit.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn nested_roots_that_fail_one_after_the_other_take_nothing_else_with_them() {
+async fn repeated_nested_root_failures_keep_transaction_atomic() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let taken = || Cart::open("taken", "ana");
-    taken().save(&db.conn).await.unwrap();
+    let duplicate = || Cart::open("taken", "ana");
+    duplicate().save(&db.conn).await.unwrap();
     transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         Tally::open(1, 0).save(tx).await?;
         let savepoint = tx.begin().await?;
         for _ in 0..3 {
-            assert!(taken().save(&savepoint).await.is_err());
+            assert!(duplicate().save(&savepoint).await.is_err());
         }
         assert!(savepoint.begin().await.is_err());
         savepoint.rollback().await?;
@@ -234,17 +235,17 @@ async fn nested_roots_that_fail_one_after_the_other_take_nothing_else_with_them(
 
     let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
         for _ in 0..3 {
-            assert!(taken().save(tx).await.is_err());
+            assert!(duplicate().save(tx).await.is_err());
         }
         assert!(Tally::open(3, 0).save(tx).await.is_err());
         Err(Failed::OnPurpose)
     })
     .await;
     assert!(matches!(outcome, Err(Failed::OnPurpose)), "{outcome:?}");
-    // In a transaction of the user's own as well.
+    // Repeat in a caller-managed transaction.
     let tx = db.begin().await;
     for _ in 0..3 {
-        assert!(taken().save(&tx).await.is_err());
+        assert!(duplicate().save(&tx).await.is_err());
     }
     assert!(Tally::open(4, 0).save(&tx).await.is_err());
     tx.rollback().await.unwrap();

@@ -1,10 +1,10 @@
-//! Tells the program with which compiler it was made.
+//! Records the compiler version for the report header.
 
 use std::process::Command;
 
 fn main() {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    let answer = Command::new(rustc).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
-    println!("cargo::rustc-env=BENCH_RUSTC={}", String::from_utf8_lossy(&answer).trim());
+    let version = Command::new(rustc).arg("--version").output().map(|output| output.stdout).unwrap_or_default();
+    println!("cargo::rustc-env=BENCH_RUSTC={}", String::from_utf8_lossy(&version).trim());
     println!("cargo::rerun-if-changed=build.rs");
 }

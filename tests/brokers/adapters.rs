@@ -1,4 +1,4 @@
-//! A publisher and a source of each broker, as the conformance suite and others use them.
+//! Broker fixtures. Each implements [`Broker`] for the conformance suite and other tests.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -19,12 +19,12 @@ pub use super::kafka::Kafka;
 use crate::support::{
     broker_server::{Server, Software},
     database::server_address,
-    network::{Link, Weather},
+    network::{Link, LinkState},
 };
 
 pub struct Nats {
     port: u16,
-    /// `None`: another process has it.
+    /// `None` in a child process, which connects to its parent's broker.
     server: Option<Server>,
 }
 
@@ -51,7 +51,7 @@ impl Nats {
 
     pub async fn client(&self) -> async_nats::Client {
         let options = async_nats::ConnectOptions::new();
-        // Another process may be started while the server is away.
+        // A child process may start while the server is unavailable.
         let options = if self.server.is_some() { options } else { options.retry_on_initial_connect() };
         options.connect(format!("127.0.0.1:{}", self.port)).await.unwrap()
     }
@@ -86,7 +86,7 @@ impl Broker for Nats {
 
 pub struct Redis {
     port: u16,
-    /// `None`: another process has it.
+    /// `None` in a child process, which connects to its parent's broker.
     server: Option<Server>,
 }
 
@@ -108,10 +108,10 @@ impl Redis {
         Client::open(format!("redis://127.0.0.1:{}/", self.port)).unwrap()
     }
 
-    /// For what a test asks by itself. Unless told otherwise the client gives up after half a second.
+    /// Opens a connection for the test's own commands, raising the client's default timeout of half a second.
     pub async fn connection(&self) -> MultiplexedConnection {
-        let patience = Some(Duration::from_secs(30));
-        let config = AsyncConnectionConfig::new().set_connection_timeout(patience).set_response_timeout(patience);
+        let timeout = Some(Duration::from_secs(30));
+        let config = AsyncConnectionConfig::new().set_connection_timeout(timeout).set_response_timeout(timeout);
         self.client().get_multiplexed_async_connection_with_config(&config).await.unwrap()
     }
 }
@@ -143,14 +143,15 @@ impl Broker for Redis {
     }
 }
 
-/// The machine's server, which takes seconds to start, behind a way that can be cut. Each test has an exchange of its own.
+/// RabbitMQ fixture. The server takes seconds to start, so by default tests share one. Each test has its own exchange
+/// and connects through a proxy that can simulate an outage.
 pub struct Rabbit {
     address: SocketAddr,
-    /// `None`: another process has it.
+    /// The proxy to the shared server. `None` in a child process or with a private server.
     link: Option<Link>,
-    /// A server of the test's own.
+    /// A private server that the test may kill.
     server: Option<Server>,
-    is_replicated: bool,
+    quorum_queues: bool,
     exchange: String,
 }
 
@@ -160,13 +161,13 @@ impl Rabbit {
         let server = server_address("OUTBOX_TEST_RABBITMQ");
         let exchange = format!("outbox-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::SeqCst));
         let link = Link::to(server).await;
-        Self { address: link.address, link: Some(link), server: None, is_replicated: false, exchange }
+        Self { address: link.address, link: Some(link), server: None, quorum_queues: false, exchange }
     }
 
-    pub async fn of_its_own(is_replicated: bool) -> Self {
+    pub async fn private(quorum_queues: bool) -> Self {
         let server = Server::start(Software::RabbitMq).await;
         let address = (Ipv4Addr::LOCALHOST, server.port).into();
-        Self { address, link: None, server: Some(server), is_replicated, exchange: "outbox".into() }
+        Self { address, link: None, server: Some(server), quorum_queues, exchange: "outbox".into() }
     }
 
     pub fn at(port: u16, exchange: &str) -> Self {
@@ -174,7 +175,7 @@ impl Rabbit {
             address: (Ipv4Addr::LOCALHOST, port).into(),
             link: None,
             server: None,
-            is_replicated: false,
+            quorum_queues: false,
             exchange: exchange.into(),
         }
     }
@@ -187,7 +188,7 @@ impl Rabbit {
         format!("amqp://guest:guest@{}", self.address)
     }
 
-    fn broker(&self) -> RabbitConnector {
+    fn connector(&self) -> RabbitConnector {
         RabbitConnector::new(self.address())
     }
 
@@ -195,7 +196,7 @@ impl Rabbit {
         &self.exchange
     }
 
-    /// Its queues would outlive the test. Groups are named after the exchange.
+    /// Deletes the exchange and the queues named after it, which would otherwise remain on the shared server.
     pub async fn clean(&self) {
         let connection =
             lapin::Connection::connect(&self.address(), lapin::ConnectionProperties::default()).await.unwrap();
@@ -214,18 +215,18 @@ impl Broker for Rabbit {
 
     async fn publisher(&self) -> Result<RabbitPublisher, BoxError> {
         let exchange = self.exchange.clone();
-        Ok(RabbitPublisher::new(self.broker()).exchange(move |_| exchange.clone()).max_message_size(1 << 20))
+        Ok(RabbitPublisher::new(self.connector()).exchange(move |_| exchange.clone()).max_message_size(1 << 20))
     }
 
     async fn source(&self, _: &str) -> Result<RabbitSource, BoxError> {
-        let source = RabbitSource::new(self.broker(), &self.exchange).exchange(&self.exchange);
-        Ok(if self.is_replicated { source.quorum_queues() } else { source })
+        let source = RabbitSource::new(self.connector(), &self.exchange).exchange(&self.exchange);
+        Ok(if self.quorum_queues { source.quorum_queues() } else { source })
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
         match &self.server {
             Some(server) => server.kill().await,
-            None => self.link.as_ref().unwrap().turns(Weather::Cut).await,
+            None => self.link.as_ref().unwrap().set_state(LinkState::Down).await,
         }
         Ok(true)
     }
@@ -233,7 +234,7 @@ impl Broker for Rabbit {
     async fn restore(&self) -> Result<(), BoxError> {
         match &self.server {
             Some(server) => server.restart().await,
-            None => self.link.as_ref().unwrap().turns(Weather::Fair).await,
+            None => self.link.as_ref().unwrap().set_state(LinkState::Up).await,
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The official `CloudEvents` SDK of another language reads what is published.
+//! Checks that the official CloudEvents SDK for Python can parse published messages.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::consumer::fixture::event;
 
-fn read(message: &Value) -> (BTreeMap<String, String>, Value) {
+fn parse_with_sdk(message: &Value) -> (BTreeMap<String, String>, Value) {
     let python = std::env::var("OUTBOX_TEST_PYTHON").expect("`tests/run` installs the SDK");
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/brokers/read_by_sdk.py");
     let mut sdk = Command::new("python3");
@@ -36,13 +36,13 @@ fn read(message: &Value) -> (BTreeMap<String, String>, Value) {
     let mut sdk = sdk.spawn().unwrap();
     sdk.stdin.take().unwrap().write_all(message.to_string().as_bytes()).unwrap();
     let output = sdk.wait_with_output().unwrap();
-    assert!(output.status.success(), "the SDK refuses {message:#}");
-    let read: Value = serde_json::from_slice(&output.stdout).unwrap();
-    (serde_json::from_value(read["attributes"].clone()).unwrap(), read["data"].clone())
+    assert!(output.status.success(), "the SDK rejected {message:#}");
+    let parsed: Value = serde_json::from_slice(&output.stdout).unwrap();
+    (serde_json::from_value(parsed["attributes"].clone()).unwrap(), parsed["data"].clone())
 }
 
-/// With text that needs care in each binding.
-fn tricky() -> Envelope {
+/// Returns an event whose subject contains spaces, non-ASCII and reserved characters.
+fn event_needing_escaping() -> Envelope {
     let mut event = event("ä 1/2 100%", 7);
     event
         .context
@@ -51,8 +51,8 @@ fn tricky() -> Envelope {
     event
 }
 
-fn check(event: &Envelope, (attributes, data): &(BTreeMap<String, String>, Value)) {
-    let wanted = [
+fn assert_matches_event(event: &Envelope, (attributes, data): &(BTreeMap<String, String>, Value)) {
+    let expected = [
         ("id", event.context.event_id.to_string()),
         ("source", "urn:outbox:ledger".into()),
         ("specversion", "1.0".into()),
@@ -63,7 +63,7 @@ fn check(event: &Envelope, (attributes, data): &(BTreeMap<String, String>, Value
         ("schemaversion", "1".into()),
         ("traceparent", event.context.headers["traceparent"].clone()),
     ];
-    for (name, value) in wanted {
+    for (name, value) in expected {
         assert_eq!(attributes.get(name), Some(&value), "{name} in {attributes:#?}");
     }
     assert_eq!(*data, json!({ "amount": 7 }));
@@ -71,22 +71,25 @@ fn check(event: &Envelope, (attributes, data): &(BTreeMap<String, String>, Value
 
 #[tokio::test]
 #[ignore = "requires the CloudEvents SDK"]
-async fn from_http_in_both_modes() {
+async fn sdk_parses_binary_and_structured_http_requests() {
     let receiver = Receiver::start().await;
-    for form in [CloudEvents::default(), CloudEvents::default().structured()] {
-        let event = tricky();
-        HttpPublisher::new(receiver.url()).unwrap().format(form).publish(&event).await.unwrap();
+    for format in [CloudEvents::default(), CloudEvents::default().structured()] {
+        let event = event_needing_escaping();
+        HttpPublisher::new(receiver.url()).unwrap().format(format).publish(&event).await.unwrap();
         let request = receiver.take();
-        check(&event, &read(&json!({ "binding": "http", "headers": request.headers, "body": request.body })));
+        assert_matches_event(
+            &event,
+            &parse_with_sdk(&json!({ "binding": "http", "headers": request.headers, "body": request.body })),
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires the CloudEvents SDK"]
-async fn from_kafka() {
+async fn sdk_parses_kafka_message() {
     let kafka = Kafka::start().await;
     let publisher = kafka.publisher().await.unwrap();
-    let event = tricky();
+    let event = event_needing_escaping();
     publisher.publish(&event).await.unwrap();
     let mut config = kafka.config();
     config.set("group.id", "sdk").set("auto.offset.reset", "earliest");
@@ -96,26 +99,26 @@ async fn from_kafka() {
         partitions.add_partition(kafka.topic(), partition);
     }
     consumer.assign(&partitions).unwrap();
-    let read = tokio::task::spawn_blocking(move || {
+    let parsed = tokio::task::spawn_blocking(move || {
         let message = consumer.iter().find_map(Result::ok).unwrap();
         let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap().to_vec()).unwrap();
         let headers = message.headers().unwrap().iter();
-        let headers: BTreeMap<String, String> = headers.map(|one| (one.key.to_owned(), text(one.value))).collect();
-        read(
-            &json!({ "binding": "kafka", "headers": headers, "key": text(message.key()), "body": text(message.payload()) }),
-        )
+        let headers: BTreeMap<String, String> =
+            headers.map(|header| (header.key.to_owned(), text(header.value))).collect();
+        let (key, body) = (text(message.key()), text(message.payload()));
+        parse_with_sdk(&json!({ "binding": "kafka", "headers": headers, "key": key, "body": body }))
     });
-    check(&event, &read.await.unwrap());
+    assert_matches_event(&event, &parsed.await.unwrap());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires the CloudEvents SDK"]
-async fn from_rabbitmq() {
+async fn sdk_parses_rabbitmq_message() {
     let rabbit = Rabbit::start().await;
-    // Declares the queues.
+    // The source declares the queues when it is first polled.
     let mut source = rabbit.source("sdk").await.unwrap();
     let publisher = rabbit.publisher().await.unwrap();
-    let event = tricky();
+    let event = event_needing_escaping();
     let connecting = outbox_runtime::Source::next(&mut source);
     let publishing = async { while publisher.publish(&event).await.is_err() {} };
     tokio::select! {
@@ -127,7 +130,7 @@ async fn from_rabbitmq() {
     let channel = connection.create_channel().await.unwrap();
     let queue = format!("{}.{}", rabbit.exchange(), outbox_runtime::partition_of(&event.context.aggregate_id));
     let message = loop {
-        // It is there again as soon as the broker has noticed that the source has gone.
+        // The broker requeues the message once it detects that the source has disconnected.
         if let Some(message) = channel.basic_get(queue.as_str().into(), BasicGetOptions::default()).await.unwrap() {
             break message;
         }
@@ -141,7 +144,7 @@ async fn from_rabbitmq() {
     let mut headers: BTreeMap<String, String> = headers.map(|(name, value)| (name.to_string(), text(value))).collect();
     headers.insert("content-type".into(), message.properties.content_type().as_ref().unwrap().to_string());
     let body = String::from_utf8(message.data.clone()).unwrap();
-    let read = read(&json!({ "binding": "rabbitmq", "headers": headers, "body": body }));
+    let parsed = parse_with_sdk(&json!({ "binding": "rabbitmq", "headers": headers, "body": body }));
     rabbit.clean().await;
-    check(&event, &read);
+    assert_matches_event(&event, &parsed);
 }

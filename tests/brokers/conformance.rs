@@ -1,4 +1,4 @@
-//! Every adapter keeps what a relay and a consumer rely on.
+//! Runs the conformance suite against every broker adapter.
 
 use std::sync::{
     Arc,
@@ -52,7 +52,7 @@ macro_rules! each_case {
             })*
         }
         #[test]
-        fn all_cases_are_tried() {
+        fn every_conformance_case_has_a_test() {
             assert_eq!(Case::ALL, [$(Case::$case),*]);
         }
     };
@@ -60,34 +60,34 @@ macro_rules! each_case {
 
 each_case! {
     events_of_an_aggregate_arrive_in_order: Order,
-    what_is_not_acknowledged_comes_again: Acknowledgement,
-    a_copy_does_not_stand_in_the_way: Duplicate,
-    any_text_arrives_as_it_was: Text,
-    a_large_event_is_rejected_and_others_go_on: TooLarge,
-    an_outage_ends_by_itself: Outage,
-    a_slow_consumer_gets_everything: SlowConsumer,
-    a_run_ends_at_the_first_failure: Batch,
+    unacknowledged_event_is_redelivered: Acknowledgement,
+    duplicate_does_not_block_later_events: Duplicate,
+    arbitrary_text_round_trips: Text,
+    oversized_event_is_rejected_without_blocking_others: TooLarge,
+    delivery_resumes_after_outage: Outage,
+    slow_consumer_receives_every_event: SlowConsumer,
+    batch_stops_at_first_failure: Batch,
 }
 
-/// Takes runs, and has a failure in every seventh event.
+/// Publishes ordered batches and fails every seventh event.
 #[derive(Clone)]
-struct InRuns {
+struct FlakyBatchPublisher {
     bus: LocalBus,
     count: Arc<AtomicU64>,
-    /// What follows a failure is sent all the same.
-    is_hasty: bool,
+    /// Whether to violate the contract by publishing the rest of a batch after a failure.
+    continues_after_failure: bool,
 }
 
-impl InRuns {
-    fn new(is_hasty: bool) -> Self {
-        Self { bus: LocalBus::new(["tests"]).unwrap(), count: Arc::default(), is_hasty }
+impl FlakyBatchPublisher {
+    fn new(continues_after_failure: bool) -> Self {
+        Self { bus: LocalBus::new(["tests"]).unwrap(), count: Arc::default(), continues_after_failure }
     }
 }
 
-impl Publisher for InRuns {
+impl Publisher for FlakyBatchPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         if self.count.fetch_add(1, Ordering::SeqCst) % 7 == 6 {
-            return Err(PublishError::unavailable("lost on the way"));
+            return Err(PublishError::unavailable("injected failure"));
         }
         self.bus.publish(event).await
     }
@@ -99,7 +99,7 @@ impl Publisher for InRuns {
                 Ok(()) => acknowledged += usize::from(failed.is_none()),
                 Err(error) => failed = failed.or(Some(error)),
             }
-            if failed.is_some() && !self.is_hasty {
+            if failed.is_some() && !self.continues_after_failure {
                 break;
             }
         }
@@ -111,7 +111,7 @@ impl Publisher for InRuns {
     }
 }
 
-impl Broker for InRuns {
+impl Broker for FlakyBatchPublisher {
     type Publisher = Self;
     type Source = LocalSource;
 
@@ -125,8 +125,8 @@ impl Broker for InRuns {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publisher_that_lets_later_events_of_a_run_through_is_caught() {
-    check(&InRuns::new(false), Case::Batch).await.unwrap();
-    let caught = check(&InRuns::new(true), Case::Batch).await.unwrap_err();
-    assert!(caught.to_string().contains("came after event"), "{caught}");
+async fn suite_detects_batch_that_continues_after_failure() {
+    check(&FlakyBatchPublisher::new(false), Case::Batch).await.unwrap();
+    let error = check(&FlakyBatchPublisher::new(true), Case::Batch).await.unwrap_err();
+    assert!(error.to_string().contains("came after event"), "{error}");
 }

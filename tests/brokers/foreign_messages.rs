@@ -1,4 +1,4 @@
-//! Messages that no outbox has published.
+//! Handling of messages that were not published by an outbox.
 
 use outbox_runtime::{
     Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT,
@@ -14,7 +14,7 @@ use crate::{
 
 each_database! {
 ignore = "requires a broker";
-async fn a_foreign_message_is_quarantined_and_others_go_on(db: TestDb) {
+async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     let nats = Nats::start().await;
     let client = nats.client().await;
     let publisher = nats.publisher().await.unwrap();
@@ -23,14 +23,14 @@ async fn a_foreign_message_is_quarantined_and_others_go_on(db: TestDb) {
     let mut status = consumer.status();
     let running = tokio::spawn(consumer.run(source));
     let jetstream = outbox_runtime::async_nats::jetstream::new(client);
-    let foreign = event("1", 1);
-    let partition = outbox_runtime::partition_of(&foreign.context.aggregate_id);
+    let valid = event("1", 1);
+    let partition = outbox_runtime::partition_of(&valid.context.aggregate_id);
     for body in [&b"who am I?"[..], b"\xff\0"] {
         jetstream.publish(format!("outbox.{partition}"), body.into()).await.unwrap().await.unwrap();
     }
-    // No database takes it, and it looks like one of ours.
+    // A well-formed envelope whose aggregate ID cannot be stored because it contains NUL.
     publisher.publish(&event("1\0", 1)).await.unwrap();
-    publisher.publish(&foreign).await.unwrap();
+    publisher.publish(&valid).await.unwrap();
     status.wait_for(|status| status.applied == 1 && status.quarantined == 3).await.unwrap();
     running.abort();
     let events = repair::list(&db.conn, Target::Consumer("ledger"), None, 10).await.unwrap();

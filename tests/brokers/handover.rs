@@ -1,4 +1,4 @@
-//! One run ends, and another goes on at once.
+//! Handover from a stopping consumer instance to its successor.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-/// The server has given the next message to the run that ends when that acknowledges its last.
+/// When the stopping instance acknowledges its last message, the server sends it the next one. The successor must
+/// receive that message without waiting for `ack_wait`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn a_nats_partition_does_not_wait_for_a_run_that_has_ended() {
+async fn stopped_nats_consumer_does_not_block_its_partition() {
     let (nats, db) = (Nats::start().await, TestDb::new(Kind::Postgres).await);
     make_ledger(&db.conn).await;
     let publisher = nats.publisher().await.unwrap();
@@ -25,13 +26,13 @@ async fn a_nats_partition_does_not_wait_for_a_run_that_has_ended() {
         publisher.publish(&event("a", sequence)).await.unwrap();
     }
     let client = nats.client().await;
-    // Longer than this test may take.
+    // `ack_wait` exceeds the test's timeout, so its expiry cannot make the test pass.
     let source = || NatsSource::new(client.clone(), "ledger").ack_wait(Duration::from_mins(5));
     let gate = Gate::new(|_| true);
-    let passes = gate.clone();
+    let handler_gate = gate.clone();
     let first =
         Consumer::builder(db.conn.clone(), "ledger").on(async move |added: Added, delivery: Delivery, tx: &Tx| {
-            passes.pass(&delivery).await;
+            handler_gate.pass(&delivery).await;
             add(added, delivery, tx).await
         });
     let (stop, stopped) = oneshot::channel();

@@ -97,8 +97,9 @@ impl Kafka {
     }
 
     /// Returns the source of consumer instance 0 or 1. Together they cover all partitions.
-    pub fn part(&self, nth: usize) -> KafkaSource {
-        KafkaSource::assign(self.config(), "orders", &self.topic, if nth == 0 { 0..2 } else { 2..PARTITIONS }).unwrap()
+    pub fn instance_source(&self, instance: usize) -> KafkaSource {
+        KafkaSource::assign(self.config(), "orders", &self.topic, if instance == 0 { 0..2 } else { 2..PARTITIONS })
+            .unwrap()
     }
 
     pub fn config(&self) -> ClientConfig {

@@ -1,4 +1,5 @@
-//! Relay and consumers of each broker, killed again and again: nothing is lost, nothing takes effect twice or out of order.
+//! Repeatedly kills the relay and consumers of each broker. No event may be lost, applied twice or applied out of
+//! order.
 
 use std::time::Duration;
 
@@ -6,93 +7,95 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
-    drill::{child::Child, scale, tell},
+    drill::{child::Child, report, scale},
     fixtures,
-    relay::orders,
+    relay::save_orders,
     support::{Kind, TestDb},
 };
 
 const PROGRAM: &str = "brokers::program::program";
 
-struct Line<'l> {
-    broker: &'l str,
+struct Pipeline<'a> {
+    broker: &'a str,
     port: String,
-    destination: &'l str,
-    producer: &'l TestDb,
-    consumer: &'l TestDb,
+    destination: &'a str,
+    producer: &'a TestDb,
+    consumer: &'a TestDb,
 }
 
-impl Line<'_> {
-    async fn start(&self, role: &str, part: &str) -> Child {
+impl Pipeline<'_> {
+    async fn start(&self, role: &str, instance: &str) -> Child {
         let url = if role == "relay" { &self.producer.url } else { &self.consumer.url };
         let settings = [
             ("BROKER", self.broker),
             ("PORT", &*self.port),
             ("DESTINATION", self.destination),
             ("ROLE", role),
-            ("PART", part),
+            ("INSTANCE", instance),
             ("URL", url),
         ];
-        let mut child = Child::of(PROGRAM, &settings, &[]);
-        child.hear(|line| line.starts_with("relay ") || line.starts_with("applied ")).await;
+        let mut child = Child::start_program(PROGRAM, &settings, &[]);
+        child.wait_for_line(|line| line.starts_with("relay ") || line.starts_with("applied ")).await;
         child
     }
 }
 
-async fn survives(broker: &str, port: u16, destination: &str) {
+async fn assert_survives_kills(broker: &str, port: u16, destination: &str) {
     let seed = std::env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-    tell(&format!("OUTBOX_TEST_SEED={seed}"));
-    let mut chance = StdRng::seed_from_u64(seed);
+    report(&format!("OUTBOX_TEST_SEED={seed}"));
+    let mut rng = StdRng::seed_from_u64(seed);
     let (producer, consumer) = (TestDb::new(Kind::Postgres).await, TestDb::new(Kind::Postgres).await);
     fixtures::create_tables(&producer).await;
     consumer.run("CREATE TABLE effects (nth bigserial PRIMARY KEY, aggregate_id text, sequence bigint)").await;
-    let line = Line { broker, port: port.to_string(), destination, producer: &producer, consumer: &consumer };
-    let (aggregates, of_each) = scale((250, 20), (5_000, 20));
-    let all = i64::try_from(aggregates).unwrap() * of_each;
-    let mut programs = [
-        ("relay", "0", line.start("relay", "0").await),
-        ("consumer", "0", line.start("consumer", "0").await),
-        ("consumer", "1", line.start("consumer", "1").await),
+    let pipeline = Pipeline { broker, port: port.to_string(), destination, producer: &producer, consumer: &consumer };
+    let (aggregates, events_per_aggregate) = scale((250, 20), (5_000, 20));
+    let total = i64::try_from(aggregates).unwrap() * events_per_aggregate;
+    let mut processes = [
+        ("relay", "0", pipeline.start("relay", "0").await),
+        ("consumer", "0", pipeline.start("consumer", "0").await),
+        ("consumer", "1", pipeline.start("consumer", "1").await),
     ];
     let writing = async {
         for _ in 0..10 {
-            orders(&producer, aggregates / 10, of_each).await;
+            save_orders(&producer, aggregates / 10, events_per_aggregate).await;
         }
     };
     let killing = async {
         for _ in 0..scale(4, 30) {
-            // The rhythm of the kills, and nothing that is waited for.
-            tokio::time::sleep(Duration::from_millis(chance.random_range(1_000..3_000))).await;
-            let (role, part, child) = &mut programs[chance.random_range(0..3)];
+            // This sleep only spaces out the kills.
+            tokio::time::sleep(Duration::from_millis(rng.random_range(1_000..3_000))).await;
+            let (role, instance, child) = &mut processes[rng.random_range(0..3)];
             child.kill().await;
-            *child = line.start(role, part).await;
+            *child = pipeline.start(role, instance).await;
         }
     };
     tokio::join!(writing, killing);
-    let [relay, mut one, mut other] = programs.map(|(_, _, child)| child);
-    one.kill().await;
-    other.kill().await;
-    // Together they have the rest to do. A commit of one that was killed may still come.
-    let (mut one, mut other) = (line.start("consumer", "0").await, line.start("consumer", "1").await);
-    while consumer.count("SELECT count(*) FROM effects").await < all {
+    let [relay, mut first, mut second] = processes.map(|(_, _, child)| child);
+    first.kill().await;
+    second.kill().await;
+    // Two new consumers apply the remaining events. Count them in the database, because a commit from a killed consumer
+    // may still complete.
+    let (mut first, mut second) = (pipeline.start("consumer", "0").await, pipeline.start("consumer", "1").await);
+    while consumer.count("SELECT count(*) FROM effects").await < total {
         let has_applied = |line: &str| line.starts_with("applied ");
         tokio::select! {
-            _ = one.hear(has_applied) => {}
-            _ = other.hear(has_applied) => {}
+            _ = first.wait_for_line(has_applied) => {}
+            _ = second.wait_for_line(has_applied) => {}
         }
     }
     let count = async |sql: &str| consumer.count(sql).await;
-    let lost = all - count("SELECT count(*) FROM (SELECT DISTINCT aggregate_id, sequence FROM effects) e").await;
-    let twice = count("SELECT count(*) FROM effects").await - all;
+    let lost = total - count("SELECT count(*) FROM (SELECT DISTINCT aggregate_id, sequence FROM effects) e").await;
+    let duplicates = count("SELECT count(*) FROM effects").await - total;
     let inversions = count(
-        "SELECT count(*) FROM (SELECT sequence - lag(sequence, 1, 0::bigint) OVER (PARTITION BY aggregate_id ORDER BY nth) AS step
+        "SELECT count(*) FROM (SELECT sequence - lag(sequence, 1, 0::bigint) \
+         OVER (PARTITION BY aggregate_id ORDER BY nth) AS step
          FROM effects) e WHERE step <> 1",
     );
     let (inversions, parked) = (inversions.await, count("SELECT count(*) FROM consumer_parked").await);
-    tell(&format!(
-        "{broker}: committed={all} lost={lost} inversions={inversions} double_effects={twice} parked={parked}"
+    report(&format!(
+        "{broker}: committed={total} lost={lost} inversions={inversions} double_effects={duplicates} parked={parked}"
     ));
-    assert_eq!((lost, inversions, twice, parked), (0, 0, 0, 0), "seed {seed}");
+    assert_eq!((lost, inversions, duplicates, parked), (0, 0, 0, 0), "seed {seed}");
     drop(relay);
 }
 
@@ -100,21 +103,21 @@ async fn survives(broker: &str, port: u16, destination: &str) {
 #[ignore = "requires a broker"]
 async fn kafka() {
     let kafka = Kafka::start().await;
-    survives("kafka", 0, &kafka.destination()).await;
+    assert_survives_kills("kafka", 0, &kafka.destination()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn nats() {
     let nats = Nats::start().await;
-    survives("nats", nats.port(), "").await;
+    assert_survives_kills("nats", nats.port(), "").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn rabbitmq() {
     let rabbit = Rabbit::start().await;
-    survives("rabbitmq", rabbit.port(), rabbit.exchange()).await;
+    assert_survives_kills("rabbitmq", rabbit.port(), rabbit.exchange()).await;
     rabbit.clean().await;
 }
 
@@ -122,5 +125,5 @@ async fn rabbitmq() {
 #[ignore = "requires a broker"]
 async fn redis() {
     let redis = Redis::start().await;
-    survives("redis", redis.port(), "").await;
+    assert_survives_kills("redis", redis.port(), "").await;
 }

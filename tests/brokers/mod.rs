@@ -1,4 +1,4 @@
-//! Real brokers, with servers of the test's own: the conformance suite, and what is particular to each.
+//! Tests against real brokers: the conformance suite and broker-specific behaviour.
 
 pub mod adapters;
 mod cloudevents_sdk;

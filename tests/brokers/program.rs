@@ -1,4 +1,4 @@
-//! What a child process does in [`super::killed`]: relay or consumer of one broker, until it is killed.
+//! The child process of [`super::killed`]. Runs a relay or a consumer until it is killed.
 
 use std::{env, time::Duration};
 
@@ -8,15 +8,15 @@ use outbox_runtime::{
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{drill::say, fixtures::order::OrderEvent};
+use crate::{drill::notify_parent, fixtures::order::OrderEvent};
 
 fn setting(name: &str) -> String {
     env::var(format!("OUTBOX_CHILD_{name}")).unwrap()
 }
 
-/// Not a test: does nothing without its settings.
+/// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_BROKER` is set.
 #[test]
-#[ignore = "a program that other tests start"]
+#[ignore = "runs as a child process of other tests"]
 fn program() {
     if env::var_os("OUTBOX_CHILD_BROKER").is_none() {
         return;
@@ -27,7 +27,7 @@ fn program() {
         options.max_connections(10).sqlx_logging(false);
         let db = Database::connect(options).await.unwrap();
         let (broker, port) = (setting("BROKER"), setting("PORT").parse().unwrap());
-        let part = setting("PART").parse().unwrap();
+        let instance = setting("INSTANCE").parse().unwrap();
         let is_relay = setting("ROLE") == "relay";
         match &*broker {
             "kafka" if is_relay => relay(db, Kafka::at(&setting("DESTINATION")).publisher().await.unwrap()).await,
@@ -36,7 +36,7 @@ fn program() {
                 relay(db, Rabbit::at(port, &setting("DESTINATION")).publisher().await.unwrap()).await;
             }
             "redis" if is_relay => relay(db, Redis::at(port).publisher().await.unwrap()).await,
-            "kafka" => consume(db, Kafka::at(&setting("DESTINATION")).part(part)).await,
+            "kafka" => consume(db, Kafka::at(&setting("DESTINATION")).instance_source(instance)).await,
             "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
             "rabbitmq" => consume(db, Rabbit::at(port, &setting("DESTINATION")).source("orders").await.unwrap()).await,
             "redis" => consume(db, Redis::at(port).source("orders").await.unwrap()).await,
@@ -52,29 +52,29 @@ async fn relay(db: DatabaseConnection, publisher: impl Publisher) {
         .start()
         .await
         .unwrap();
-    say(&format!("relay {}", relay.id()));
+    notify_parent(&format!("relay {}", relay.id()));
     std::future::pending::<()>().await;
 }
 
-/// Of two consumers one takes batches.
+/// Runs a consumer. Instance 0 applies events individually and instance 1 in batches.
 async fn consume(db: DatabaseConnection, source: impl Source) {
-    let batch = if setting("PART") == "0" { 1 } else { 50 };
-    let consumer = Consumer::builder(db, "orders").concurrency(8).batch(batch).on(effect);
+    let batch = if setting("INSTANCE") == "0" { 1 } else { 50 };
+    let consumer = Consumer::builder(db, "orders").concurrency(8).batch(batch).on(record_effect);
     let mut status = consumer.status();
-    let telling = async {
+    let report_progress = async {
         loop {
             let applied = status.borrow_and_update().applied;
-            say(&format!("applied {applied}"));
+            notify_parent(&format!("applied {applied}"));
             status.changed().await.unwrap();
         }
     };
     tokio::select! {
-        ended = consumer.run(source) => panic!("{ended:?}"),
-        () = telling => {}
+        result = consumer.run(source) => panic!("{result:?}"),
+        () = report_progress => {}
     }
 }
 
-async fn effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id, sequence) VALUES ('{id}', {sequence})")).await?;
     Ok(())

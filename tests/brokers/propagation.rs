@@ -1,4 +1,4 @@
-//! One trace through each real broker, also when the event is sent once more.
+//! Trace context propagates through each broker, including for replayed events.
 
 use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider};
@@ -18,8 +18,8 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-/// On one thread, so that its subscriber sees all of it.
-async fn is_one_trace(broker: &impl Broker) {
+/// Requires a single-threaded runtime, because the subscriber is thread-local.
+async fn assert_single_trace(broker: &impl Broker) {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
@@ -40,7 +40,7 @@ async fn is_one_trace(broker: &impl Broker) {
     Replay::to_publisher(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
     status.wait_for(|status| status.duplicates == 1).await.unwrap();
 
-    // The threads of the driver end, and with them the last spans that they keep open.
+    // Closing the pool stops the SQLite worker threads, which keep the last spans open.
     db.conn.clone().close().await.unwrap();
     let all = exporter.get_finished_spans().unwrap();
     let delivered: Vec<_> = all.iter().filter(|span| span.name == "outbox.deliver").collect();
@@ -50,26 +50,26 @@ async fn is_one_trace(broker: &impl Broker) {
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn through_kafka() {
-    is_one_trace(&Kafka::start().await).await;
+async fn trace_propagates_through_kafka() {
+    assert_single_trace(&Kafka::start().await).await;
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn through_nats() {
-    is_one_trace(&Nats::start().await).await;
+async fn trace_propagates_through_nats() {
+    assert_single_trace(&Nats::start().await).await;
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn through_rabbitmq() {
+async fn trace_propagates_through_rabbitmq() {
     let rabbit = Rabbit::start().await;
-    is_one_trace(&rabbit).await;
+    assert_single_trace(&rabbit).await;
     rabbit.clean().await;
 }
 
 #[tokio::test]
 #[ignore = "requires a broker"]
-async fn through_redis() {
-    is_one_trace(&Redis::start().await).await;
+async fn trace_propagates_through_redis() {
+    assert_single_trace(&Redis::start().await).await;
 }

@@ -1,10 +1,10 @@
-//! `RabbitMQ` servers of a test's own: one with quorum queues, and one that is killed and started again.
+//! Tests that need a private RabbitMQ server: quorum queues and recovery from a server crash.
 
 use outbox_runtime::testing::conformance::{Case, check};
 
 use super::adapters::Rabbit;
 
-async fn keeps(rabbit: Rabbit, cases: &[Case]) {
+async fn assert_conforms(rabbit: Rabbit, cases: &[Case]) {
     for case in cases {
         check(&rabbit, *case).await.unwrap_or_else(|error| panic!("{case:?}: {error}"));
     }
@@ -12,12 +12,12 @@ async fn keeps(rabbit: Rabbit, cases: &[Case]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn quorum_queues_keep_what_is_relied_on() {
-    keeps(Rabbit::of_its_own(true).await, &[Case::Order, Case::Acknowledgement, Case::Duplicate]).await;
+async fn quorum_queues_pass_conformance_cases() {
+    assert_conforms(Rabbit::private(true).await, &[Case::Order, Case::Acknowledgement, Case::Duplicate]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn a_killed_server_has_everything_when_it_is_back() {
-    keeps(Rabbit::of_its_own(false).await, &[Case::Outage]).await;
+async fn messages_survive_server_crash() {
+    assert_conforms(Rabbit::private(false).await, &[Case::Outage]).await;
 }

@@ -1,4 +1,4 @@
-"""Reads one message with the official CloudEvents SDK and prints what it says."""
+"""Parses a message from stdin with the official CloudEvents SDK and prints its attributes and data as JSON."""
 
 import json
 import sys

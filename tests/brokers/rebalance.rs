@@ -1,6 +1,6 @@
-//! Members of a Kafka group: the next goes on where the last has left, and partitions change hands while events come.
+//! Kafka consumer groups: resuming after a member leaves, and rebalancing while events arrive.
 //!
-//! tansu stops assigning partitions once a group has two members, so that test always uses the mock cluster.
+//! tansu stops assigning partitions once a group has two members, so the rebalance test always uses the mock cluster.
 
 use outbox_runtime::{
     Consumer, ConsumerStatus, Delivery, KafkaPublisher, KafkaSource, Publisher as _, Tx,
@@ -48,21 +48,21 @@ impl Member {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn a_member_of_a_kafka_group_goes_on_where_another_has_left() {
+async fn kafka_group_member_resumes_after_another_leaves() {
     let (kafka, db) = (Kafka::start().await, TestDb::new(Kind::Postgres).await);
     make_ledger(&db.conn).await;
     let publisher = kafka.publisher().await.unwrap();
     let handled = watch::Sender::new(0);
     let publish = async |sequences: std::ops::RangeInclusive<i64>| {
-        let reached = *sequences.end();
+        let last_sequence = *sequences.end();
         for sequence in sequences {
             for aggregate in 0..AGGREGATES {
                 publisher.publish(&event(&aggregate.to_string(), sequence)).await.unwrap();
             }
         }
-        // This server takes half a minute to let somebody join.
-        handled.subscribe().wait_for(|handled| *handled >= reached * AGGREGATES).await.unwrap();
-        db.until("SELECT count(*) FROM ledger", reached * AGGREGATES).await;
+        // Wait without a timeout first, because joining a group takes 30 seconds on tansu.
+        handled.subscribe().wait_for(|handled| *handled >= last_sequence * AGGREGATES).await.unwrap();
+        db.until("SELECT count(*) FROM ledger", last_sequence * AGGREGATES).await;
     };
     // The mock cluster delays a rebalance by almost the session timeout.
     let mut config = kafka.config();
@@ -81,7 +81,7 @@ async fn a_member_of_a_kafka_group_goes_on_where_another_has_left() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn partitions_change_hands_while_events_come() {
+async fn rebalance_applies_events_once_and_in_order() {
     let (cluster, db) = (MockCluster::new(1).unwrap(), TestDb::new(Kind::Postgres).await);
     cluster.create_topic("outbox", 6, 1).unwrap();
     make_ledger(&db.conn).await;
@@ -91,7 +91,7 @@ async fn partitions_change_hands_while_events_come() {
     config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
     let (handled, mut sequence) = (watch::Sender::new(0), 0);
     let join = || Member::join(config.clone(), "outbox", &db, handled.clone());
-    let mut round = async || {
+    let mut publish_round = async || {
         sequence += 1;
         for aggregate in 0..AGGREGATES {
             publisher.publish(&event(&aggregate.to_string(), sequence)).await.unwrap();
@@ -101,27 +101,27 @@ async fn partitions_change_hands_while_events_come() {
     };
     let first = join();
     for _ in 0..3 {
-        round().await;
+        publish_round().await;
     }
     let second = join();
     while second.status.borrow().applied == 0 {
-        assert!(round().await < 500, "the second gets nothing");
+        assert!(publish_round().await < 500, "the second member received no events");
     }
     let before = first.status.borrow().applied;
     while first.status.borrow().applied == before {
-        assert!(round().await < 500, "the second gets everything");
+        assert!(publish_round().await < 500, "the first member received no events after the rebalance");
     }
     first.leave().await;
     for _ in 0..3 {
-        round().await;
+        publish_round().await;
     }
     let third = join();
     while third.status.borrow().applied == 0 {
-        assert!(round().await < 500, "the third gets nothing");
+        assert!(publish_round().await < 500, "the third member received no events");
     }
-    // Without a word to the others.
+    // Stop the third member without a graceful shutdown.
     third.run.abort();
-    let last = round().await;
+    let last = publish_round().await;
     for aggregate in 0..AGGREGATES {
         assert_eq!(effects(&db.conn, &aggregate.to_string()).await, (1..=last).collect::<Vec<_>>(), "{aggregate}");
     }

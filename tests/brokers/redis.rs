@@ -1,4 +1,4 @@
-//! What is particular to Redis: one server at a time takes writes, and streams are lent to consumers for a time.
+//! Redis-specific behaviour: failover and the leases that assign streams to consumers.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::adapters::Redis;
 use crate::consumer::fixture::event;
 
-async fn ask<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {
+async fn query<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {
     let mut connection = redis.connection().await;
     let mut words = command.split(' ');
     let mut command = redis::cmd(words.next().unwrap());
@@ -20,35 +20,35 @@ async fn ask<T: redis::FromRedisValue>(redis: &Redis, command: &str) -> T {
     command.query_async(&mut connection).await.unwrap()
 }
 
-/// How many connections were opened so far, the one that asks included.
-async fn opened(redis: &Redis) -> u64 {
-    let stats: String = ask(redis, "INFO stats").await;
+/// Returns the number of connections the server has accepted, including the one for this query.
+async fn total_connections(redis: &Redis) -> u64 {
+    let stats: String = query(redis, "INFO stats").await;
     let line = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:")).unwrap();
     line.parse().unwrap()
 }
 
-/// The address may lead to another by now.
+/// After a failover, the same address may resolve to the new primary.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn a_server_that_has_become_a_replica_is_connected_to_anew() {
+async fn publisher_reconnects_when_server_becomes_replica() {
     let redis = Redis::start().await;
     let publisher = redis.publisher().await.unwrap();
     publisher.publish(&event("a", 1)).await.unwrap();
-    ask::<()>(&redis, "REPLICAOF 127.0.0.1 1").await;
-    let before = opened(&redis).await;
-    for nth in 1..=3 {
-        let refused = publisher.publish(&event("a", 2)).await.unwrap_err();
-        assert!(matches!(refused, PublishError::Unavailable { .. }), "{nth}: {refused:?}");
+    query::<()>(&redis, "REPLICAOF 127.0.0.1 1").await;
+    let before = total_connections(&redis).await;
+    for attempt in 1..=3 {
+        let error = publisher.publish(&event("a", 2)).await.unwrap_err();
+        assert!(matches!(error, PublishError::Unavailable { .. }), "{attempt}: {error:?}");
     }
-    // The question itself is one.
-    assert!(opened(&redis).await >= before + 1 + 2, "it asks the same server again and again");
-    ask::<()>(&redis, "REPLICAOF NO ONE").await;
+    // Expect one connection for the query itself and at least two reconnects.
+    assert!(total_connections(&redis).await >= before + 1 + 2, "the publisher did not reconnect");
+    query::<()>(&redis, "REPLICAOF NO ONE").await;
     publisher.publish(&event("a", 2)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn a_run_that_is_busy_for_longer_than_its_lease_keeps_its_streams() {
+async fn busy_consumer_renews_lease_and_keeps_streams() {
     let redis = Redis::start().await;
     let publisher = redis.publisher().await.unwrap();
     for aggregate in 0..100 {
@@ -56,22 +56,22 @@ async fn a_run_that_is_busy_for_longer_than_its_lease_keeps_its_streams() {
     }
     let source = || RedisSource::new(redis.client(), "orders");
     let (mut busy, mut idle) = (source(), source());
-    // It has read more than this one, and does not ask again.
+    // The source buffers further messages, but is not polled again.
     let first = busy.next().await.unwrap().unwrap();
-    // The members of the group, by the ends of their leases in milliseconds.
-    let members: Vec<(String, f64)> = ask(&redis, "ZRANGE {outbox}:orders:members 0 -1 WITHSCORES").await;
-    let [(member, lease_ends)] = &members[..] else { panic!("{members:?}") };
-    let is_renewed = async {
-        let mut looks = tokio::time::interval(Duration::from_millis(500));
-        let ends = format!("ZSCORE {{outbox}}:orders:members {member}");
-        // The first renewal comes with the first read, the next one by itself after a third of the lease.
-        while ask::<Option<f64>>(&redis, &ends).await < Some(lease_ends + 2_000.0) {
-            looks.tick().await;
+    // Each group member's score is its lease expiry in milliseconds.
+    let members: Vec<(String, f64)> = query(&redis, "ZRANGE {outbox}:orders:members 0 -1 WITHSCORES").await;
+    let [(member, lease_expiry)] = &members[..] else { panic!("{members:?}") };
+    let renewed = async {
+        let mut interval = tokio::time::interval(Duration::from_millis(500));
+        let expiry_query = format!("ZSCORE {{outbox}}:orders:members {member}");
+        // The first read renews the lease. The next renewal runs in the background after a third of the lease.
+        while query::<Option<f64>>(&redis, &expiry_query).await < Some(lease_expiry + 2_000.0) {
+            interval.tick().await;
         }
     };
     tokio::select! {
-        taken = idle.next() => panic!("another run has its streams: {taken:?}"),
-        () = is_renewed => {}
+        delivery = idle.next() => panic!("another instance took over the streams: {delivery:?}"),
+        () = renewed => {}
     }
     first.acknowledge().await.unwrap();
     drop(busy);

@@ -1,4 +1,4 @@
-//! Settings that would break a promise are refused before anything is sent.
+//! Client settings that would break a delivery guarantee are rejected at construction.
 
 use outbox_runtime::{BrokerError, KafkaPublisher, KafkaSource, rdkafka::ClientConfig};
 
@@ -9,7 +9,7 @@ fn kafka(name: &str, value: &str) -> ClientConfig {
 }
 
 #[test]
-fn a_kafka_producer_that_could_lose_events_is_refused() {
+fn kafka_publisher_rejects_settings_that_could_lose_events() {
     for (name, value) in [
         ("acks", "0"),
         ("acks", "1"),
@@ -17,20 +17,20 @@ fn a_kafka_producer_that_could_lose_events_is_refused() {
         ("enable.idempotence", "false"),
         ("message.timeout.ms", "0"),
     ] {
-        let refused = KafkaPublisher::new(kafka(name, value));
-        assert!(matches!(refused, Err(BrokerError::InvalidSetting { .. })), "{name}={value}: {refused:?}");
+        let result = KafkaPublisher::new(kafka(name, value));
+        assert!(matches!(result, Err(BrokerError::InvalidSetting { .. })), "{name}={value}: {result:?}");
     }
     assert!(KafkaPublisher::new(kafka("acks", "all")).is_ok());
     assert!(matches!(KafkaPublisher::new(kafka("no.such.thing", "1")), Err(BrokerError::Client { .. })));
 }
 
 #[tokio::test]
-async fn a_kafka_consumer_that_would_skip_events_is_refused() {
+async fn kafka_source_rejects_settings_that_could_skip_events() {
     for value in ["latest", "error"] {
-        let refused = KafkaSource::subscribe(kafka("auto.offset.reset", value), "billing", &["outbox"]);
+        let result = KafkaSource::subscribe(kafka("auto.offset.reset", value), "billing", &["outbox"]);
         assert!(
-            matches!(refused, Err(BrokerError::InvalidSetting { name: "auto.offset.reset", .. })),
-            "{value}: {refused:?}"
+            matches!(result, Err(BrokerError::InvalidSetting { name: "auto.offset.reset", .. })),
+            "{value}: {result:?}"
         );
     }
 }

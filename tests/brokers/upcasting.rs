@@ -1,4 +1,4 @@
-//! An event that an old program has published reaches a new one through a broker.
+//! Upcasting of events that an older producer published through a broker.
 
 use outbox_runtime::{Consumer, NatsSource, Publisher as _, RawEvent, prelude::*, testing::conformance::Broker as _};
 use tokio::sync::mpsc;
@@ -21,10 +21,10 @@ enum PriceEvent {
     Set(PriceSet),
 }
 
-/// V6: upcasters run on what a broker brings, too.
+/// V6: upcasters also run on events received from a broker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn v6_a_consumer_of_version_3_reads_version_1_from_the_broker() {
+async fn v6_consumer_upcasts_event_from_broker() {
     let (db, nats) = (TestDb::new(Kind::Sqlite).await, Nats::start().await);
     let mut event = RawEvent::new("price.set", 1, serde_json::json!({ "amount": 4_200 }));
     event.context.event_id = Uuid::now_v7();
@@ -33,15 +33,15 @@ async fn v6_a_consumer_of_version_3_reads_version_1_from_the_broker() {
     event.context.aggregate_sequence = 1;
     nats.publisher().await.unwrap().publish(&event.into()).await.unwrap();
 
-    let (seen, mut heard) = mpsc::unbounded_channel();
+    let (sender, mut receiver) = mpsc::unbounded_channel();
     let consumer =
         Consumer::builder(db.conn.clone(), "shop").on(async move |event: PriceEvent, delivery: Delivery, _: &Tx| {
             let PriceEvent::Set(price) = event;
-            seen.send((price, delivery.schema_version()))?;
+            sender.send((price, delivery.schema_version()))?;
             Ok(())
         });
     let running = tokio::spawn(consumer.run(NatsSource::new(nats.client().await, "shop")));
     let price = PriceSet { cents: 4_200, currency: "INR".into() };
-    assert_eq!(heard.recv().await, Some((price, 1)));
+    assert_eq!(receiver.recv().await, Some((price, 1)));
     running.abort();
 }

@@ -1,4 +1,4 @@
-//! What the command line says of itself. `UPDATE_EXPECT=1` writes the files anew.
+//! Help output and commands that need no database. Set `UPDATE_EXPECT=1` to update the snapshot.
 
 use std::{fmt::Write as _, process::ExitCode};
 
@@ -8,79 +8,79 @@ use outbox_runtime::{
     cli::{self, Cli},
 };
 
-/// The help of a command and of all below it.
-fn collect(command: &mut Command, path: &str, text: &mut String) {
+/// Appends the help of `command` and all its subcommands to `text`.
+fn collect_help(command: &mut Command, path: &str, text: &mut String) {
     let path = format!("{path} {}", command.get_name()).trim().to_owned();
     let help = command.clone().bin_name(&path).term_width(100).render_long_help().to_string();
     let lines: Vec<_> = help.lines().map(str::trim_end).collect();
     let _ = write!(text, "$ {path} --help\n{}\n\n", lines.join("\n").trim_end());
-    for below in command.get_subcommands_mut().filter(|below| below.get_name() != "help") {
-        collect(below, &path, text);
+    for subcommand in command.get_subcommands_mut().filter(|subcommand| subcommand.get_name() != "help") {
+        collect_help(subcommand, &path, text);
     }
 }
 
 #[test]
-fn help_is_as_it_was_read() {
+fn help_matches_snapshot() {
     let mut command = Cli::command();
     command.build();
     let mut text = String::new();
-    collect(&mut command, "", &mut text);
+    collect_help(&mut command, "", &mut text);
     expect_file!["help/outbox.txt"].assert_eq(&text);
 }
 
 #[test]
-fn the_grammar_is_sound() {
+fn command_definition_is_valid() {
     Cli::command().debug_assert();
 }
 
-/// Without any database.
-async fn say(args: &[&str]) -> (ExitCode, String) {
+/// Runs the CLI and returns its exit code and combined stdout and stderr.
+async fn run_cli(args: &[&str]) -> (ExitCode, String) {
     let cli = Cli::try_parse_from(["outbox"].iter().chain(args)).unwrap_or_else(|error| panic!("{error}"));
-    let (mut text, mut complaint) = (Vec::new(), Vec::new());
-    let code = cli::run_to(cli, &mut text, &mut complaint).await;
-    (code, String::from_utf8([text, complaint].concat()).unwrap())
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
+    (code, String::from_utf8([stdout, stderr].concat()).unwrap())
 }
 
 #[tokio::test]
-async fn manual_and_completions_are_written() {
-    let folder = tempfile::tempdir().unwrap();
-    assert_eq!(say(&["man", folder.path().to_str().unwrap()]).await.0, ExitCode::SUCCESS);
-    let page = std::fs::read_to_string(folder.path().join("outbox-quarantine-skip.1")).unwrap();
+async fn man_pages_and_completions_are_generated() {
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(run_cli(&["man", dir.path().to_str().unwrap()]).await.0, ExitCode::SUCCESS);
+    let page = std::fs::read_to_string(dir.path().join("outbox-quarantine-skip.1")).unwrap();
     assert!(page.contains("consumers get a marker"), "{page}");
     for shell in ["bash", "zsh", "fish"] {
-        let (code, script) = say(&["completions", shell]).await;
+        let (code, script) = run_cli(&["completions", shell]).await;
         assert!(code == ExitCode::SUCCESS && script.contains("quarantine"), "{script}");
     }
 }
 
 #[tokio::test]
-async fn passwords_are_not_repeated() {
+async fn connection_errors_omit_passwords() {
     for url in
         ["mariadbs://root:hunter2@127.0.0.1/x", "postgres://root:hunter2@127.0.0.1:99999/x", "sqlite:/hunter2/hunter2"]
     {
-        let (code, complaint) = say(&["status", "--database-url", url]).await;
-        assert!(code == ExitCode::FAILURE && !complaint.contains("hunter2"), "{complaint}");
+        let (code, output) = run_cli(&["status", "--database-url", url]).await;
+        assert!(code == ExitCode::FAILURE && !output.contains("hunter2"), "{output}");
     }
 }
 
 #[tokio::test]
-async fn a_url_that_is_empty_is_none() {
-    let (code, complaint) = say(&["status", "--database-url", ""]).await;
-    assert!(code == ExitCode::from(2) && complaint.contains("which database?"), "{complaint}");
+async fn empty_database_url_is_treated_as_missing() {
+    let (code, output) = run_cli(&["status", "--database-url", ""]).await;
+    assert!(code == ExitCode::from(2) && output.contains("which database?"), "{output}");
 }
 
 #[tokio::test]
 async fn locked_schemas_are_shown_and_compared() {
     let schemas = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/versioning/schemas");
-    let (_, types) = say(&["schema", "show", "--schemas", schemas]).await;
+    let (_, types) = run_cli(&["schema", "show", "--schemas", schemas]).await;
     let event_type = types.lines().next().unwrap();
-    let (code, shown) = say(&["schema", "show", event_type, "--schemas", schemas]).await;
+    let (code, shown) = run_cli(&["schema", "show", event_type, "--schemas", schemas]).await;
     assert!(code == ExitCode::SUCCESS && shown.contains("\"properties\""), "{shown}");
-    let (code, changes) = say(&["schema", "diff", event_type, "1", "2", "--schemas", schemas]).await;
+    let (code, changes) = run_cli(&["schema", "diff", event_type, "1", "2", "--schemas", schemas]).await;
     assert!(code == ExitCode::SUCCESS && changes.contains(['+', '-', '~']), "{changes}");
-    let (code, refusal) = say(&["schema", "diff", event_type, "1", "99", "--schemas", schemas]).await;
-    assert!(code == ExitCode::FAILURE && refusal.contains("there are: 1, 2"), "{refusal}");
-    // None of the types there is linked into these tests.
-    let (code, found) = say(&["schema", "check", "--schemas", schemas]).await;
+    let (code, output) = run_cli(&["schema", "diff", event_type, "1", "99", "--schemas", schemas]).await;
+    assert!(code == ExitCode::FAILURE && output.contains("there are: 1, 2"), "{output}");
+    // The check fails because the example's event types are not linked into this binary.
+    let (code, found) = run_cli(&["schema", "check", "--schemas", schemas]).await;
     assert!(code == ExitCode::from(3) && found.contains(event_type), "{found}");
 }

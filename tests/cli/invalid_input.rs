@@ -1,4 +1,4 @@
-//! Whatever somebody types: an answer or an error, never a panic, and nothing is changed by looking.
+//! Malformed or malicious input must not make the CLI panic or modify data.
 
 use std::{net::Ipv4Addr, process::ExitCode};
 
@@ -13,12 +13,12 @@ use tokio::{
 use super::outbox::outbox;
 use crate::{
     fixtures,
-    relay::orders,
+    relay::save_orders,
     support::{Kind, TestDb},
 };
 
-/// Words that the grammar knows, and anything else.
-fn word() -> impl Strategy<Value = String> {
+/// Generates known CLI tokens, edge-case values and arbitrary strings.
+fn argument() -> impl Strategy<Value = String> {
     let known = [
         "migrate",
         "status",
@@ -63,21 +63,21 @@ fn word() -> impl Strategy<Value = String> {
 }
 
 #[test]
-fn the_grammar_never_panics() {
-    let words = proptest::collection::vec(word(), 0..10);
-    let checked = TestRunner::default().run(&words, |words| {
-        if let Err(error) = Cli::try_parse_from(std::iter::once("outbox".to_owned()).chain(words)) {
+fn argument_parsing_never_panics() {
+    let args = proptest::collection::vec(argument(), 0..10);
+    let result = TestRunner::default().run(&args, |args| {
+        if let Err(error) = Cli::try_parse_from(std::iter::once("outbox".to_owned()).chain(args)) {
             prop_assert!(!error.to_string().is_empty());
         }
         Ok(())
     });
-    checked.unwrap();
+    result.unwrap();
 }
 
-/// What is typed is a value in a statement, never a part of it.
-async fn nothing_is_changed_by(db: &TestDb) {
+/// Asserts that SQL metacharacters in arguments match no rows and change nothing.
+async fn assert_no_sql_injection(db: &TestDb) {
     fixtures::create_tables(db).await;
-    orders(db, 2, 2).await;
+    save_orders(db, 2, 2).await;
     let before = db.stored("orders").await;
     for text in ["'; DROP TABLE outbox_events; --", "\" OR 1=1 --", "%", "\\", "?1", "$1", "é\u{202e}💥", "\u{1}"] {
         for args in [
@@ -90,19 +90,20 @@ async fn nothing_is_changed_by(db: &TestDb) {
             &["quarantine", "retry", "--all", "--consumer", text],
             &["replay", "--to", "nowhere", "--dry-run", "--aggregate-type", text],
         ] {
-            let said = outbox(db, &[args, &["--json"]].concat()).await;
-            assert_eq!(said.code, ExitCode::SUCCESS, "{args:?}: {said:?}");
-            let json = said.json();
+            let output = outbox(db, &[args, &["--json"]].concat()).await;
+            assert_eq!(output.code, ExitCode::SUCCESS, "{args:?}: {output:?}");
+            let json = output.json();
             assert!(json == json!([]) || json["events"] == 0, "{args:?}: {json}");
         }
     }
     assert_eq!(db.stored("orders").await, before);
 }
 
-/// Rustls has two crypto libraries to choose from here, as in a program with several brokers.
+/// With the `brokers` feature, rustls has two crypto providers and cannot choose a default. This must not cause a
+/// panic.
 #[cfg(feature = "brokers")]
 #[tokio::test]
-async fn a_broker_that_wants_tls_and_hangs_up_is_an_error() {
+async fn failed_tls_handshake_is_reported_as_error() {
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
@@ -111,34 +112,35 @@ async fn a_broker_that_wants_tls_and_hangs_up_is_an_error() {
         let greeting = format!(
             "INFO {}\r\n",
             json!({
-                "server_id": "nats", "version": "2.9.0", "go": "", "host": "127.0.0.1", "port": port, "max_payload": 1_048_576,
+                "server_id": "nats", "version": "2.9.0", "go": "", "host": "127.0.0.1", "port": port,
+                "max_payload": 1_048_576,
                 "proto": 1, "client_id": 1, "tls_required": true,
             })
         );
         while let Ok((mut client, _)) = listener.accept().await {
-            // The client may be gone first.
+            // The client may already have disconnected.
             let _ = client.write_all(greeting.as_bytes()).await;
             let _ = client.read(&mut [0; 16]).await;
         }
     });
-    let said = outbox(&db, &["replay", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
-    assert_eq!(said.code, ExitCode::FAILURE, "{said:?}");
-    assert!(!said.complaint.is_empty(), "{said:?}");
+    let output = outbox(&db, &["replay", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
+    assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
+    assert!(!output.stderr.is_empty(), "{output:?}");
 }
 
 #[tokio::test]
-async fn names_are_values_on_sqlite() {
-    nothing_is_changed_by(&TestDb::new(Kind::Sqlite).await).await;
+async fn arguments_cannot_inject_sql_on_sqlite() {
+    assert_no_sql_injection(&TestDb::new(Kind::Sqlite).await).await;
 }
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn names_are_values_on_postgres() {
-    nothing_is_changed_by(&TestDb::new(Kind::Postgres).await).await;
+async fn arguments_cannot_inject_sql_on_postgres() {
+    assert_no_sql_injection(&TestDb::new(Kind::Postgres).await).await;
 }
 
 #[tokio::test]
 #[ignore = "requires MariaDB"]
-async fn names_are_values_on_mariadb() {
-    nothing_is_changed_by(&TestDb::new(Kind::MariaDb).await).await;
+async fn arguments_cannot_inject_sql_on_mariadb() {
+    assert_no_sql_injection(&TestDb::new(Kind::MariaDb).await).await;
 }

@@ -1,4 +1,4 @@
-//! The command line, used as somebody would who is woken at night.
+//! CLI commands that inspect, repair, migrate, replay and clean up the outbox.
 
 use std::process::ExitCode;
 
@@ -11,51 +11,51 @@ use outbox_runtime::{
 use serde_json::Value;
 
 use crate::{
-    drill::{Filling, fill},
+    drill::{FillSpec, fill},
     fixtures,
-    relay::{orders, quick},
+    relay::{fast_relay, save_orders},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };
 
-/// What a command said, and how it ended.
+/// The exit code and captured output of a command.
 #[derive(Debug)]
 pub struct CliOutput {
     pub code: ExitCode,
-    pub text: String,
-    pub complaint: String,
+    pub stdout: String,
+    pub stderr: String,
 }
 
 impl CliOutput {
     pub fn json(&self) -> Value {
-        serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {self:?}"))
+        serde_json::from_str(&self.stdout).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 }
 
-/// Runs `outbox …` on this database.
+/// Runs the CLI against `db`.
 pub async fn outbox(db: &TestDb, args: &[&str]) -> CliOutput {
-    let all = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
-    let cli = cli::Cli::try_parse_from(all).unwrap_or_else(|error| panic!("{error}"));
-    let (mut text, mut complaint) = (Vec::new(), Vec::new());
-    let code = cli::run_to(cli, &mut text, &mut complaint).await;
-    CliOutput { code, text: String::from_utf8(text).unwrap(), complaint: String::from_utf8(complaint).unwrap() }
+    let argv = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
+    let cli = cli::Cli::try_parse_from(argv).unwrap_or_else(|error| panic!("{error}"));
+    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
+    CliOutput { code, stdout: String::from_utf8(stdout).unwrap(), stderr: String::from_utf8(stderr).unwrap() }
 }
 
-/// It must succeed.
-pub async fn done(db: &TestDb, args: &[&str]) -> CliOutput {
-    let said = outbox(db, args).await;
-    assert_eq!(said.code, ExitCode::SUCCESS, "{args:?}: {said:?}");
-    said
+/// Runs the CLI against `db` and asserts that it succeeds.
+pub async fn outbox_ok(db: &TestDb, args: &[&str]) -> CliOutput {
+    let output = outbox(db, args).await;
+    assert_eq!(output.code, ExitCode::SUCCESS, "{args:?}: {output:?}");
+    output
 }
 
 each_database! {
-    async fn a_poison_event_is_found_and_skipped(db: TestDb) {
+    async fn poison_event_is_reported_and_skipped(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = orders(&db, 1, 3).await[0].to_string();
-        orders(&db, 2, 1).await;
-        let judge = move |event: &outbox_runtime::Envelope| {
+        let bad = save_orders(&db, 1, 3).await[0].to_string();
+        save_orders(&db, 2, 1).await;
+        let decide = move |event: &outbox_runtime::Envelope| {
             let is_bad = event.context.aggregate_id == bad && event.context.aggregate_sequence == 1;
             if is_bad && event.event_type != outbox_runtime::SKIPPED_EVENT {
                 Err(PublishError::rejected("the broker says 422"))
@@ -63,8 +63,8 @@ each_database! {
                 Ok(())
             }
         };
-        let publisher = Failing { recorder: Recorder::new(), judge };
-        let relay = quick(&db.conn, publisher.clone())
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let relay = fast_relay(&db.conn, publisher.clone())
             .retries(RetryPolicy::default().max_attempts(1))
             .start()
             .await
@@ -73,73 +73,75 @@ each_database! {
         publisher.recorder.wait_for(2).await;
         db.until("SELECT count(*) FROM outbox_pending", 3).await;
 
-        // What is stuck, since when, and why?
-        let status = done(&db, &["status"]).await;
-        assert!(status.text.contains("1 in quarantine"), "{status:?}");
+        // Diagnose the blocked aggregate.
+        let status = outbox_ok(&db, &["status"]).await;
+        assert!(status.stdout.contains("1 in quarantine"), "{status:?}");
         let doctor = outbox(&db, &["doctor"]).await;
         assert_eq!(doctor.code, ExitCode::from(3));
-        assert!(doctor.text.contains("outbox quarantine list"), "{doctor:?}");
-        let list = done(&db, &["quarantine", "list", "--json"]).await.json();
+        assert!(doctor.stdout.contains("outbox quarantine list"), "{doctor:?}");
+        let list = outbox_ok(&db, &["quarantine", "list", "--json"]).await.json();
         assert!(list[0]["error"].as_str().unwrap().ends_with("the broker says 422"), "{list}");
         let id = list[0]["event_id"].as_str().unwrap().to_owned();
-        let waiting = done(&db, &["events", "list", "--unpublished", "--json"]).await.json();
+        let waiting = outbox_ok(&db, &["events", "list", "--unpublished", "--json"]).await.json();
         let states: Vec<_> = waiting.as_array().unwrap().iter().map(|event| event["state"].as_str().unwrap()).collect();
         assert_eq!(states, ["quarantined", "waiting", "waiting"]);
-        let behind = done(&db, &["events", "list", "--state", "waiting", "--json"]).await.json();
-        assert_eq!(behind.as_array().unwrap(), &waiting.as_array().unwrap()[1..]);
-        let free = done(&db, &["events", "list", "--state", "pending"]).await;
-        assert_eq!(free.text.trim(), "No such events.");
-        let shown = done(&db, &["events", "show", &id]).await;
-        assert!(shown.text.contains("the broker says 422") && shown.text.contains("quarantined"), "{shown:?}");
+        let blocked = outbox_ok(&db, &["events", "list", "--state", "waiting", "--json"]).await.json();
+        assert_eq!(blocked.as_array().unwrap(), &waiting.as_array().unwrap()[1..]);
+        let ready = outbox_ok(&db, &["events", "list", "--state", "pending"]).await;
+        assert_eq!(ready.stdout.trim(), "No such events.");
+        let shown = outbox_ok(&db, &["events", "show", &id]).await;
+        assert!(shown.stdout.contains("the broker says 422") && shown.stdout.contains("quarantined"), "{shown:?}");
 
-        // Others may be sent again meanwhile; it says what is left out.
-        let all = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes", "--json"];
-        let cli = cli::Cli::try_parse_from(all).unwrap().publisher("bus", Recorder::new());
-        let mut text = Vec::new();
-        assert_eq!(cli::run_to(cli, &mut text, &mut std::io::sink()).await, ExitCode::SUCCESS);
-        let sent: Value = serde_json::from_slice(&text).unwrap();
+        // A replay sends the other aggregates and reports the held one.
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes", "--json"];
+        let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", Recorder::new());
+        let mut stdout = Vec::new();
+        assert_eq!(cli::run_to(cli, &mut stdout, &mut std::io::sink()).await, ExitCode::SUCCESS);
+        let sent: Value = serde_json::from_slice(&stdout).unwrap();
         assert_eq!((&sent["events"], &sent["held"][0]["from_sequence"]), (&2.into(), &1.into()), "{sent}");
 
-        // Nobody is there to confirm, and nothing changes.
+        // Without confirmation, nothing changes.
         let skip = ["quarantine", "skip", &id, "--actor", "ada", "--reason", "sent by hand"];
-        let asked = outbox(&db, &skip).await;
-        assert_eq!(asked.code, ExitCode::from(4), "{asked:?}");
-        let planned = done(&db, &[&skip[..], &["--dry-run"]].concat()).await;
-        assert!(planned.text.contains("would be skipped"), "{planned:?}");
+        let unconfirmed = outbox(&db, &skip).await;
+        assert_eq!(unconfirmed.code, ExitCode::from(4), "{unconfirmed:?}");
+        let dry_run = outbox_ok(&db, &[&skip[..], &["--dry-run"]].concat()).await;
+        assert!(dry_run.stdout.contains("would be skipped"), "{dry_run:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
-        let retried = done(&db, &["quarantine", "retry", "--all", "--dry-run", "--json"]).await.json();
+        let retried = outbox_ok(&db, &["quarantine", "retry", "--all", "--dry-run", "--json"]).await.json();
         assert_eq!(retried["events"], 1);
 
-        done(&db, &[&skip[..], &["--yes"]].concat()).await;
+        outbox_ok(&db, &[&skip[..], &["--yes"]].concat()).await;
         publisher.recorder.wait_for(5).await;
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        let noted =
+        let audit_sql =
             "SELECT count(*) FROM outbox_repairs WHERE actor = 'ada' AND reason = 'sent by hand' AND kind = 'skip'";
-        assert_eq!(db.count(noted).await, 1);
+        assert_eq!(db.count(audit_sql).await, 1);
         let again = outbox(&db, &[&skip[..], &["--yes"]].concat()).await;
         assert_eq!(again.code, ExitCode::FAILURE);
-        assert!(again.complaint.contains("does not wait for a repair"), "{again:?}");
-        let shown = done(&db, &["events", "show", &id]).await;
-        assert!(shown.text.contains("skip by ada") && shown.text.contains("published"), "{shown:?}");
+        assert!(again.stderr.contains("does not wait for a repair"), "{again:?}");
+        let shown = outbox_ok(&db, &["events", "show", &id]).await;
+        assert!(shown.stdout.contains("skip by ada") && shown.stdout.contains("published"), "{shown:?}");
         relay.stop().await.unwrap();
     }
 }
 
 each_database! {
-    /// Somebody has let it go too early.
-    async fn what_is_being_tried_again_can_be_repaired(db: TestDb) {
+    /// An operator who retried an event too early can still skip it.
+    async fn event_awaiting_retry_can_be_skipped(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 1, 2).await;
-        let refusing = Failing { recorder: Recorder::new(), judge: |_: &_| Err(PublishError::rejected("no")) };
-        let relay = quick(&db.conn, refusing).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
+        save_orders(&db, 1, 2).await;
+        let rejecting = Failing { recorder: Recorder::new(), decide: |_: &_| Err(PublishError::rejected("no")) };
+        let relay =
+            fast_relay(&db.conn, rejecting).retries(RetryPolicy::default().max_attempts(1)).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         relay.stop().await.unwrap();
-        let id = done(&db, &["quarantine", "list", "--json"]).await.json()[0]["event_id"].as_str().unwrap().to_owned();
-        done(&db, &["quarantine", "retry", &id]).await;
-        assert_eq!(done(&db, &["quarantine", "list", "--json"]).await.json(), serde_json::json!([]));
-        done(&db, &["quarantine", "skip", &id, "--actor", "ada", "--reason", "it will fail again", "--yes"]).await;
+        let id =
+            outbox_ok(&db, &["quarantine", "list", "--json"]).await.json()[0]["event_id"].as_str().unwrap().to_owned();
+        outbox_ok(&db, &["quarantine", "retry", &id]).await;
+        assert_eq!(outbox_ok(&db, &["quarantine", "list", "--json"]).await.json(), serde_json::json!([]));
+        outbox_ok(&db, &["quarantine", "skip", &id, "--actor", "ada", "--reason", "it will fail again", "--yes"]).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
         recorder.wait_for(2).await;
         relay.stop().await.unwrap();
         assert_eq!(recorder.log()[0].event_type, outbox_runtime::SKIPPED_EVENT);
@@ -147,27 +149,27 @@ each_database! {
 }
 
 each_database! {
-    async fn without_a_relay_it_says_so(db: TestDb) {
+    async fn missing_relay_is_reported(db: TestDb) {
         fixtures::create_tables(&db).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.text.contains("none runs, and 0 events wait"), "{doctor:?}");
-        assert!(!doctor.text.contains("may not"), "{doctor:?}");
-        orders(&db, 3, 1).await;
+        assert!(doctor.stdout.contains("none runs, and 0 events wait"), "{doctor:?}");
+        assert!(!doctor.stdout.contains("may not"), "{doctor:?}");
+        save_orders(&db, 3, 1).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.text.contains("none runs, and 3 events wait"), "{doctor:?}");
+        assert!(doctor.stdout.contains("none runs, and 3 events wait"), "{doctor:?}");
         assert_eq!(doctor.code, ExitCode::from(3));
-        let status = done(&db, &["status"]).await;
-        assert!(status.text.contains("No relay runs") && status.text.contains("3 events"), "{status:?}");
+        let status = outbox_ok(&db, &["status"]).await;
+        assert!(status.stdout.contains("No relay runs") && status.stdout.contains("3 events"), "{status:?}");
 
-        // One that died holds its leases for a while: nobody needs to free them.
-        let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+        // The leases of a crashed relay expire without operator action.
+        let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
         relay.status().wait_for(|status| status.lanes == 64).await.unwrap();
-        let held = done(&db, &["status", "--json"]).await.json();
+        let held = outbox_ok(&db, &["status", "--json"]).await.json();
         assert_eq!(held["relays"][0]["lanes"], 64, "{held}");
         assert_eq!(held["lanes"][63]["relay"], held["relays"][0]["relay"]);
         drop(relay);
-        let top = done(&db, &["top", "--json", "--interval", "100ms", "--count", "25"]).await;
-        let lines: Vec<Value> = top.text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        let top = outbox_ok(&db, &["top", "--json", "--interval", "100ms", "--count", "25"]).await;
+        let lines: Vec<Value> = top.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
         assert_eq!(lines.len(), 25);
         let last = &lines[24];
         assert_eq!((&last["relays"][0]["live"], &last["lanes"][63]["relay"]), (&false.into(), &Value::Null), "{last}");
@@ -176,46 +178,47 @@ each_database! {
 }
 
 each_database! {
-    async fn tables_are_made_once(migrated: TestDb) {
+    async fn migrate_is_incremental_and_idempotent(migrated: TestDb) {
         let db = TestDb::empty(migrated.kind).await;
         let missing = outbox(&db, &["status"]).await;
         assert_eq!(missing.code, ExitCode::FAILURE);
-        assert!(missing.complaint.contains("migrat"), "{missing:?}");
+        assert!(missing.stderr.contains("migrat"), "{missing:?}");
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.text.contains("outbox migrate") && doctor.code == ExitCode::from(3), "{doctor:?}");
-        // Half of it would be somebody else's.
-        let taken = TestDb::empty(db.kind).await;
-        taken.run("CREATE TABLE processed_events (theirs integer)").await;
-        assert_eq!(outbox(&taken, &["migrate"]).await.code, ExitCode::FAILURE);
-        assert!(!outbox(&taken, &["doctor"]).await.text.contains("outbox_migrations"));
-        assert_eq!(outbox(&taken, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
-        let planned = done(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
-        assert_eq!(planned["migrations"], serde_json::json!(["m20261201_000001_outbox_v1"]));
-        done(&db, &["migrate", "--part", "outbox", "--lanes", "16"]).await;
+        assert!(doctor.stdout.contains("outbox migrate") && doctor.code == ExitCode::from(3), "{doctor:?}");
+        // An application table with the name of an inbox table makes the whole migration fail.
+        let conflicting = TestDb::empty(db.kind).await;
+        conflicting.run("CREATE TABLE processed_events (theirs integer)").await;
+        assert_eq!(outbox(&conflicting, &["migrate"]).await.code, ExitCode::FAILURE);
+        assert!(!outbox(&conflicting, &["doctor"]).await.stdout.contains("outbox_migrations"));
+        assert_eq!(outbox(&conflicting, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
+        let dry_run =
+            outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
+        assert_eq!(dry_run["migrations"], serde_json::json!(["m20261201_000001_outbox_v1"]));
+        outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16"]).await;
         assert_eq!(db.rows("outbox_lanes").await, 16);
-        done(&db, &["status"]).await;
-        // The other half later, and then nothing is left to do.
-        done(&db, &["migrate"]).await;
-        let done_before = done(&db, &["migrate", "--json"]).await.json();
-        assert_eq!(done_before["migrations"], serde_json::json!([]));
+        outbox_ok(&db, &["status"]).await;
+        // Add the inbox tables. A further run has nothing to apply.
+        outbox_ok(&db, &["migrate"]).await;
+        let rerun = outbox_ok(&db, &["migrate", "--json"]).await.json();
+        assert_eq!(rerun["migrations"], serde_json::json!([]));
         assert_eq!(db.rows("outbox_lanes").await, 16);
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(!doctor.text.contains("migrate"), "{doctor:?}");
+        assert!(!doctor.stdout.contains("migrate"), "{doctor:?}");
     }
 }
 
 each_database! {
-    async fn the_tables_of_a_program_are_left_to_its_migrator(db: TestDb) {
+    async fn migrate_rejects_schema_managed_by_application(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let refused = outbox(&db, &["migrate"]).await;
-        assert!(refused.complaint.contains("the migrator of your program"), "{refused:?}");
+        let failed = outbox(&db, &["migrate"]).await;
+        assert!(failed.stderr.contains("the migrator of your program"), "{failed:?}");
     }
 }
 
 each_database! {
-    async fn a_missing_index_is_found(db: TestDb) {
+    async fn doctor_reports_missing_index(db: TestDb) {
         fixtures::create_tables(&db).await;
-        db.run(db.either(
+        db.run(db.by_kind(
             "DROP INDEX outbox_pending_reading",
             "DROP INDEX outbox_pending_reading",
             "DROP INDEX outbox_pending_reading ON outbox_pending",
@@ -232,90 +235,93 @@ each_database! {
 each_database! {
     async fn old_events_are_replayed_and_cleaned(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 3, 2).await[0].to_string();
-        let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+        let id = save_orders(&db, 3, 2).await[0].to_string();
+        let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         relay.stop().await.unwrap();
-        let planned = done(&db, &["replay", "--to", "bus", "--dry-run", "--json"]).await.json();
-        assert_eq!(planned["events"], 6);
+        let dry_run = outbox_ok(&db, &["replay", "--to", "bus", "--dry-run", "--json"]).await.json();
+        assert_eq!(dry_run["events"], 6);
         let one = ["replay", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
-        let planned = done(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
-        assert_eq!(planned["events"], 2);
-        for (condition, name, of) in [("--aggregate-type", "odrer", "aggregate type"), ("--event-type", "order.riased", "event type")] {
-            let misspelt = ["replay", "--to", "bus", condition, name];
-            let planned = done(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
-            let said = format!("the log has nothing of the {of} `{name}`");
-            assert!(planned.text.to_lowercase().contains(&said), "{planned:?}");
-            let refused = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
-            assert_eq!(refused.code, ExitCode::FAILURE, "{refused:?}");
-            assert!(refused.complaint.contains(&said), "{refused:?}");
+        let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
+        assert_eq!(dry_run["events"], 2);
+        for (flag, name, label) in
+            [("--aggregate-type", "odrer", "aggregate type"), ("--event-type", "order.riased", "event type")]
+        {
+            let misspelt = ["replay", "--to", "bus", flag, name];
+            let dry_run = outbox_ok(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
+            let message = format!("the log has nothing of the {label} `{name}`");
+            assert!(dry_run.stdout.to_lowercase().contains(&message), "{dry_run:?}");
+            let failed = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
+            assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
+            assert!(failed.stderr.contains(&message), "{failed:?}");
         }
         let unknown = outbox(&db, &[&one[..], &["--yes"]].concat()).await;
-        assert!(unknown.complaint.contains("knows no broker `bus`"), "{unknown:?}");
+        assert!(unknown.stderr.contains("knows no broker `bus`"), "{unknown:?}");
 
-        // A program of one's own knows it.
+        // An application that embeds the CLI can register the publisher.
         let recorder = Recorder::new();
-        let all = ["outbox", "--database-url", &db.url].into_iter().chain(one).chain(["--yes", "--json"]);
-        let cli = cli::Cli::try_parse_from(all).unwrap().publisher("bus", recorder.clone());
-        let (mut text, mut complaint) = (Vec::new(), Vec::new());
-        let code = cli::run_to(cli, &mut text, &mut complaint).await;
-        assert_eq!(code, ExitCode::SUCCESS, "{}", String::from_utf8_lossy(&complaint));
-        assert_eq!(serde_json::from_slice::<Value>(&text).unwrap()["events"], 2);
+        let argv = ["outbox", "--database-url", &db.url].into_iter().chain(one).chain(["--yes", "--json"]);
+        let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", recorder.clone());
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
+        assert_eq!(code, ExitCode::SUCCESS, "{}", String::from_utf8_lossy(&stderr));
+        assert_eq!(serde_json::from_slice::<Value>(&stdout).unwrap()["events"], 2);
         recorder.wait_for(2).await;
 
         crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-        orders(&db, 1, 1).await;
-        let planned = done(&db, &["cleanup", "--older-than", "1d", "--dry-run", "--json"]).await.json();
-        assert_eq!((planned["deleted"].as_u64(), db.rows("outbox_events").await), (Some(6), 7));
-        let asked = outbox(&db, &["cleanup", "--older-than", "1d"]).await;
-        assert_eq!(asked.code, ExitCode::from(4), "{asked:?}");
-        let cleaned = done(&db, &["cleanup", "--older-than", "1d", "--yes", "--json"]).await.json();
+        save_orders(&db, 1, 1).await;
+        let dry_run = outbox_ok(&db, &["cleanup", "--older-than", "1d", "--dry-run", "--json"]).await.json();
+        assert_eq!((dry_run["deleted"].as_u64(), db.rows("outbox_events").await), (Some(6), 7));
+        let unconfirmed = outbox(&db, &["cleanup", "--older-than", "1d"]).await;
+        assert_eq!(unconfirmed.code, ExitCode::from(4), "{unconfirmed:?}");
+        let cleaned = outbox_ok(&db, &["cleanup", "--older-than", "1d", "--yes", "--json"]).await.json();
         assert_eq!(cleaned["deleted"], 6);
         assert_eq!(db.rows("outbox_events").await, 1);
     }
 }
 
 each_database! {
-    async fn what_a_replay_leaves_out_is_named(db: TestDb) {
+    async fn replay_reports_rejected_events(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 1, 3).await;
+        save_orders(&db, 1, 3).await;
         db.run("DELETE FROM outbox_pending").await;
         let second = db.log().await[1].event_id.clone();
-        let judge = |event: &outbox_runtime::Envelope| match event.context.aggregate_sequence {
+        let decide = |event: &outbox_runtime::Envelope| match event.context.aggregate_sequence {
             2 => Err(PublishError::rejected("the broker says 422")),
             _ => Ok(()),
         };
-        let publisher = Failing { recorder: Recorder::new(), judge };
-        let forms: [&[&str]; 2] = [&[], &["--json"]];
-        let mut said = Vec::new();
-        for form in forms {
-            let all = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--continue-on-error", "--yes"];
-            let cli = cli::Cli::try_parse_from(all.iter().chain(form)).unwrap().publisher("bus", publisher.clone());
-            let mut text = Vec::new();
-            assert_eq!(cli::run_to(cli, &mut text, &mut std::io::sink()).await, ExitCode::SUCCESS);
-            said.push(String::from_utf8(text).unwrap());
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let formats: [&[&str]; 2] = [&[], &["--json"]];
+        let mut outputs = Vec::new();
+        for format_flags in formats {
+            let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--continue-on-error", "--yes"];
+            let cli =
+                cli::Cli::try_parse_from(argv.iter().chain(format_flags)).unwrap().publisher("bus", publisher.clone());
+            let mut stdout = Vec::new();
+            assert_eq!(cli::run_to(cli, &mut stdout, &mut std::io::sink()).await, ExitCode::SUCCESS);
+            outputs.push(String::from_utf8(stdout).unwrap());
         }
-        let named = format!("event {second} (`order.raised` version 1, number 2 of order");
-        assert!(said[0].contains(&named) && said[0].contains("the broker says 422"), "{said:?}");
-        let json: Value = serde_json::from_str(&said[1]).unwrap();
+        let description = format!("event {second} (`order.raised` version 1, number 2 of order");
+        assert!(outputs[0].contains(&description) && outputs[0].contains("the broker says 422"), "{outputs:?}");
+        let json: Value = serde_json::from_str(&outputs[1]).unwrap();
         let reported = json["bad_events"][0]["event_id"].as_str();
         assert_eq!((json["rejected"].as_u64(), reported), (Some(1), Some(&*second)), "{json}");
     }
 }
 
 each_database! {
-    async fn lanes_without_a_relay_are_named_beside_any_backlog(db: TestDb) {
+    async fn status_reports_unclaimed_lanes_with_large_backlog(db: TestDb) {
         fixtures::create_tables(&db).await;
-        // More than are counted one by one.
-        fill(&db, Filling::new(1, 64, 320)).await;
-        let later = db.either(
+        // Exceed the limit up to which the backlog is counted exactly.
+        fill(&db, FillSpec::new(1, 64, 320)).await;
+        let later = db.by_kind(
             "CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000 + 3600000000",
             "clock_timestamp() + interval '1 hour'",
             "UTC_TIMESTAMP(6) + INTERVAL 1 HOUR",
         );
         db.run(&format!("INSERT INTO outbox_relays (relay_id, heartbeat_until) VALUES ('night', {later})")).await;
         db.run(&format!("UPDATE outbox_lanes SET claimed_by = 'night', claim_until = {later} WHERE lane <> 7")).await;
-        // One has been refused for hours, which says nothing of the others.
+        // An old quarantined aggregate must not affect the age of the oldest ready event.
         crate::relay::age(&db, "outbox_events", "recorded_at", 2, "aggregate_id = '1'").await;
         db.run("UPDATE outbox_pending SET held = TRUE WHERE lane = 0").await;
         db.run(
@@ -324,34 +330,34 @@ each_database! {
              WHERE aggregate_id = '1' AND aggregate_sequence = 1",
         )
         .await;
-        let status = done(&db, &["status"]).await;
-        assert!(status.text.contains("64, 1 without a relay: 7\n"), "{status:?}");
-        assert!(status.text.contains("the oldest waits for 2h"), "{status:?}");
-        assert!(status.text.contains("the oldest that nothing holds for "), "{status:?}");
-        let json = done(&db, &["status", "--json"]).await.json();
+        let status = outbox_ok(&db, &["status"]).await;
+        assert!(status.stdout.contains("64, 1 without a relay: 7\n"), "{status:?}");
+        assert!(status.stdout.contains("the oldest waits for 2h"), "{status:?}");
+        assert!(status.stdout.contains("the oldest that nothing holds for "), "{status:?}");
+        let json = outbox_ok(&db, &["status", "--json"]).await.json();
         assert!(json["oldest_ready_age_seconds"].as_f64().unwrap() < 3_600.0, "{json}");
     }
 }
 
 each_database! {
     ignore = "arms a process-wide fault; requires nextest";
-    async fn cleanup_that_fails_half_way_says_how_far_it_was(db: TestDb) {
+    async fn failed_cleanup_reports_partial_progress(db: TestDb) {
         fixtures::create_tables(&db).await;
-        fill(&db, Filling::new(1, 10, 150)).await;
+        fill(&db, FillSpec::new(1, 10, 150)).await;
         db.run("DELETE FROM outbox_pending").await;
         crate::relay::age(&db, "outbox_events", "recorded_at", 48, "1 = 1").await;
-        let _second = arm(FaultPoint::DuringCleanup, Fault::Error, 2);
+        let _fault = arm(FaultPoint::DuringCleanup, Fault::Error, 2);
         let failed = outbox(&db, &["cleanup", "--older-than", "1d", "--yes"]).await;
         assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
-        assert!(failed.complaint.contains("1000 events were deleted before that"), "{failed:?}");
+        assert!(failed.stderr.contains("1000 events were deleted before that"), "{failed:?}");
         assert_eq!(db.rows("outbox_events").await, 500);
     }
 }
 
 #[test]
-fn no_password_is_shown_where_somebody_logs_the_command() {
-    let all = ["outbox", "--database-url", "postgres://ada:secret@db", "replay", "--to", "nats://ada:secret@broker"];
-    let cli = cli::Cli::try_parse_from(all).unwrap();
+fn debug_output_omits_passwords() {
+    let argv = ["outbox", "--database-url", "postgres://ada:secret@db", "replay", "--to", "nats://ada:secret@broker"];
+    let cli = cli::Cli::try_parse_from(argv).unwrap();
     assert!(!format!("{cli:?}").contains("secret"), "{cli:?}");
 }
 

@@ -14,8 +14,8 @@ use crate::support::{TestDb, each_database};
 
 type Log = Arc<Mutex<Vec<String>>>;
 
-/// All there before the run begins, so that they are taken together.
-async fn waiting(events: &[Envelope], log: &Log) -> mpsc::Receiver<Incoming> {
+/// Queues all events before the consumer starts, so that it reads them as one batch.
+async fn prefilled_source(events: &[Envelope], log: &Log) -> mpsc::Receiver<Incoming> {
     let (deliveries, source) = mpsc::channel(events.len());
     for event in events {
         let (log, name) = (Arc::clone(log), name(event));
@@ -32,32 +32,32 @@ fn name(event: &Envelope) -> String {
     format!("{}{}", event.context.aggregate_id, event.context.aggregate_sequence)
 }
 
-fn note(log: &Log, delivery: &Delivery) {
+fn record(log: &Log, delivery: &Delivery) {
     log.lock().unwrap().push(format!("{}{}", delivery.aggregate_id(), delivery.aggregate_sequence()));
 }
 
-fn times(log: &Log) -> HashMap<String, usize> {
-    let mut times = HashMap::new();
-    log.lock().unwrap().iter().for_each(|line| *times.entry(line.clone()).or_default() += 1);
-    times
+fn counts(log: &Log) -> HashMap<String, usize> {
+    let mut counts = HashMap::new();
+    log.lock().unwrap().iter().for_each(|line| *counts.entry(line.clone()).or_default() += 1);
+    counts
 }
 
 each_database! {
-    async fn what_waits_is_committed_at_once_and_acknowledged_then(db: TestDb) {
+    async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
         make_ledger(&db.conn).await;
-        let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|of| event(of, sequence))).collect();
-        // Once more in the same batch.
+        let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|id| event(id, sequence))).collect();
+        // A duplicate within the batch.
         events.push(events[4].clone());
         let (log, outside) = (Log::default(), db.connect().await);
-        let source = waiting(&events, &log).await;
+        let source = prefilled_source(&events, &log).await;
         let seen = Arc::clone(&log);
         let consumer = Consumer::builder(db.conn.clone(), "billing").batch(50).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
-                note(&seen, &delivery);
+                record(&seen, &delivery);
                 add(event, delivery, tx).await?;
                 let count = Statement::from_string(outside.get_database_backend(), "SELECT count(*) FROM ledger");
                 let committed: i64 = outside.query_one_raw(count).await?.ok_or("a row")?.try_get_by_index(0)?;
-                assert_eq!(committed, 0, "one transaction");
+                assert_eq!(committed, 0, "part of the batch was committed early");
                 Ok(())
             },
         );
@@ -65,7 +65,7 @@ each_database! {
         within(consumer.run(source)).await.unwrap();
         for aggregate in ["a", "b", "c"] {
             assert_eq!(effects(&db.conn, aggregate).await, [1, 2, 3, 4]);
-            assert_eq!(mark(&db.conn, aggregate).await, Some(4));
+            assert_eq!(last_sequence(&db.conn, aggregate).await, Some(4));
         }
         assert_eq!((status.borrow().applied, status.borrow().duplicates, inbox_rows(&db.conn).await), (12, 1, 12));
         let log = log.lock().unwrap();
@@ -75,41 +75,42 @@ each_database! {
 }
 
 each_database! {
-    async fn one_that_fails_is_parked_and_the_others_are_applied_by_themselves(db: TestDb) {
+    async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
         make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|of| event(of, sequence))).collect();
+        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
         let log = Log::default();
-        let source = waiting(&events, &log).await;
+        let source = prefilled_source(&events, &log).await;
         let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).batch(50).on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
-                note(&seen, &delivery);
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .retries(fast_retries().max_attempts(1))
+            .batch(50)
+            .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+                record(&seen, &delivery);
                 let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
                 add(event, delivery, tx).await?;
-                assert!(!fails, "as told");
+                assert!(!fails, "injected panic");
                 Ok(())
-            },
-        );
+            });
         let status = consumer.status();
         within(consumer.run(source)).await.unwrap();
         assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
         assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
         assert_eq!((status.borrow().applied, status.borrow().failures), (4, 1));
-        let times = times(&log);
-        assert_eq!((times["a1"], times["b2"]), (2, 2), "once together, once alone: {times:?}");
-        assert!(events.iter().all(|event| times[&format!("ack {}", name(event))] == 1));
+        let counts = counts(&log);
+        assert_eq!((counts["a1"], counts["b2"]), (2, 2), "expected one batched and one single attempt: {counts:?}");
+        assert!(events.iter().all(|event| counts[&format!("ack {}", name(event))] == 1));
     }
 }
 
 each_database! {
-    async fn what_is_not_the_next_is_settled_by_itself_beside_a_batch(db: TestDb) {
+    async fn batch_handles_duplicates_and_gaps_individually(db: TestDb) {
         make_ledger(&db.conn).await;
         let log = Log::default();
         let old = [event("old", 1), event("old", 2)];
         let run = |events: Vec<Envelope>| {
             let (db, log) = (db.conn.clone(), Arc::clone(&log));
             async move {
-                let source = waiting(&events, &log).await;
+                let source = prefilled_source(&events, &log).await;
                 let consumer = Consumer::builder(db, "billing").batch(50).on(add::<1>);
                 let status = consumer.status();
                 within(consumer.run(source)).await.unwrap();
@@ -139,26 +140,29 @@ each_database! {
 }
 
 each_database! {
-    async fn two_runs_with_the_same_batches_apply_each_event_once_in_order(db: TestDb) {
+    async fn competing_batches_apply_each_event_once_in_order(db: TestDb) {
         make_ledger(&db.conn).await;
         let aggregates = ["a", "b", "c", "d", "e"];
-        let mut events: Vec<_> = (1..=8).flat_map(|sequence| aggregates.map(|of| event(of, sequence))).collect();
+        let mut events: Vec<_> = (1..=8).flat_map(|sequence| aggregates.map(|id| event(id, sequence))).collect();
         let mut runs = Vec::new();
         for _ in 0..2 {
-            let source = waiting(&events, &Log::default()).await;
+            let source = prefilled_source(&events, &Log::default()).await;
             let consumer = Consumer::builder(db.connect().await, "billing").batch(7).concurrency(3).on(
                 async |event: Added, delivery: Delivery, tx: &Tx| {
-                    // Rows that all want, in the order of the events.
+                    // Lock contended rows in event order.
                     let aggregate = delivery.aggregate_id().to_owned();
                     add(event, delivery, tx).await?;
-                    tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{aggregate}'")).await?;
+                    tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{aggregate}'"))
+                        .await?;
                     tx.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 'all'").await?;
                     Ok(())
                 },
             );
             runs.push((consumer, source));
-            // The other run gets the aggregates the other way round.
-            events.sort_by_key(|event| (event.context.aggregate_sequence, std::cmp::Reverse(event.context.aggregate_id.clone())));
+            // The second instance receives the aggregates in reverse order.
+            events.sort_by_key(|event| {
+                (event.context.aggregate_sequence, std::cmp::Reverse(event.context.aggregate_id.clone()))
+            });
         }
         db.run("CREATE TABLE total (id varchar(9) PRIMARY KEY, count bigint NOT NULL)").await;
         for id in aggregates.into_iter().chain(["all"]) {
@@ -177,11 +181,11 @@ each_database! {
 }
 
 each_database! {
-    async fn a_run_that_is_dropped_in_the_middle_has_acknowledged_nothing(db: TestDb) {
+    async fn cancelled_batch_acknowledges_nothing(db: TestDb) {
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
         let log = Log::default();
-        let source = waiting(&events, &log).await;
+        let source = prefilled_source(&events, &log).await;
         let (entered, inside) = oneshot::channel();
         let entered = Arc::new(Mutex::new(Some(entered)));
         let consumer = Consumer::builder(db.connect().await, "billing").batch(9).on(
@@ -200,7 +204,7 @@ each_database! {
         run.abort();
         assert!(within(run).await.expect_err("aborted").is_cancelled());
         assert!(log.lock().unwrap().is_empty());
-        let source = waiting(&events, &log).await;
+        let source = prefilled_source(&events, &log).await;
         within(Consumer::builder(db.conn.clone(), "billing").batch(9).on(add::<1>).run(source)).await.unwrap();
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
         assert_eq!(*log.lock().unwrap(), ["ack a1", "ack a2", "ack a3"]);
@@ -208,10 +212,10 @@ each_database! {
 }
 
 each_database! {
-    async fn events_that_need_calls_are_not_held_up_by_a_batch(db: TestDb) {
+    async fn batching_consumer_runs_external_effects(db: TestDb) {
         make_ledger(&db.conn).await;
-        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|of| event(of, sequence))).collect();
-        let source = waiting(&events, &Log::default()).await;
+        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
+        let source = prefilled_source(&events, &Log::default()).await;
         let call = async |event: Added, _: Delivery, effects: Effects| {
             effects.idempotent("count", async |_| Ok(event.amount)).await?;
             Ok(())
@@ -220,7 +224,9 @@ each_database! {
             assert_eq!(delivery.response("count")?, Some(event.amount));
             add(event, delivery, tx).await
         };
-        within(Consumer::builder(db.conn.clone(), "billing").batch(9).effects(call).on(check).run(source)).await.unwrap();
+        within(Consumer::builder(db.conn.clone(), "billing").batch(9).effects(call).on(check).run(source))
+            .await
+            .unwrap();
         assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
     }
 }

@@ -1,4 +1,4 @@
-//! A run beside slow handlers, other writers, and a rebuild that nobody goes on with.
+//! Consumers running concurrently with slow handlers, other instances and abandoned rebuilds.
 
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
@@ -11,10 +11,10 @@ use super::{fixture::*, shop::Gate};
 use crate::support::{Kind, TestDb, each_database, proxy::Wiretap};
 
 each_database! {
-    /// Its parked event is locked for as long as the handler takes.
-    async fn a_slow_handler_keeps_no_other_run_from_its_beginning(db: TestDb) {
+    /// The parked event stays locked while its handler runs.
+    async fn slow_handler_does_not_block_startup_of_other_instance(db: TestDb) {
         if db.kind == Kind::Sqlite {
-            // There it keeps all other writers out.
+            // On SQLite, the handler's transaction blocks all other writers.
             return;
         }
         make_ledger(&db.conn).await;
@@ -23,13 +23,13 @@ each_database! {
         let run = tokio::spawn(old.run(source));
         broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
 
         let gate = Gate::new(|_| true);
-        let passes = gate.clone();
+        let handler_gate = gate.clone();
         let slow = Consumer::builder(db.conn.clone(), "billing").on(
             async move |event: Added<2>, delivery: Delivery, tx: &Tx| {
-                passes.pass(&delivery).await;
+                handler_gate.pass(&delivery).await;
                 add(event, delivery, tx).await
             },
         );
@@ -49,10 +49,10 @@ each_database! {
     }
 }
 
-/// While somebody wants the consumer's gate, events are parked without a lock of their aggregate.
+/// While a rebuild is requested, events are parked without locking their aggregate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn two_runs_may_park_one_event_at_once() {
+async fn concurrently_parked_event_counts_as_duplicate() {
     let db = TestDb::new(Kind::MariaDb).await;
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -60,54 +60,54 @@ async fn two_runs_may_park_one_event_at_once() {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.running).await;
-    want(&db, Uuid::now_v7()).await;
+    request_rebuild(&db, Uuid::now_v7()).await;
     let one = event("a", 1);
     let other = db.begin().await;
     park(&other, &one).await;
     broker.deliver(&one).await;
-    let waits = "SELECT count(*) FROM information_schema.processlist \
+    let blocked_inserts = "SELECT count(*) FROM information_schema.processlist \
                  WHERE db = DATABASE() AND command <> 'Sleep' AND info LIKE 'INSERT INTO consumer_parked%'";
-    db.until(waits, 1).await;
+    db.until(blocked_inserts, 1).await;
     other.commit().await.unwrap();
     assert_eq!(broker.acknowledged().await, one.context.event_id);
     let status = until(&mut status, |status| status.duplicates == 1).await;
     assert_eq!(status.write_errors, 0);
 }
 
-/// As a rebuild does, whose process then dies.
-async fn want(db: &TestDb, rebuild: Uuid) {
+/// Inserts a rebuild request, as left behind by a crashed process.
+async fn request_rebuild(db: &TestDb, rebuild: Uuid) {
     db.run(&format!("INSERT INTO consumer_rebuilds (consumer_name, replay_id) VALUES ('billing', '{rebuild}')")).await;
 }
 
 each_database! {
-    async fn a_rebuild_that_keeps_events_out_is_named(db: TestDb) {
+    async fn status_reports_blocking_rebuild(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        let dead = Uuid::now_v7();
-        want(&db, dead).await;
+        let abandoned = Uuid::now_v7();
+        request_rebuild(&db, abandoned).await;
         broker.settle(&event("a", 1)).await;
-        until(&mut status, |status| status.blocked_by_rebuild == Some(dead)).await;
+        until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
         db.run("DELETE FROM consumer_rebuilds").await;
         let seen = until(&mut status, |status| status.applied == 1).await;
         assert_eq!(seen.blocked_by_rebuild, None);
 
-        // A rebuild that has applied what was parked leaves nothing that would tell.
-        want(&db, dead).await;
+        // The status must also clear if the rebuild applied the parked events, leaving nothing to retry.
+        request_rebuild(&db, abandoned).await;
         broker.settle(&event("a", 2)).await;
-        until(&mut status, |status| status.blocked_by_rebuild == Some(dead)).await;
+        until(&mut status, |status| status.blocked_by_rebuild == Some(abandoned)).await;
         db.run("DELETE FROM consumer_parked").await;
         db.run("DELETE FROM consumer_rebuilds").await;
         until(&mut status, |status| status.blocked_by_rebuild.is_none()).await;
     }
 }
 
-/// Thousands may be due, each with a time, after a long rebuild.
+/// After a long rebuild, thousands of parked events may be due at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn it_asks_for_the_time_of_the_next_only_when_nothing_is_due() {
+async fn next_retry_time_is_queried_only_when_nothing_is_due() {
     const PARKED: u64 = 400;
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
@@ -115,13 +115,13 @@ async fn it_asks_for_the_time_of_the_next_only_when_nothing_is_due() {
     let mut status = first.status();
     let (broker, source) = Broker::new();
     let run = tokio::spawn(first.run(source));
-    want(&db, Uuid::now_v7()).await;
+    request_rebuild(&db, Uuid::now_v7()).await;
     for nth in 0..PARKED {
         broker.deliver(&event(&format!("a{nth}"), 1)).await;
     }
     until(&mut status, |status| status.parked == PARKED).await;
     drop(broker);
-    within(run).await.expect("no panic").expect("closed");
+    within(run).await.expect("task panicked").expect("consumer failed");
     db.run("DELETE FROM consumer_rebuilds").await;
 
     let (tap, pool) = Wiretap::on(&db).await;
@@ -130,17 +130,17 @@ async fn it_asks_for_the_time_of_the_next_only_when_nothing_is_due() {
     let (_broker, source) = Broker::new();
     tokio::spawn(second.run(source));
     until(&mut status, |status| status.applied == PARKED).await;
-    let asked = tap.take();
-    let count = |what: &str| asked.iter().filter(|statement| statement.contains(what)).count();
-    let (looks, times) = (count("ORDER BY retry_at"), count("min(retry_at)"));
-    assert!(looks >= 4 && times * 2 <= looks, "{looks} looks at what is due, {times} at the next time");
+    let statements = tap.take();
+    let count = |fragment: &str| statements.iter().filter(|statement| statement.contains(fragment)).count();
+    let (polls, deadline_queries) = (count("ORDER BY retry_at"), count("min(retry_at)"));
+    assert!(polls >= 4 && deadline_queries * 2 <= polls, "{polls} polls, {deadline_queries} deadline queries");
 }
 
 each_database! {
-    /// The delivery has looked before the other run has parked anything, and goes on after it.
-    async fn what_is_parked_while_a_delivery_waits_follows_it(db: TestDb) {
+    /// The delivery starts before another instance parks the next event, and gets the lock afterwards.
+    async fn successor_parked_during_lock_wait_is_applied(db: TestDb) {
         if db.kind == Kind::Sqlite {
-            // There nobody has looked before the others are done.
+            // SQLite serializes write transactions, so this race cannot occur.
             return;
         }
         make_ledger(&db.conn).await;
@@ -153,7 +153,7 @@ each_database! {
         let other = db.connect_with(1).await.begin().await.expect("a transaction");
         other.execute_unprepared("UPDATE consumer_positions SET last_sequence = 1").await.expect("locked");
         broker.deliver(&event("a", 2)).await;
-        until_it_waits(&db).await;
+        wait_until_blocked(&db).await;
         park(&other, &event("a", 3)).await;
         other.commit().await.expect("committed");
         until(&mut status, |status| status.applied == 3).await;
@@ -162,8 +162,8 @@ each_database! {
 }
 
 each_database! {
-    /// The first of them was being handled elsewhere, which came to nothing.
-    async fn what_is_parked_of_a_new_aggregate_while_a_delivery_waits_goes_before_it(db: TestDb) {
+    /// Another instance handles the aggregate's first event, fails and parks it.
+    async fn first_event_parked_during_lock_wait_blocks_successor(db: TestDb) {
         if db.kind == Kind::Sqlite {
             return;
         }
@@ -178,7 +178,7 @@ each_database! {
             VALUES ('billing', 'ledger', 'b', 1)";
         other.execute_unprepared(first).await.expect("written");
         broker.deliver(&event("b", 2)).await;
-        until_it_waits(&db).await;
+        wait_until_blocked(&db).await;
         park(&db.conn, &event("b", 1)).await;
         other.rollback().await.expect("rolled back");
         db.until("SELECT count(*) FROM consumer_parked WHERE aggregate_id = 'b' AND aggregate_sequence = 2", 1).await;
@@ -186,9 +186,9 @@ each_database! {
     }
 }
 
-/// Until a transaction waits for another's lock.
-async fn until_it_waits(db: &TestDb) {
-    let waiting = db.either(
+/// Waits until a transaction is blocked on a lock.
+async fn wait_until_blocked(db: &TestDb) {
+    let waiting = db.by_kind(
         "",
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
         "SELECT count(*) FROM information_schema.innodb_trx t JOIN information_schema.processlist p \
@@ -197,35 +197,37 @@ async fn until_it_waits(db: &TestDb) {
     db.until(waiting, 1).await;
 }
 
-/// As another run of the consumer does.
+/// Parks `event` as another consumer instance would.
 async fn park(db: &impl ConnectionTrait, event: &Envelope) {
     let context = &event.context;
     let envelope = serde_json::to_string(event).expect("JSON");
     let row = format!(
-        "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
+        "INSERT INTO consumer_parked \
+         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
          VALUES ('billing', '{}', 'ledger', '{}', {}, '{envelope}', 'gap')",
         context.event_id, context.aggregate_id, context.aggregate_sequence,
     );
     db.execute_unprepared(&row).await.expect("parked");
 }
 
-/// A run that is frozen, or whose machine has gone, must not keep its aggregates for as long as TCP allows.
+/// A frozen or unreachable instance must not keep its aggregates locked until TCP times out.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_transaction_that_says_nothing_is_ended() {
+async fn handler_transactions_have_idle_timeout() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     db.run("CREATE TABLE limits (delivery text, silence text)").await;
-    let noting = async |_: Added, delivery: Delivery, tx: &Tx| {
+    let record_timeout = async |_: Added, delivery: Delivery, tx: &Tx| {
         let (sequence, attempt) = (delivery.aggregate_sequence(), delivery.attempt());
         tx.execute_unprepared(&format!(
             "INSERT INTO limits VALUES ('{sequence} {attempt}', current_setting('idle_in_transaction_session_timeout'))"
         ))
         .await?;
-        if delivery.aggregate_id() == "retried" && attempt == 1 { Err("once more".into()) } else { Ok(()) }
+        if delivery.aggregate_id() == "retried" && attempt == 1 { Err("retry".into()) } else { Ok(()) }
     };
     let run = async |conn: &sea_orm::DatabaseConnection, batch: usize, aggregate: &str| {
-        let consumer = Consumer::builder(conn.clone(), "billing").retries(soon()).batch(batch).on(noting);
+        let consumer =
+            Consumer::builder(conn.clone(), "billing").retries(fast_retries()).batch(batch).on(record_timeout);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         for sequence in 1..=3 {
@@ -242,9 +244,9 @@ async fn a_transaction_that_says_nothing_is_ended() {
     run(&db.conn, 3, "together").await;
     assert_eq!(db.texts("SELECT DISTINCT silence FROM limits").await, ["1min"]);
     assert_eq!(db.rows("limits").await, 9);
-    assert_eq!(db.texts("SHOW idle_in_transaction_session_timeout").await, ["0"], "only of these transactions");
+    assert_eq!(db.texts("SHOW idle_in_transaction_session_timeout").await, ["0"], "timeout leaked into the session");
 
-    // Somebody whose handlers think for longer has said so.
+    // A timeout configured on the database takes precedence.
     db.run("DELETE FROM limits").await;
     let longer = "ALTER DATABASE %I SET idle_in_transaction_session_timeout = %L";
     db.run(&format!("DO $$ BEGIN EXECUTE format('{longer}', current_database(), '5min'); END $$")).await;

@@ -1,4 +1,4 @@
-//! One delivery: applied once, in order, or parked.
+//! Deduplication, gaps and sequence conflicts for single deliveries.
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
@@ -9,7 +9,7 @@ use super::fixture::*;
 use crate::support::{TestDb, each_database};
 
 each_database! {
-    async fn a_duplicate_has_no_second_effect(db: TestDb) {
+    async fn duplicate_is_applied_once(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
@@ -22,12 +22,12 @@ each_database! {
         let status = until(&mut status, |status| status.duplicates == 3).await;
         assert_eq!((status.applied, status.parked), (2, 0));
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        assert_eq!((inbox_rows(&db.conn).await, mark(&db.conn, "a").await), (2, Some(2)));
+        assert_eq!((inbox_rows(&db.conn).await, last_sequence(&db.conn, "a").await), (2, Some(2)));
     }
 }
 
 each_database! {
-    async fn an_event_is_redelivered_to_a_later_run_without_effect(db: TestDb) {
+    async fn duplicate_after_restart_is_applied_once(db: TestDb) {
         make_ledger(&db.conn).await;
         let one = event("a", 1);
         for _ in 0..2 {
@@ -35,14 +35,14 @@ each_database! {
             let run = tokio::spawn(Consumer::builder(db.connect().await, "billing").on(add::<1>).run(source));
             broker.settle(&one).await;
             drop(broker);
-            within(run).await.expect("no panic").expect("the source was closed");
+            within(run).await.expect("task panicked").expect("consumer failed");
         }
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
 
 each_database! {
-    async fn consumers_of_other_names_have_inboxes_of_their_own(db: TestDb) {
+    async fn each_consumer_name_has_its_own_inbox(db: TestDb) {
         make_ledger(&db.conn).await;
         let one = event("a", 1);
         for name in ["billing", "loyalty"] {
@@ -55,7 +55,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_gap_waits_parked_for_the_missing_event(db: TestDb) {
+    async fn events_after_gap_are_parked_until_it_is_filled(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
@@ -64,18 +64,18 @@ each_database! {
         for sequence in [7, 10, 9, 11] {
             broker.settle(&event("a", sequence)).await;
         }
-        assert_eq!(effects(&db.conn, "a").await, [7], "the first event seen sets the mark");
+        assert_eq!(effects(&db.conn, "a").await, [7], "the first event should set the position");
         assert_eq!(parked(&db.conn, "a").await, ["9 gap 0", "10 gap 0", "11 behind_parked 0"]);
         broker.settle(&event("a", 8)).await;
         until(&mut status, |status| status.applied == 5).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 10, 11]);
         assert!(parked(&db.conn, "a").await.is_empty());
-        assert_eq!(mark(&db.conn, "a").await, Some(11));
+        assert_eq!(last_sequence(&db.conn, "a").await, Some(11));
     }
 }
 
 each_database! {
-    async fn a_gap_that_is_not_filled_raises_one_alarm_and_goes_on_waiting(db: TestDb) {
+    async fn overdue_gap_alerts_once_and_keeps_waiting(db: TestDb) {
         make_ledger(&db.conn).await;
         let (mut broker, source) = Broker::new();
         let consumer = Consumer::builder(db.conn.clone(), "ledger")
@@ -97,7 +97,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_parked_event_is_a_duplicate_when_it_comes_again(db: TestDb) {
+    async fn redelivered_parked_event_is_duplicate(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
@@ -113,14 +113,14 @@ each_database! {
 }
 
 each_database! {
-    async fn a_number_that_was_passed_by_another_event_is_a_conflict(db: TestDb) {
+    async fn reused_sequence_is_parked_as_conflict(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        let (one, two, stranger) = (event("a", 1), event("a", 2), event("a", 1));
-        for delivery in [&one, &two, &stranger, &stranger, &two, &event("a", 3)] {
+        let (one, two, conflicting) = (event("a", 1), event("a", 2), event("a", 1));
+        for delivery in [&one, &two, &conflicting, &conflicting, &two, &event("a", 3)] {
             broker.settle(delivery).await;
         }
         until(&mut status, |status| status.conflicts == 1 && status.duplicates == 2).await;
@@ -130,29 +130,29 @@ each_database! {
 }
 
 each_database! {
-    async fn what_waited_behind_a_number_given_twice_goes_on_once_that_is_skipped(db: TestDb) {
+    async fn skipping_conflict_releases_blocked_events(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        let stranger = event("a", 1);
-        for delivery in [&event("a", 1), &event("a", 2), &stranger, &event("a", 3), &event("a", 4)] {
+        let conflicting = event("a", 1);
+        for delivery in [&event("a", 1), &event("a", 2), &conflicting, &event("a", 3), &event("a", 4)] {
             broker.settle(delivery).await;
         }
         assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
         let audit = Audit { actor: "ada", reason: "restored" };
-        repair::skip(&db.conn, Target::Consumer("billing"), stranger.context.event_id, audit).await.unwrap();
+        repair::skip(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
     }
 }
 
 each_database! {
-    async fn a_gap_behind_a_parked_event_is_told_and_can_be_accepted(db: TestDb) {
+    async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
         make_ledger(&db.conn).await;
-        let alarm = std::time::Duration::from_millis(20);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(alarm).on(add::<1>);
+        let alert_after = std::time::Duration::from_millis(20);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(alert_after).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -170,7 +170,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_number_given_twice_behind_a_parked_event_is_told(db: TestDb) {
+    async fn conflict_behind_parked_event_is_reported(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
@@ -186,36 +186,38 @@ each_database! {
 }
 
 each_database! {
-    async fn unknown_and_empty_events_advance_the_mark(db: TestDb) {
+    async fn unknown_and_empty_events_advance_position(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        broker.settle(&event_of("somebody.else", 9, "a", 1)).await;
+        broker.settle(&event_of("unknown.type", 9, "a", 1)).await;
         broker.settle(&event_of("ledger.nothing", 1, "a", 2)).await;
         broker.settle(&event_of("ledger.added_twice", 1, "a", 3)).await;
         until(&mut status, |status| status.ignored == 1 && status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [3, 3]);
-        assert_eq!(mark(&db.conn, "a").await, Some(3));
+        assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
     }
 }
 
 each_database! {
-    async fn each_set_that_knows_an_event_gets_it_in_one_transaction(db: TestDb) {
+    async fn matching_handlers_share_one_transaction(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(soon().max_attempts(1))
+            .retries(fast_retries().max_attempts(1))
             .on(add::<1>)
             .on(async |event: Added<2>, _: Delivery, _: &Tx| {
-                if event.amount == 2 { Err("the second says no")? }
+                if event.amount == 2 {
+                    Err("second handler failed")?
+                }
                 Ok(())
             });
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
         broker.settle(&event("a", 2)).await;
-        assert_eq!(effects(&db.conn, "a").await, [1], "the first handler's effect goes with the second's");
+        assert_eq!(effects(&db.conn, "a").await, [1], "the first handler's write should be rolled back");
         assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
     }
 }

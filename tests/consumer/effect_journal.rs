@@ -1,4 +1,4 @@
-//! What is kept of calls: responses, for how long, and under which names.
+//! The effect journal: stored responses, step names and retention.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,7 +8,7 @@ use outbox_runtime::{
 use uuid::Uuid;
 
 use super::{
-    effects::{Cut, Point, billing, states},
+    effects::{Breakpoint, Point, billing, states},
     fixture::*,
 };
 use crate::{
@@ -20,15 +20,15 @@ use crate::{
 };
 
 each_database! {
-    async fn a_response_is_kept_up_to_its_limit_and_a_longer_one_repeats_nothing(db: TestDb) {
+    async fn oversized_response_is_not_stored_and_call_is_not_repeated(db: TestDb) {
         let calls = Arc::new(Mutex::new(Vec::new()));
         let count = Arc::clone(&calls);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(soon())
+            .retries(fast_retries())
             .effects(async move |event: Added, _: Delivery, effects: Effects| {
                 let call = async |_| {
                     count.lock().unwrap().push(event.amount);
-                    // Two quotation marks come on top.
+                    // JSON adds two quotes, so event 1 is exactly at the limit and event 2 exceeds it.
                     Ok("x".repeat(MAX_EFFECT_RESPONSE - 3 + usize::try_from(event.amount).unwrap()))
                 };
                 effects.idempotent("mail", call).await?;
@@ -37,7 +37,7 @@ each_database! {
             .on(async |_: Added, delivery: Delivery, _: &Tx| {
                 let response: Option<String> = delivery.response("mail")?;
                 if delivery.attempt() < 3 {
-                    return Err("once more".into());
+                    return Err("retry".into());
                 }
                 assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
                 Ok(())
@@ -57,10 +57,11 @@ each_database! {
 }
 
 each_database! {
-    async fn a_response_that_the_database_refuses_repeats_nothing(db: TestDb) {
+    async fn response_rejected_by_database_does_not_repeat_call(db: TestDb) {
         db.run(match db.kind {
             Kind::Sqlite => {
-                "CREATE TRIGGER no_ink BEFORE UPDATE ON consumer_effects WHEN NEW.response LIKE '%ink%' BEGIN SELECT RAISE(ABORT, 'no ink'); END"
+                "CREATE TRIGGER no_ink BEFORE UPDATE ON consumer_effects WHEN NEW.response LIKE '%ink%' \
+                 BEGIN SELECT RAISE(ABORT, 'no ink'); END"
             }
             Kind::Postgres | Kind::MariaDb => {
                 "ALTER TABLE consumer_effects ADD CONSTRAINT no_ink CHECK (response NOT LIKE '%ink%')"
@@ -69,9 +70,8 @@ each_database! {
         .await;
         let calls = Arc::new(Mutex::new(0));
         let count = Arc::clone(&calls);
-        let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(soon())
-            .effects(async move |_: Added, _: Delivery, effects: Effects| {
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
+            async move |_: Added, _: Delivery, effects: Effects| {
                 let print = async || {
                     *count.lock().unwrap() += 1;
                     Ok("out of ink".to_owned())
@@ -80,7 +80,8 @@ each_database! {
                     Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("refused") => Ok(()),
                     other => Err(format!("{other:?}").into()),
                 }
-            });
+            },
+        );
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
@@ -91,10 +92,10 @@ each_database! {
     }
 }
 
-/// A statement that was given up says nothing of the response.
+/// A cancelled statement does not mean that the response cannot be stored.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_success_that_is_not_noted_at_once_is_noted_later_and_repeats_nothing() {
+async fn cancelled_journal_write_is_retried_without_repeating_call() {
     let db = TestDb::new(Kind::Postgres).await;
     db.run(
         "CREATE SEQUENCE refusals; \
@@ -130,28 +131,28 @@ async fn a_success_that_is_not_noted_at_once_is_noted_later_and_repeats_nothing(
 }
 
 each_database! {
-    async fn a_replay_gives_what_was_stored_and_calls_only_if_asked(db: TestDb) {
+    async fn replay_uses_stored_responses_and_calls_only_if_enabled(db: TestDb) {
         let gateway = Gateway::start().await;
-        let told = Arc::new(Mutex::new(Vec::new()));
+        let responses = Arc::new(Mutex::new(Vec::new()));
         for (round, calls_again) in [(0, false), (1, false), (2, true)] {
-            let (client, told) = (gateway.client(), Arc::clone(&told));
+            let (client, responses) = (gateway.client(), Arc::clone(&responses));
             let call = async move |event: Added, _: Delivery, effects: Effects| {
                 effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
                 Ok(())
             };
-            let tell = async move |_: Added, delivery: Delivery, _: &Tx| {
+            let record = async move |_: Added, delivery: Delivery, _: &Tx| {
                 let receipt: Option<Receipt> = delivery.response("charge")?;
-                told.lock().unwrap().push(receipt.map(|receipt| receipt.cents));
+                responses.lock().unwrap().push(receipt.map(|receipt| receipt.cents));
                 Ok(())
             };
             let (mut broker, source) = Broker::new();
             let consumer = Consumer::builder(db.conn.clone(), "billing");
             if calls_again {
-                tokio::spawn(consumer.effects_including_replays(call).on(tell).run(source));
+                tokio::spawn(consumer.effects_including_replays(call).on(record).run(source));
             } else {
-                tokio::spawn(consumer.effects(call).on(tell).run(source));
+                tokio::spawn(consumer.effects(call).on(record).run(source));
             }
-            // The first event is charged live. The second comes with a replay alone.
+            // The first event is charged live. The second is only ever replayed.
             for sequence in 1..=2 {
                 let mut event = event("a", sequence);
                 event.context.event_id = Uuid::from_u128(u128::from(sequence.unsigned_abs()));
@@ -163,24 +164,24 @@ each_database! {
             db.run("DELETE FROM processed_events").await;
             db.run("DELETE FROM consumer_positions").await;
         }
-        assert_eq!(*told.lock().unwrap(), [Some(1), None, Some(1), None, Some(1), Some(2)]);
-        assert_eq!((gateway.total(), gateway.heard()), (2, (2, 0)));
+        assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None, Some(1), Some(2)]);
+        assert_eq!((gateway.total(), gateway.request_counts()), (2, (2, 0)));
     }
 }
 
 each_database! {
-    async fn names_of_steps_differ_and_parts_have_keys_of_their_own(db: TestDb) {
+    async fn step_names_must_be_unique_and_each_part_has_its_own_key(db: TestDb) {
         let keys = Arc::new(Mutex::new(Vec::new()));
-        let all = Arc::clone(&keys);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).effects(
+        let recorded = Arc::clone(&keys);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).effects(
             async move |event: Added, delivery: Delivery, effects: Effects| {
-                let answered = |key: Uuid| {
-                    all.lock().unwrap().push(key);
+                let respond = |key: Uuid| {
+                    recorded.lock().unwrap().push(key);
                     event.amount
                 };
-                assert_eq!(effects.idempotent("one", async |key| Ok(answered(key))).await?, event.amount);
-                let twice = if delivery.aggregate_id() == "a" { "two" } else { "one" };
-                effects.idempotent(twice, async |key| Ok(answered(key))).await?;
+                assert_eq!(effects.idempotent("one", async |key| Ok(respond(key))).await?, event.amount);
+                let second_step = if delivery.aggregate_id() == "a" { "two" } else { "one" };
+                effects.idempotent(second_step, async |key| Ok(respond(key))).await?;
                 Ok(())
             },
         );
@@ -200,11 +201,11 @@ each_database! {
 }
 
 each_database! {
-    async fn what_became_of_calls_goes_with_the_inbox_row_and_not_before(db: TestDb) {
+    async fn journal_rows_are_deleted_with_their_inbox_row(db: TestDb) {
         let gateway = Gateway::start().await;
         make_ledger(&db.conn).await;
         let (mut broker, source) = Broker::new();
-        let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Cut::new(Point::Nowhere), source));
+        let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
         let events = [event("a", 1), event("b", 1), event("c", 1)];
         for event in &events {
             broker.settle(event).await;
@@ -214,30 +215,34 @@ each_database! {
         let id = |nth: usize| events[nth].context.event_id;
         age(&db, "processed_events", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
         db.run(&format!(
-            "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
+            "INSERT INTO consumer_parked \
+             (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
              VALUES ('billing', '{}', 'ledger', 'b', 1, '{{}}', 'quarantined')",
             id(1)
         ))
         .await;
         let hour = std::time::Duration::from_hours(1);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").redelivery_window(hour).inbox_retention(2 * hour).on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .redelivery_window(hour)
+            .inbox_retention(2 * hour)
+            .on(add::<1>);
         let mut status = consumer.status();
         let (_broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         until(&mut status, |status| status.cleaned == 1).await;
-        let left = db.texts("SELECT CAST(event_id AS text) FROM consumer_effects ORDER BY event_id").await;
-        assert_eq!(left, [id(1).to_string(), id(2).to_string()]);
+        let remaining = db.texts("SELECT CAST(event_id AS text) FROM consumer_effects ORDER BY event_id").await;
+        assert_eq!(remaining, [id(1).to_string(), id(2).to_string()]);
     }
 }
 
 #[tokio::test]
-async fn calls_without_their_table_end_the_run_at_its_start() {
+async fn startup_requires_journal_table_only_with_effects() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.run("DROP TABLE consumer_effects").await;
     let (_broker, source) = Broker::new();
     let mail = async |_: Added, _: Delivery, _: Effects| Ok::<_, HandlerError>(());
-    let ended = within(Consumer::builder(db.conn.clone(), "mail").effects(mail).run(source)).await;
-    assert!(matches!(ended, Err(ConsumeError::Tables(_))));
+    let result = within(Consumer::builder(db.conn.clone(), "mail").effects(mail).run(source)).await;
+    assert!(matches!(result, Err(ConsumeError::Tables(_))));
     let (broker, source) = Broker::new();
     drop(broker);
     within(Consumer::builder(db.conn.clone(), "mail").on(add::<1>).run(source)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Calls to others: one charge in effect, whatever breaks in between.
+//! External effects: each event is charged once despite crashes, timeouts and competing instances.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,24 +13,24 @@ use crate::support::{
     gateway::{Client, Fault, Gateway, Receipt},
 };
 
-/// Where a run may be cut off.
+/// A point at which a test can interrupt the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
     Call,
-    Answer,
+    Response,
     Handler,
     Commit,
-    Nowhere,
+    Never,
 }
 
-/// Stops a run at one point, for ever.
+/// Suspends the consumer forever when it reaches a [`Point`].
 #[derive(Clone, Debug)]
-pub struct Cut {
+pub struct Breakpoint {
     at: Point,
     reached: watch::Sender<bool>,
 }
 
-impl Cut {
+impl Breakpoint {
     pub fn new(at: Point) -> Self {
         Self { at, reached: watch::Sender::new(false) }
     }
@@ -47,37 +47,37 @@ impl Cut {
     }
 }
 
-/// The key of the step `charge`, as any program can compute it.
+/// Computes the idempotency key of the `charge` step independently of the library.
 fn key_of(event: &outbox_runtime::Envelope) -> Uuid {
     Uuid::new_v5(&event.context.event_id, b"0/charge/billing")
 }
 
-/// Charges first, and books the receipt then.
+/// Runs a consumer that charges each event, then books it in the ledger.
 pub fn billing(
     db: DatabaseConnection,
     gateway: Client,
-    cut: Cut,
+    breakpoint: Breakpoint,
     source: mpsc::Receiver<Incoming>,
 ) -> impl Future<Output = Result<(), ConsumeError>> + Send {
-    let at_end = cut.clone();
+    let before_commit = breakpoint.clone();
     Consumer::builder(db, "billing")
-        .retries(soon())
+        .retries(fast_retries())
         .effects(async move |event: Added, _: Delivery, effects: Effects| {
             let charge = async |key| {
-                cut.pass(Point::Call).await;
+                breakpoint.pass(Point::Call).await;
                 let receipt = gateway.charge(key, event.amount).await?;
-                cut.pass(Point::Answer).await;
+                breakpoint.pass(Point::Response).await;
                 Ok(receipt)
             };
             effects.idempotent("charge", charge).await?;
-            cut.pass(Point::Handler).await;
+            breakpoint.pass(Point::Handler).await;
             Ok(())
         })
         .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
             let receipt: Receipt = delivery.response("charge")?.ok_or("not charged")?;
             assert_eq!(receipt.cents, event.amount);
             add(event, delivery, tx).await?;
-            at_end.pass(Point::Commit).await;
+            before_commit.pass(Point::Commit).await;
             Ok(())
         })
         .run(source)
@@ -88,94 +88,94 @@ pub async fn states(db: &TestDb) -> Vec<String> {
 }
 
 each_database! {
-    async fn wherever_a_run_is_cut_off_there_is_one_charge(db: TestDb) {
+    async fn interruption_at_any_point_charges_once(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
-        let mut orders = 0;
-        for (point, state, more) in [
+        let mut requests = 0;
+        for (point, state, new_requests) in [
             (Point::Call, "started", 1),
-            // It has charged, and nobody knows.
-            (Point::Answer, "started", 2),
+            // The gateway has charged, but the response is not in the journal.
+            (Point::Response, "started", 2),
             (Point::Handler, "succeeded", 1),
             (Point::Commit, "succeeded", 1),
         ] {
-            let (event, cut) = (event(&format!("{point:?}"), 1), Cut::new(point));
+            let (event, breakpoint) = (event(&format!("{point:?}"), 1), Breakpoint::new(point));
             let (mut broker, source) = Broker::new();
-            let run = tokio::spawn(billing(db.connect().await, gateway.client(), cut.clone(), source));
+            let run = tokio::spawn(billing(db.connect().await, gateway.client(), breakpoint.clone(), source));
             broker.deliver(&event).await;
-            cut.reached().await;
+            breakpoint.reached().await;
             run.abort();
             assert!(within(run).await.expect_err("aborted").is_cancelled());
-            assert!(broker.heard_all());
+            assert!(broker.no_more_acks());
             assert_eq!(states(&db).await.pop().as_deref(), Some(state), "{point:?}");
 
             let (mut broker, source) = Broker::new();
-            let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Cut::new(Point::Nowhere), source));
+            let run = tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
             broker.settle(&event).await;
             broker.settle(&event).await;
             drop(broker);
             within(run).await.unwrap().unwrap();
             assert_eq!(effects(&db.conn, &format!("{point:?}")).await, [1]);
             assert_eq!(gateway.charges(key_of(&event)), 1, "{point:?}");
-            orders += more;
-            assert_eq!(gateway.heard().0, orders, "{point:?}");
+            requests += new_requests;
+            assert_eq!(gateway.request_counts().0, requests, "{point:?}");
         }
     }
 }
 
 each_database! {
-    async fn a_lost_answer_is_asked_for_again_with_the_same_key(db: TestDb) {
+    async fn lost_response_is_retried_with_same_key(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Cut::new(Point::Nowhere), source));
-        gateway.next(Fault::HangsUp);
+        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+        gateway.inject(Fault::Disconnects);
         let one = event("a", 1);
         broker.settle(&one).await;
         db.until("SELECT count(*) FROM ledger", 1).await;
-        assert_eq!((gateway.charges(key_of(&one)), gateway.heard()), (1, (2, 0)));
+        assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (2, 0)));
         assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM consumer_effects").await, 2);
     }
 }
 
 each_database! {
-    async fn a_refusal_holds_the_event_and_is_no_charge(db: TestDb) {
+    async fn rejected_call_quarantines_event_without_charging(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Cut::new(Point::Nowhere), source));
-        (0..3).for_each(|_| gateway.next(Fault::Declines));
+        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
+        (0..3).for_each(|_| gateway.inject(Fault::Declines));
         broker.settle(&event("a", 1)).await;
         broker.settle(&event("a", 2)).await;
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
         broker.settle(&event("b", 1)).await;
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 3", "2 behind_parked 0"]);
         assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was refused"));
-        // The second waits behind the first, uncharged; another aggregate does not.
+        // The blocked event is not charged. The other aggregate is unaffected.
         assert_eq!((gateway.total(), effects(&db.conn, "b").await), (1, vec![1]));
         assert!(states(&db).await.contains(&"failed".to_owned()));
     }
 }
 
 each_database! {
-    async fn nothing_is_called_for_a_duplicate_or_behind_a_gap(db: TestDb) {
+    async fn duplicates_and_events_after_gap_make_no_calls(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let (mut broker, source) = Broker::new();
-        tokio::spawn(billing(db.conn.clone(), gateway.client(), Cut::new(Point::Nowhere), source));
+        tokio::spawn(billing(db.conn.clone(), gateway.client(), Breakpoint::new(Point::Never), source));
         let (one, three) = (event("a", 1), event("a", 3));
         for event in [&one, &one, &three, &three] {
             broker.settle(event).await;
         }
-        assert_eq!(gateway.heard(), (1, 0));
+        assert_eq!(gateway.request_counts(), (1, 0));
         broker.settle(&event("a", 2)).await;
         db.until("SELECT count(*) FROM ledger", 3).await;
-        assert_eq!((gateway.total(), gateway.heard()), (3, (3, 0)));
+        assert_eq!((gateway.total(), gateway.request_counts()), (3, (3, 0)));
     }
 }
 
-/// Of a destination that charges each time.
-fn asking(
+/// Runs a consumer against an endpoint that does not deduplicate charges but can look them up.
+fn reconciling_billing(
     db: DatabaseConnection,
     gateway: Client,
     entered: watch::Sender<u32>,
@@ -185,7 +185,8 @@ fn asking(
         .effects(async move |event: Added, _: Delivery, effects: Effects| {
             entered.send_modify(|times| *times += 1);
             let find = async |key| gateway.find(key).await;
-            let receipt = effects.reconciled("charge", find, async |key| gateway.charge_anew(key, event.amount).await);
+            let receipt =
+                effects.reconciled("charge", find, async |key| gateway.charge_always(key, event.amount).await);
             assert_eq!(receipt.await?.cents, event.amount);
             Ok(())
         })
@@ -194,44 +195,44 @@ fn asking(
 }
 
 each_database! {
-    async fn a_destination_that_can_be_asked_is_asked_before_it_is_called_again(db: TestDb) {
+    async fn reconciled_effect_looks_up_result_before_retrying(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let (one, entered) = (event("a", 1), watch::Sender::new(0));
-        gateway.next(Fault::Hangs);
+        gateway.inject(Fault::Hangs);
         let (broker, source) = Broker::new();
-        let first = tokio::spawn(asking(db.connect().await, gateway.client(), entered.clone(), source));
+        let first = tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
         broker.deliver(&one).await;
-        within(gateway.wait_for_orders(1)).await;
+        within(gateway.wait_for_requests(1)).await;
 
-        // As after a rebalance: the call may still be under way.
+        // Simulate a rebalance while the first call is still in flight.
         let (mut broker, source) = Broker::new();
-        tokio::spawn(asking(db.conn.clone(), gateway.client(), entered.clone(), source));
+        tokio::spawn(reconciling_billing(db.conn.clone(), gateway.client(), entered.clone(), source));
         broker.deliver(&one).await;
         within(entered.subscribe().wait_for(|times| *times >= 3)).await.unwrap();
-        assert!(broker.heard_all());
-        assert_eq!(gateway.heard(), (1, 0));
+        assert!(broker.no_more_acks());
+        assert_eq!(gateway.request_counts(), (1, 0));
 
         first.abort();
         assert!(within(first).await.expect_err("aborted").is_cancelled());
-        // Its time is over.
+        // Expire the first instance's claim on the step.
         db.run("UPDATE consumer_effects SET busy_until = started_at").await;
         assert_eq!(broker.acknowledged().await, one.context.event_id);
-        assert_eq!((gateway.charges(key_of(&one)), gateway.heard()), (1, (1, 1)));
+        assert_eq!((gateway.charges(key_of(&one)), gateway.request_counts()), (1, (1, 1)));
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
 
 each_database! {
-    async fn two_runs_with_one_event_charge_once(db: TestDb) {
+    async fn competing_instances_charge_once(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let (one, entered) = (event("a", 1), watch::Sender::new(0));
-        gateway.next(Fault::Hangs);
+        gateway.inject(Fault::Hangs);
         let mut brokers = Vec::new();
         for _ in 0..2 {
             let (broker, source) = Broker::new();
-            tokio::spawn(asking(db.connect().await, gateway.client(), entered.clone(), source));
+            tokio::spawn(reconciling_billing(db.connect().await, gateway.client(), entered.clone(), source));
             broker.deliver(&one).await;
             brokers.push(broker);
         }
@@ -240,25 +241,26 @@ each_database! {
         for broker in &mut brokers {
             assert_eq!(broker.acknowledged().await, one.context.event_id);
         }
-        assert_eq!((gateway.total(), gateway.heard()), (1, (1, 0)));
+        assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
 
 each_database! {
-    async fn a_call_that_takes_too_long_is_made_again(db: TestDb) {
+    async fn at_least_once_call_is_repeated_after_timeout(db: TestDb) {
         make_ledger(&db.conn).await;
         let gateway = Gateway::start().await;
         let client = gateway.client();
         let seen = Arc::new(Mutex::new(Vec::new()));
         let outcomes = Arc::clone(&seen);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).effects(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).effects(
             async move |event: Added, _: Delivery, effects: Effects| {
-                // The first call hangs; the second may take as long as it wants.
+                // Only the first call hangs, so the second keeps the default timeout.
                 let is_first = outcomes.lock().unwrap().is_empty();
                 let effects = if is_first { effects.timeout(std::time::Duration::from_secs(2)) } else { effects };
                 let key = effects.key("mail");
-                let outcome = effects.at_least_once("mail", async || client.charge_anew(key, event.amount).await).await;
+                let outcome =
+                    effects.at_least_once("mail", async || client.charge_always(key, event.amount).await).await;
                 outcomes.lock().unwrap().push(match &outcome {
                     Ok(receipt) => format!("{}", receipt.cents),
                     Err(EffectError::Unknown { source, .. }) => source.to_string(),
@@ -271,10 +273,10 @@ each_database! {
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        gateway.next(Fault::Hangs);
+        gateway.inject(Fault::Hangs);
         broker.settle(&event("a", 1)).await;
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(*seen.lock().unwrap(), ["no answer within 2s", "1"]);
-        assert_eq!(gateway.total(), 2, "as its name says");
+        assert_eq!(gateway.total(), 2, "both calls should have charged");
     }
 }

@@ -1,4 +1,4 @@
-//! A broker in the test's hands, events of a ledger, and what the consumer's tables hold.
+//! A manually driven broker, ledger events and queries for the consumer's tables.
 
 use std::time::Duration;
 
@@ -9,12 +9,12 @@ use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr};
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
-use crate::support::in_words_of;
+use crate::support::adapt_casts;
 
-/// Long enough for a loaded machine; reached only by a test that fails.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Long enough that only a failing test reaches it, even on a loaded machine.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The ledger's events as a program knows them that reads up to version `NEWEST`.
+/// Ledger events, as decoded by a consumer that supports versions up to `NEWEST`.
 #[derive(Debug)]
 pub struct Added<const NEWEST: u16 = 1> {
     pub amount: i64,
@@ -50,7 +50,7 @@ pub fn event_of(ty: &str, version: u16, aggregate: &str, sequence: i64) -> Envel
     raw.into()
 }
 
-/// Delivers what the test says and hears what the consumer acknowledges.
+/// Delivers events on demand and records the consumer's acknowledgements.
 pub struct Broker {
     deliveries: mpsc::Sender<Incoming>,
     acknowledged: mpsc::UnboundedReceiver<Uuid>,
@@ -60,35 +60,37 @@ pub struct Broker {
 impl Broker {
     pub fn new() -> (Self, mpsc::Receiver<Incoming>) {
         let (deliveries, source) = mpsc::channel(64);
-        let (acknowledger, heard) = mpsc::unbounded_channel();
-        (Self { deliveries, acknowledged: heard, acknowledger }, source)
+        let (acknowledger, acks) = mpsc::unbounded_channel();
+        (Self { deliveries, acknowledged: acks, acknowledger }, source)
     }
 
     pub async fn deliver(&self, event: &Envelope) {
         let (id, acknowledger) = (event.context.event_id, self.acknowledger.clone());
         let acknowledge = async move || acknowledger.send(id).map_err(outbox_runtime::SourceError::unavailable);
-        within(self.deliveries.send(Incoming::new(event.clone(), acknowledge))).await.expect("the consumer runs");
+        within(self.deliveries.send(Incoming::new(event.clone(), acknowledge)))
+            .await
+            .expect("consumer dropped its source");
     }
 
-    /// The next event that is acknowledged.
+    /// Waits for the next acknowledgement and returns its event ID.
     pub async fn acknowledged(&mut self) -> Uuid {
         within(self.acknowledged.recv()).await.expect("this broker holds a sender")
     }
 
-    /// Delivers and waits for the acknowledgement.
+    /// Delivers `event` and waits for its acknowledgement.
     pub async fn settle(&mut self, event: &Envelope) {
         self.deliver(event).await;
         assert_eq!(self.acknowledged().await, event.context.event_id);
     }
 
-    /// Nothing was acknowledged that was not heard.
-    pub fn heard_all(&mut self) -> bool {
+    /// Returns `true` if no acknowledgement is queued. Otherwise consumes one.
+    pub fn no_more_acks(&mut self) -> bool {
         self.acknowledged.try_recv().is_err()
     }
 }
 
 pub async fn within<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.expect("in time")
+    tokio::time::timeout(TIMEOUT, future).await.expect("timed out")
 }
 
 pub async fn until(
@@ -96,11 +98,11 @@ pub async fn until(
     reached: impl FnMut(&ConsumerStatus) -> bool,
 ) -> ConsumerStatus {
     let status = within(status.wait_for(reached)).await;
-    *status.expect("the consumer is not dropped while a test waits")
+    *status.expect("consumer was dropped before reaching the expected status")
 }
 
-/// Soon again, so that tests do not take long.
-pub fn soon() -> RetryPolicy {
+/// Returns a policy of three attempts with short delays.
+pub fn fast_retries() -> RetryPolicy {
     RetryPolicy::default().max_attempts(3).delays(Duration::from_millis(10), Duration::from_millis(20))
 }
 
@@ -111,18 +113,20 @@ pub async fn make_ledger(db: &DatabaseConnection) {
         _ => "id INTEGER PRIMARY KEY AUTOINCREMENT",
     };
     db.execute_unprepared(&format!(
-        "CREATE TABLE ledger ({key}, consumer text NOT NULL, aggregate text NOT NULL, seq bigint NOT NULL, amount bigint NOT NULL)"
+        "CREATE TABLE ledger ({key}, consumer text NOT NULL, aggregate text NOT NULL, \
+         seq bigint NOT NULL, amount bigint NOT NULL)"
     ))
     .await
     .expect("ledger");
 }
 
-/// The effect: one row per call.
+/// Handles an event by inserting one ledger row.
 pub async fn add<const NEWEST: u16>(event: Added<NEWEST>, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let (consumer, aggregate) = (delivery.consumer(), delivery.aggregate_id());
     let (sequence, amount) = (delivery.aggregate_sequence(), event.amount);
     let sql = format!(
-        "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('{consumer}', '{aggregate}', {sequence}, {amount})"
+        "INSERT INTO ledger (consumer, aggregate, seq, amount) \
+         VALUES ('{consumer}', '{aggregate}', {sequence}, {amount})"
     );
     tx.execute_unprepared(&sql).await?;
     Ok(())
@@ -130,17 +134,17 @@ pub async fn add<const NEWEST: u16>(event: Added<NEWEST>, delivery: Delivery, tx
 
 async fn column<T: sea_orm::TryGetable>(db: &DatabaseConnection, sql: &str) -> Vec<T> {
     let backend = db.get_database_backend();
-    let statement = sea_orm::Statement::from_string(backend, in_words_of(backend, sql));
+    let statement = sea_orm::Statement::from_string(backend, adapt_casts(backend, sql));
     let rows = db.query_all_raw(statement).await.expect(sql);
     rows.iter().map(|row| row.try_get_by_index(0)).collect::<Result<_, DbErr>>().expect(sql)
 }
 
-/// Sequences of the aggregate's effects, in the order in which they took place.
+/// Returns the sequences in the aggregate's ledger rows, in insertion order.
 pub async fn effects(db: &DatabaseConnection, aggregate: &str) -> Vec<i64> {
     column(db, &format!("SELECT seq FROM ledger WHERE aggregate = '{aggregate}' ORDER BY id")).await
 }
 
-/// What is parked, as `sequence reason attempts`, in sequence.
+/// Returns the aggregate's parked events as `sequence reason attempts`, ordered by sequence.
 pub async fn parked(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
     let sql = format!(
         "SELECT CAST(aggregate_sequence AS text) || ' ' || reason || ' ' || CAST(attempt_count AS text) \
@@ -150,11 +154,18 @@ pub async fn parked(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
 }
 
 pub async fn last_errors(db: &DatabaseConnection, aggregate: &str) -> Vec<String> {
-    column(db, &format!("SELECT COALESCE(last_error, '') FROM consumer_parked WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence")).await
+    column(
+        db,
+        &format!(
+            "SELECT COALESCE(last_error, '') FROM consumer_parked \
+        WHERE aggregate_id = '{aggregate}' ORDER BY aggregate_sequence"
+        ),
+    )
+    .await
 }
 
-/// The last sequence applied of the aggregate, if it was seen.
-pub async fn mark(db: &DatabaseConnection, aggregate: &str) -> Option<i64> {
+/// Returns the aggregate's last applied sequence, or `None` if it has no position.
+pub async fn last_sequence(db: &DatabaseConnection, aggregate: &str) -> Option<i64> {
     let sql = format!("SELECT last_sequence FROM consumer_positions WHERE aggregate_id = '{aggregate}'");
     column(db, &sql).await.pop()
 }

@@ -1,4 +1,4 @@
-//! Handlers that fail and events that cannot be read: rolled back, parked, tried again, quarantined.
+//! Rollback, retry and quarantine after handler and decoding errors.
 
 use std::sync::{
     Arc,
@@ -11,7 +11,7 @@ use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 use super::fixture::*;
 use crate::support::{Kind, TestDb, each_database};
 
-/// What the next version of the program knows.
+/// An event type that only the upgraded consumer handles.
 #[derive(Debug)]
 struct Closed;
 
@@ -26,17 +26,19 @@ impl EventSet for Closed {
 }
 
 each_database! {
-    async fn a_failing_handler_is_tried_again_and_its_followers_wait(db: TestDb) {
+    async fn failed_event_is_retried_while_later_events_wait(db: TestDb) {
         make_ledger(&db.conn).await;
         let attempts = Arc::new(AtomicU32::new(0));
         let seen = Arc::clone(&attempts);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 let attempt = delivery.attempt();
                 add(event, delivery.clone(), tx).await?;
                 if delivery.aggregate_sequence() == 2 {
                     seen.store(attempt, Ordering::SeqCst);
-                    if attempt < 3 { Err(format!("not at attempt {attempt}"))? }
+                    if attempt < 3 {
+                        Err(format!("attempt {attempt} failed"))?
+                    }
                 }
                 Ok(())
             },
@@ -57,11 +59,11 @@ each_database! {
 }
 
 each_database! {
-    async fn after_the_last_attempt_the_aggregate_is_quarantined_and_a_repair_lets_it_go_on(db: TestDb) {
+    async fn exhausted_retries_quarantine_event_until_repaired(db: TestDb) {
         make_ledger(&db.conn).await;
-        let works = Arc::new(AtomicU32::new(0));
-        let is_repaired = Arc::clone(&works);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(
+        let repaired = Arc::new(AtomicU32::new(0));
+        let is_repaired = Arc::clone(&repaired);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_id() == "a" && is_repaired.load(Ordering::SeqCst) == 0 {
                     Err("no\0good")?;
@@ -81,8 +83,8 @@ each_database! {
         assert_eq!(effects(&db.conn, "b").await, [1]);
         assert_eq!(inbox_rows(&db.conn).await, 1);
 
-        works.store(1, Ordering::SeqCst);
-        let now = db.either("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
+        repaired.store(1, Ordering::SeqCst);
+        let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
         let retry_now = format!("UPDATE consumer_parked SET retry_at = {now} WHERE reason = 'quarantined'");
         db.conn.execute_unprepared(&retry_now).await.expect("repair");
         until(&mut status, |status| status.applied == 3).await;
@@ -91,11 +93,11 @@ each_database! {
 }
 
 each_database! {
-    async fn a_panic_is_a_failure_of_its_event_only(db: TestDb) {
+    async fn handler_panic_fails_only_its_event(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
-                assert_ne!(delivery.aggregate_id(), "a", "this one is cursed");
+                assert_ne!(delivery.aggregate_id(), "a", "injected panic");
                 add(event, delivery, tx).await
             },
         );
@@ -104,12 +106,12 @@ each_database! {
         broker.settle(&event("a", 1)).await;
         broker.settle(&event("b", 1)).await;
         assert_eq!(effects(&db.conn, "b").await, [1]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("this one is cursed"));
+        assert!(last_errors(&db.conn, "a").await[0].contains("injected panic"));
     }
 }
 
 each_database! {
-    async fn a_newer_version_waits_for_the_next_program(db: TestDb) {
+    async fn newer_version_is_parked_until_upgrade(db: TestDb) {
         make_ledger(&db.conn).await;
         let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let (mut broker, source) = Broker::new();
@@ -119,15 +121,15 @@ each_database! {
         broker.settle(&event("a", 3)).await;
         assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
 
-        // Restarted as it was: looked at again, and no attempt burnt.
+        // A restart without an upgrade rechecks the event but does not count an attempt.
         let same = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(same.run(source));
         broker.settle(&event("a", 4)).await;
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
         assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0", "4 behind_parked 0"]);
 
         let upgraded = Consumer::builder(db.conn.clone(), "billing").on(add::<2>);
@@ -140,9 +142,9 @@ each_database! {
 }
 
 each_database! {
-    async fn a_newer_version_is_applied_by_a_run_that_began_before_it_came(db: TestDb) {
+    async fn newer_version_is_applied_by_running_upgraded_instance(db: TestDb) {
         make_ledger(&db.conn).await;
-        // The old run has ended before it would look again.
+        // The old instance stops before it rechecks the event.
         let hour = std::time::Duration::from_hours(1);
         let old = Consumer::builder(db.conn.clone(), "billing").upgrade_retry_interval(hour).on(add::<1>);
         let (old_status, (mut broker, source)) = (old.status(), Broker::new());
@@ -154,8 +156,8 @@ each_database! {
         broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
         broker.settle(&event("a", 2)).await;
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
-        outbox_runtime::testing::advance_clock(&db.conn, hour).await.expect("it passes");
+        within(run).await.expect("task panicked").expect("consumer failed");
+        outbox_runtime::testing::advance_clock(&db.conn, hour).await.expect("advance clock");
         db.until("SELECT count(*) FROM ledger", 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
         assert_eq!((old_status.borrow().parked_for_upgrade, old_status.borrow().failures), (1, 0));
@@ -163,22 +165,25 @@ each_database! {
 }
 
 each_database! {
-    async fn an_unknown_type_can_be_held_until_a_program_knows_it(db: TestDb) {
+    async fn unknown_type_can_be_parked_until_upgrade(db: TestDb) {
         make_ledger(&db.conn).await;
         let strict = || Consumer::builder(db.conn.clone(), "billing").unknown_types(UnknownTypes::Park);
         let old = strict().on(add::<1>);
         let (status, (mut broker, source)) = (old.status(), Broker::new());
         let run = tokio::spawn(old.run(source));
-        // What a producer has skipped is no unknown type.
+        // The marker for a skipped event does not count as an unknown type.
         broker.settle(&event_of(outbox_runtime::SKIPPED_EVENT, 1, "a", 1)).await;
         broker.settle(&event_of("ledger.closed", 1, "a", 2)).await;
         broker.settle(&event("a", 3)).await;
         assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);
         assert!(last_errors(&db.conn, "a").await[0].contains("ledger.closed"));
-        let counted = *status.borrow();
-        assert_eq!((counted.parked_for_upgrade, counted.ignored, counted.failures, counted.quarantined), (1, 1, 0, 0));
+        let snapshot = *status.borrow();
+        assert_eq!(
+            (snapshot.parked_for_upgrade, snapshot.ignored, snapshot.failures, snapshot.quarantined),
+            (1, 1, 0, 0)
+        );
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
 
         let new = strict().on(add::<1>).on(async |_: Closed, delivery: Delivery, _: &Tx| {
             assert_eq!(delivery.attempt(), 1);
@@ -187,12 +192,12 @@ each_database! {
         let (mut status, (_broker, source)) = (new.status(), Broker::new());
         tokio::spawn(new.run(source));
         until(&mut status, |status| status.applied == 2).await;
-        assert_eq!(mark(&db.conn, "a").await, Some(3));
+        assert_eq!(last_sequence(&db.conn, "a").await, Some(3));
     }
 }
 
 each_database! {
-    async fn an_unreadable_event_is_quarantined_at_once(db: TestDb) {
+    async fn undecodable_event_is_quarantined_immediately(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let mut status = consumer.status();
@@ -209,9 +214,9 @@ each_database! {
 }
 
 each_database! {
-    async fn a_swallowed_failed_statement_is_a_failure(db: TestDb) {
+    async fn ignored_statement_error_fails_delivery(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 add(event, delivery, tx).await?;
                 let _ = tx.execute_unprepared("INSERT INTO no_such_table VALUES (1)").await;
@@ -229,17 +234,16 @@ each_database! {
 }
 
 each_database! {
-    async fn a_failed_statement_undone_by_a_savepoint_is_none(db: TestDb) {
+    async fn statement_error_rolled_back_to_savepoint_does_not_fail_delivery(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
+        let consumer =
+            Consumer::builder(db.conn.clone(), "billing").on(async |event: Added, delivery: Delivery, tx: &Tx| {
                 let attempt = tx.begin().await?;
                 if attempt.execute_unprepared("INSERT INTO no_such_table VALUES (1)").await.is_err() {
                     attempt.rollback().await?;
                 }
                 add(event, delivery, tx).await
-            },
-        );
+            });
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
@@ -248,9 +252,9 @@ each_database! {
 }
 
 each_database! {
-    async fn what_commit_refuses_is_the_handlers_failure(db: TestDb) {
+    async fn deferred_constraint_violation_counts_as_handler_failure(db: TestDb) {
         if db.kind == Kind::MariaDb {
-            return; // It has no constraints that wait for the commit.
+            return; // MariaDB has no deferred constraints.
         }
         make_ledger(&db.conn).await;
         db.conn.execute_unprepared("CREATE TABLE account (id integer PRIMARY KEY)").await.expect("account");
@@ -260,7 +264,7 @@ each_database! {
             )
             .await
             .expect("entry");
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_id() == "a" && delivery.attempt() < 3 {
                     tx.execute_unprepared("INSERT INTO entry VALUES (7)").await?;
@@ -279,20 +283,20 @@ each_database! {
     }
 }
 
-/// `SQLite` has one writer, and BEGIN IMMEDIATE waits for it.
+/// SQLite has no equivalent: `BEGIN IMMEDIATE` waits for the single writer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_serialization_failure_burns_no_attempt() {
+async fn serialization_failure_does_not_count_as_attempt() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let calls = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&calls);
-    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon().max_attempts(1)).on(
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries().max_attempts(1)).on(
         async move |event: Added, delivery: Delivery, tx: &Tx| {
             assert_eq!(delivery.attempt(), 1);
             add(event, delivery, tx).await?;
             match count.fetch_add(1, Ordering::SeqCst) {
-                // Passed on, and swallowed.
+                // The handler propagates the first error and ignores the second.
                 0 => tx.execute_unprepared(SERIALIZATION_FAILURE).await.map(drop)?,
                 1 => drop(tx.execute_unprepared(SERIALIZATION_FAILURE).await),
                 _ => {}
@@ -312,8 +316,8 @@ async fn a_serialization_failure_burns_no_attempt() {
 const SERIALIZATION_FAILURE: &str = "DO $$ BEGIN RAISE EXCEPTION 'as if' USING ERRCODE = '40001'; END $$";
 
 each_database! {
-    /// An interval that the database cannot add to its clock.
-    async fn the_longest_wait_is_stored(db: TestDb) {
+    /// The database cannot add `Duration::MAX` to its clock.
+    async fn maximum_retry_delay_can_be_stored(db: TestDb) {
         make_ledger(&db.conn).await;
         let forever = outbox_runtime::RetryPolicy::default().delays(std::time::Duration::MAX, std::time::Duration::MAX);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
@@ -329,11 +333,11 @@ each_database! {
 }
 
 each_database! {
-    /// It would have its turn when nothing else of the aggregate is there, and that may be never.
-    async fn a_retry_does_not_wait_for_the_end_of_a_stream(db: TestDb) {
+    /// A retry must not wait for the aggregate's queue to drain, which may never happen.
+    async fn continuous_deliveries_do_not_starve_retry(db: TestDb) {
         make_ledger(&db.conn).await;
         let attempts = Arc::new(AtomicU32::new(0));
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if attempts.fetch_add(1, Ordering::SeqCst) == 0 {
                     Err("not yet")?;

@@ -1,17 +1,17 @@
-//! What a probe is told of a consumer, and why.
+//! Consumer liveness and readiness.
 
 use outbox_runtime::{Consumer, Health};
 
 use super::fixture::*;
 use crate::support::{Kind, TestDb, proxy::Wiretap};
 
-fn says(health: &Health, why: &str) -> bool {
-    health.reason.as_deref() == Some(why)
+fn has_reason(health: &Health, expected: &str) -> bool {
+    health.reason.as_deref() == Some(expected)
 }
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_consumer_is_live_until_its_run_ends_and_ready_while_the_database_answers() {
+async fn consumer_is_live_until_stopped_and_ready_while_queries_succeed() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.connect().await, "billing").on(add::<1>);
@@ -22,7 +22,7 @@ async fn a_consumer_is_live_until_its_run_ends_and_ready_while_the_database_answ
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
     db.run("ALTER TABLE consumer_parked RENAME TO away").await;
-    until(&mut status, |status| says(&status.health(), "the database does not answer")).await;
+    until(&mut status, |status| has_reason(&status.health(), "the database does not answer")).await;
     assert!(status.borrow().health().live);
     db.run("ALTER TABLE away RENAME TO consumer_parked").await;
     until(&mut status, |status| status.health().ready).await;
@@ -32,7 +32,7 @@ async fn a_consumer_is_live_until_its_run_ends_and_ready_while_the_database_answ
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_database_that_says_nothing_does_not_answer() {
+async fn health_reports_unresponsive_database() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
@@ -41,7 +41,7 @@ async fn a_database_that_says_nothing_does_not_answer() {
     let (_broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
-    tap.keep_answers(Some("consumer_parked"));
-    until(&mut status, |status| says(&status.health(), "the database does not answer")).await;
+    tap.withhold_replies(Some("consumer_parked"));
+    until(&mut status, |status| has_reason(&status.health(), "the database does not answer")).await;
     run.abort();
 }

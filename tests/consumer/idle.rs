@@ -1,4 +1,4 @@
-//! What a consumer costs that has nothing to do.
+//! Database load of an idle consumer.
 
 use std::time::{Duration, Instant};
 
@@ -7,10 +7,10 @@ use outbox_runtime::Consumer;
 use super::fixture::*;
 use crate::support::{Kind, TestDb, proxy::Wiretap};
 
-/// It looks for what is due once a second, with one statement; the three seconds are the database's.
+/// Each poll for due retries takes one statement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn an_idle_consumer_looks_once_a_second() {
+async fn idle_consumer_polls_once_per_second() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let (tap, pool) = Wiretap::on(&db).await;
@@ -23,7 +23,7 @@ async fn an_idle_consumer_looks_once_a_second() {
     let started = Instant::now();
     db.run("SELECT pg_sleep(3)").await;
     let (statements, elapsed) = (tap.take(), started.elapsed());
-    let most = usize::try_from(elapsed.as_secs()).unwrap() + 3;
-    assert!((1..=most).contains(&statements.len()), "{elapsed:?}: {statements:#?}");
+    let limit = usize::try_from(elapsed.as_secs()).unwrap() + 3;
+    assert!((1..=limit).contains(&statements.len()), "{elapsed:?}: {statements:#?}");
     assert!(tokio::time::timeout(Duration::ZERO, status.changed()).await.is_err());
 }

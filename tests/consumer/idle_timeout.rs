@@ -1,4 +1,4 @@
-//! Code that is silent for so long that the server ends its connection.
+//! Callbacks that leave their transaction idle until the server closes the connection.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use sea_orm::{ConnectionTrait as _, DbBackend, Statement};
 
 use super::{
     fixture::*,
-    shop::{all, book, booked, shop, unbook},
+    shop::{book, booked, bookings, shop, unbook},
 };
 use crate::support::{Kind, TestDb};
 
-/// The connection of `tx`, of which it hears nothing.
-async fn until_ended(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
+/// Leaves `tx` idle until the server closes its connection. The next statement on `tx` fails.
+async fn idle_until_disconnected(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
     let id = "SELECT CAST(CONNECTION_ID() AS signed) AS id";
     let row = tx.query_one_raw(Statement::from_string(DbBackend::MySql, id)).await?.ok_or("no id")?;
     tx.execute_unprepared("SET SESSION /*M! idle_transaction_timeout */ /*!80000 wait_timeout */ = 1").await?;
@@ -24,19 +24,19 @@ async fn until_ended(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
     Ok(())
 }
 
-/// `MariaDB` does not say why. Who has lost the connection at each COMMIT is not tried for ever.
+/// MariaDB gives no reason for the disconnect. A handler that always causes one must not be retried forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn a_commit_that_always_finds_the_connection_gone_is_a_failed_attempt() {
+async fn repeated_disconnect_before_commit_counts_as_failed_attempt() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     make_ledger(&db.conn).await;
-    let watched = Arc::clone(&db);
+    let observer = Arc::clone(&db);
     let slow = async move |event: Added, delivery: Delivery, tx: &Tx| {
         let is_first = delivery.attempt() == 1;
         add(event, delivery, tx).await?;
-        if is_first { until_ended(&watched, tx).await } else { Ok(()) }
+        if is_first { idle_until_disconnected(&observer, tx).await } else { Ok(()) }
     };
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(soon()).on(slow);
+    let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries()).on(slow);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -48,18 +48,18 @@ async fn a_commit_that_always_finds_the_connection_gone_is_a_failed_attempt() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn so_is_a_look_for_what_is_missing() {
+async fn repeated_disconnect_during_reconciliation_counts_as_failed_attempt() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     make_ledger(&db.conn).await;
-    let watched = Arc::clone(&db);
+    let observer = Arc::clone(&db);
     let order = OrderPolicy::reconcile(move |_, tx| {
-        let watched = Arc::clone(&watched);
+        let observer = Arc::clone(&observer);
         Box::pin(async move {
-            until_ended(&watched, tx).await?;
+            idle_until_disconnected(&observer, tx).await?;
             Ok(GapAction::Apply)
         })
     });
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(soon()).order(order).on(add::<1>);
+    let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries()).order(order).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
@@ -70,50 +70,51 @@ async fn so_is_a_look_for_what_is_missing() {
     assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 3"]);
 }
 
-/// Until then live events wait.
+/// Live events are blocked until the rebuild ends, so it must not retry forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn a_reset_that_always_loses_its_connection_ends_the_rebuild() {
+async fn repeated_disconnect_during_reset_fails_rebuild() {
     let db = Arc::new(TestDb::new(Kind::MariaDb).await);
     let (ids, live) = shop(&db, 1, 2).await;
-    let billing = || Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(book);
+    let billing = || Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(book);
     let consumer = billing();
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.settle(&live[0]).await;
-    let watched = Arc::clone(&db);
+    let observer = Arc::clone(&db);
     let reset = async move |tx: &Tx| {
         unbook(tx).await?;
-        until_ended(&watched, tx).await
+        idle_until_disconnected(&observer, tx).await
     };
-    let refused = within(Replay::rebuild(db.connect().await, Selection::all(), billing(), reset).run()).await;
-    assert!(matches!(refused, Err(ReplayError::Reset(_))), "{refused:?}");
+    let result = within(Replay::rebuild(db.connect().await, Selection::bookings(), billing(), reset).run()).await;
+    assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
     broker.settle(&live[1]).await;
     until(&mut status, |status| status.applied == 2).await;
-    assert_eq!(booked(&db, ids[0]).await, all("live", 1..=2));
+    assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));
 }
 
-/// One that is always so slow ends in quarantine, where somebody sees why.
+/// Counting the attempt ensures that an event that always times out is quarantined, where an operator can see it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_transaction_that_was_ended_is_a_failed_attempt() {
+async fn idle_transaction_timeout_counts_as_failed_attempt() {
     let db = Arc::new(TestDb::new(Kind::Postgres).await);
     make_ledger(&db.conn).await;
     let short = "ALTER DATABASE %I SET idle_in_transaction_session_timeout = %L";
     db.run(&format!("DO $$ BEGIN EXECUTE format('{short}', current_database(), '100ms'); END $$")).await;
     let conn = db.connect().await;
-    let watched = Arc::clone(&db);
+    let observer = Arc::clone(&db);
     let slow = async move |event: Added, delivery: Delivery, tx: &Tx| {
         let is_first = delivery.attempt() == 1;
         add(event, delivery, tx).await?;
         if is_first {
-            let waits = "SELECT count(*) FROM pg_stat_activity WHERE state = 'idle in transaction' AND datname = current_database()";
-            watched.until(waits, 0).await;
+            let idle_sessions = "SELECT count(*) FROM pg_stat_activity \
+                WHERE state = 'idle in transaction' AND datname = current_database()";
+            observer.until(idle_sessions, 0).await;
         }
         Ok(())
     };
-    let consumer = Consumer::builder(conn, "billing").retries(soon()).on(slow);
+    let consumer = Consumer::builder(conn, "billing").retries(fast_retries()).on(slow);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));

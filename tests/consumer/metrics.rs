@@ -1,17 +1,17 @@
-//! What a consumer counts through the facade.
+//! Metrics recorded by the consumer.
 
 use metrics_util::debugging::DebuggingRecorder;
 use outbox_runtime::{CallError, Consumer, Delivery, Effects, metrics};
 
 use super::fixture::*;
 use crate::{
-    relay::metrics::counted,
+    relay::metrics::metric_counts,
     support::{Kind, TestDb},
 };
 
-/// On one thread, so that a recorder of this thread sees all of it.
+/// Uses a single-threaded runtime so that the thread-local recorder captures every metric.
 #[tokio::test]
-async fn events_that_it_does_not_apply_are_counted_by_their_reason() {
+async fn deliveries_are_counted_by_outcome() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
@@ -25,12 +25,12 @@ async fn events_that_it_does_not_apply_are_counted_by_their_reason() {
     let second = event("a", 2);
     let mut unreadable = event("c", 1);
     unreadable.payload = serde_json::json!({ "amount": "much" });
-    for event in [event_of("somebody.else", 1, "a", 1), second.clone(), event_of("ledger.added", 2, "b", 1), unreadable]
+    for event in [event_of("unknown.type", 1, "a", 1), second.clone(), event_of("ledger.added", 2, "b", 1), unreadable]
     {
         broker.settle(&event).await;
     }
     broker.settle(&second).await;
-    let of_each = [
+    let names = [
         metrics::CONSUMER_APPLIED,
         metrics::CONSUMER_DUPLICATES,
         metrics::CONSUMER_FAILURES,
@@ -39,12 +39,12 @@ async fn events_that_it_does_not_apply_are_counted_by_their_reason() {
         metrics::CONSUMER_NEWER_VERSION,
         metrics::CONSUMER_QUARANTINED,
     ];
-    let expected = of_each.map(|name| (name.to_owned(), vec!["consumer=billing".to_owned()], 1));
-    assert_eq!(counted(&snapshotter), expected);
+    let expected = names.map(|name| (name.to_owned(), vec!["consumer=billing".to_owned()], 1));
+    assert_eq!(metric_counts(&snapshotter), expected);
 }
 
 #[tokio::test]
-async fn calls_to_others_are_counted_by_how_they_ended() {
+async fn effects_are_counted_by_outcome() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
@@ -53,7 +53,7 @@ async fn calls_to_others_are_counted_by_how_they_ended() {
     let db = TestDb::new(Kind::Sqlite).await;
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .retries(soon())
+        .retries(fast_retries())
         .effects(async |event: Added, _: Delivery, effects: Effects| {
             effects.idempotent("charge", async |_| Ok(())).await?;
             effects
@@ -69,9 +69,9 @@ async fn calls_to_others_are_counted_by_how_they_ended() {
     broker.settle(&event("a", 2)).await;
     until(&mut status, |status| status.applied == 1 && status.quarantined == 1).await;
     let calls: Vec<_> =
-        counted(&snapshotter).into_iter().filter(|(name, ..)| name == metrics::CONSUMER_EFFECTS).collect();
+        metric_counts(&snapshotter).into_iter().filter(|(name, ..)| name == metrics::CONSUMER_EFFECTS).collect();
     let labels = |state: &str| vec!["consumer=billing".to_owned(), format!("state={state}")];
     assert_eq!((&calls[0].1, &calls[1].1), (&labels("failed"), &labels("succeeded")));
-    // Both charges and one of the parcels; a step that has succeeded is not called again.
+    // Two charges and one shipment. Successful steps are not repeated on retry.
     assert_eq!(calls[1].2, 3);
 }

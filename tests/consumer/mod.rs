@@ -1,4 +1,4 @@
-//! The consumer: one effect per event, in order, and nothing acknowledged that is not stored.
+//! Consumer tests: events are applied once and in order, and acknowledged only after they are stored.
 
 pub mod fixture;
 pub mod shop;

@@ -1,4 +1,4 @@
-//! What a consumer does with events out of order, by its policy.
+//! Handling of out-of-order events under each `OrderPolicy`.
 
 use std::{
     sync::{Arc, Mutex},
@@ -15,11 +15,11 @@ use super::fixture::*;
 use crate::support::{TestDb, each_database};
 
 fn ledger(db: DatabaseConnection, order: OrderPolicy) -> Consumer<impl Handlers> {
-    Consumer::builder(db, "billing").retries(soon()).order(order).on(add::<1>)
+    Consumer::builder(db, "billing").retries(fast_retries()).order(order).on(add::<1>)
 }
 
 each_database! {
-    async fn a_rejected_gap_is_quarantined_at_once_and_repaired_by_hand(db: TestDb) {
+    async fn reject_policy_quarantines_gap_until_repaired(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").order(OrderPolicy::Reject).on(add::<1>);
         let mut status = consumer.status();
@@ -29,20 +29,20 @@ each_database! {
         for event in [&event("a", 1), &three, &three, &event("a", 4), &six] {
             broker.settle(event).await;
         }
-        let counted = until(&mut status, |status| status.duplicates == 1).await;
-        assert_eq!((counted.quarantined, counted.overdue_gaps, counted.applied), (1, 1, 1));
+        let snapshot = until(&mut status, |status| status.duplicates == 1).await;
+        assert_eq!((snapshot.quarantined, snapshot.overdue_gaps, snapshot.applied), (1, 1, 1));
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
         assert_eq!(last_errors(&db.conn, "a").await[0], "number 3 has come, and number 2 is missing");
         let audit = Audit { actor: "ada", reason: "lost" };
-        let refused = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
-        assert!(matches!(refused, Err(RepairError::BlockedByGap { missing: 2, .. })), "{refused:?}");
-        // Asked for again while the gap is there, it is rejected again.
+        let result = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
+        assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 2, .. })), "{result:?}");
+        // A retry is rejected again while the gap remains.
         repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 2).await;
         drop(broker);
         within(run).await.unwrap().unwrap();
 
-        // The missing one is late. A restart changes nothing.
+        // Neither a restart nor the arrival of the missing event lifts the quarantine.
         let consumer = Consumer::builder(db.connect().await, "billing").order(OrderPolicy::Reject).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
@@ -50,7 +50,7 @@ each_database! {
         broker.settle(&event("a", 2)).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
         repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
-        // What waited behind it has a gap of its own.
+        // Events 3 and 4 are applied. Event 6 follows another gap.
         until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
         repair::accept_gap(&db.conn, "billing", six.context.event_id, audit).await.unwrap();
@@ -60,7 +60,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_gap_is_made_up_for_in_the_transaction_of_the_event_behind_it(db: TestDb) {
+    async fn reconciliation_shares_transaction_with_handler(db: TestDb) {
         make_ledger(&db.conn).await;
         let gaps = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&gaps);
@@ -75,10 +75,12 @@ each_database! {
                 Ok(GapAction::Apply)
             })
         });
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).order(order).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).order(order).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 add(event, delivery.clone(), tx).await?;
-                if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 { Err("not yet")? }
+                if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 {
+                    Err("not yet")?
+                }
                 Ok(())
             },
         );
@@ -89,29 +91,29 @@ each_database! {
         for event in [&event("a", 1), &five, &five] {
             broker.settle(event).await;
         }
-        let counted = until(&mut status, |status| status.applied == 2 && status.duplicates == 1).await;
-        assert_eq!((counted.out_of_order, counted.failures), (1, 2));
-        assert_eq!(effects(&db.conn, "a").await, [1, -3, 5], "what was written went with the attempts that failed");
+        let snapshot = until(&mut status, |status| status.applied == 2 && status.duplicates == 1).await;
+        assert_eq!((snapshot.out_of_order, snapshot.failures), (1, 2));
+        assert_eq!(effects(&db.conn, "a").await, [1, -3, 5], "writes of failed attempts should be rolled back");
         assert_eq!(*gaps.lock().unwrap(), [(1, 5); 3]);
-        // A late one is not applied on top of the state that has its effect.
+        // The reconciled state already includes the late event, so it must not be applied.
         broker.settle(&event("a", 3)).await;
         assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
     }
 }
 
 each_database! {
-    async fn code_that_waits_is_asked_again_at_the_alarm_and_may_give_up(db: TestDb) {
+    async fn waiting_reconciliation_reruns_at_gap_alert_and_can_quarantine(db: TestDb) {
         make_ledger(&db.conn).await;
-        let answers = Arc::new(Mutex::new(vec![GapAction::Quarantine, GapAction::Wait]));
+        let actions = Arc::new(Mutex::new(vec![GapAction::Quarantine, GapAction::Wait]));
         let order = || {
-            let answers = Arc::clone(&answers);
+            let actions = Arc::clone(&actions);
             OrderPolicy::reconcile(move |gap, _| {
-                let answer = if gap.aggregate_id == "a" { answers.lock().unwrap().pop() } else { None };
-                Box::pin(async move { answer.ok_or_else(|| "the producer is away".into()) })
+                let action = if gap.aggregate_id == "a" { actions.lock().unwrap().pop() } else { None };
+                Box::pin(async move { action.ok_or_else(|| "producer unavailable".into()) })
             })
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(soon())
+            .retries(fast_retries())
             .gap_alert_after(Duration::from_millis(20))
             .order(order())
             .on(add::<1>);
@@ -121,16 +123,16 @@ each_database! {
         for event in [event("a", 1), event("a", 3), event("b", 1), event("b", 3)] {
             broker.settle(&event).await;
         }
-        let counted = until(&mut status, |status| status.quarantined == 2).await;
-        assert_eq!((counted.overdue_gaps, counted.failures), (1, 3));
+        let snapshot = until(&mut status, |status| status.quarantined == 2).await;
+        assert_eq!((snapshot.overdue_gaps, snapshot.failures), (1, 3));
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0"]);
         assert_eq!(parked(&db.conn, "b").await, ["3 quarantined 3"]);
-        assert_eq!(last_errors(&db.conn, "b").await, ["the producer is away"]);
+        assert_eq!(last_errors(&db.conn, "b").await, ["producer unavailable"]);
     }
 }
 
 each_database! {
-    async fn a_statement_that_fails_in_silence_makes_up_for_nothing(db: TestDb) {
+    async fn ignored_statement_error_fails_reconciliation(db: TestDb) {
         make_ledger(&db.conn).await;
         let order = OrderPolicy::reconcile(|_, tx| {
             Box::pin(async move {
@@ -142,24 +144,24 @@ each_database! {
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         let run = consumer.run(source);
-        let told = async {
+        let scenario = async {
             broker.settle(&event("a", 1)).await;
             broker.settle(&event("a", 3)).await;
             until(&mut status, |status| status.quarantined == 1).await
         };
-        let counted = tokio::select! {
-            ended = run => panic!("{ended:?}"),
-            counted = told => counted,
+        let snapshot = tokio::select! {
+            exit = run => panic!("{exit:?}"),
+            snapshot = scenario => snapshot,
         };
-        assert_eq!((counted.applied, counted.write_errors), (1, 0));
+        assert_eq!((snapshot.applied, snapshot.write_errors), (1, 0));
         assert!(last_errors(&db.conn, "a").await[0].contains("a statement failed inside the transaction"));
     }
 }
 
 each_database! {
-    async fn without_order_each_event_is_applied_once_when_it_comes(db: TestDb) {
+    async fn ignore_policy_applies_each_event_once_on_arrival(db: TestDb) {
         make_ledger(&db.conn).await;
-        // Left over from a time with order.
+        // Park two events under the default policy.
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
         let first = [event("a", 1), event("a", 4), event("a", 5)];
@@ -169,13 +171,16 @@ each_database! {
         drop(broker);
         within(run).await.unwrap().unwrap();
 
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).order(OrderPolicy::Ignore).on(
-            async |event: Added, delivery: Delivery, tx: &Tx| {
-                let stumbles = delivery.aggregate_sequence() == 7 && delivery.attempt() < 3;
-                if stumbles || delivery.aggregate_sequence() == 8 { Err("no")? }
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .retries(fast_retries())
+            .order(OrderPolicy::Ignore)
+            .on(async |event: Added, delivery: Delivery, tx: &Tx| {
+                let fails = delivery.aggregate_sequence() == 7 && delivery.attempt() < 3;
+                if fails || delivery.aggregate_sequence() == 8 {
+                    Err("no")?;
+                }
                 add(event, delivery, tx).await
-            },
-        );
+            });
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(consumer.run(source));
@@ -184,19 +189,19 @@ each_database! {
         for event in [&event("a", 7), &event("a", 8), &event("a", 9), &late, &late, &first[1], &event("a", 2)] {
             broker.settle(event).await;
         }
-        let counted = until(&mut status, |status| status.applied == 6 && status.quarantined == 1).await;
-        assert_eq!((counted.duplicates, counted.conflicts, counted.failures), (2, 0, 5));
-        assert!((5..=6).contains(&counted.out_of_order), "{counted:?}");
+        let snapshot = until(&mut status, |status| status.applied == 6 && status.quarantined == 1).await;
+        assert_eq!((snapshot.duplicates, snapshot.conflicts, snapshot.failures), (2, 0, 5));
+        assert!((5..=6).contains(&snapshot.out_of_order), "{snapshot:?}");
         assert_eq!(parked(&db.conn, "a").await, ["8 quarantined 3"]);
-        assert_eq!(mark(&db.conn, "a").await, Some(9));
+        assert_eq!(last_sequence(&db.conn, "a").await, Some(9));
         drop(broker);
         within(run).await.unwrap().unwrap();
         let mut applied = effects(&db.conn, "a").await;
         applied.sort_unstable();
-        // Two events bear the number 2.
+        // Two distinct events have sequence 2.
         assert_eq!(applied, [1, 2, 2, 4, 5, 7, 9]);
 
-        // After a restart the inbox still knows them.
+        // Deduplication survives a restart.
         let (mut broker, source) = Broker::new();
         let order = OrderPolicy::Ignore;
         tokio::spawn(Consumer::builder(db.conn.clone(), "billing").order(order).on(add::<1>).run(source));
@@ -206,7 +211,7 @@ each_database! {
 }
 
 each_database! {
-    async fn two_runs_with_the_same_events_in_any_order_apply_each_once(db: TestDb) {
+    async fn competing_instances_apply_reordered_events_once(db: TestDb) {
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=12).map(|sequence| event("a", sequence)).collect();
         for (name, order) in [
@@ -214,19 +219,19 @@ each_database! {
             ("reconciling", OrderPolicy::reconcile(|_, _| Box::pin(async { Ok(GapAction::Wait) }))),
         ] {
             let mut brokers = Vec::new();
-            for turn in 0..2 {
+            for instance in 0..2 {
                 let (broker, source) = Broker::new();
                 let consumer = Consumer::builder(db.connect().await, name).order(order.clone()).on(add::<1>);
                 tokio::spawn(consumer.run(source));
-                brokers.push((turn, broker));
+                brokers.push((instance, broker));
             }
-            // The first sets the mark.
+            // The first event sets the position.
             brokers[0].1.settle(&events[0]).await;
             for nth in 1..events.len() {
-                for (turn, broker) in &brokers {
-                    // One of them gets each pair the other way round.
+                for (instance, broker) in &brokers {
+                    // The second instance receives each pair in reverse order.
                     let swapped = if nth % 2 == 1 { nth + 1 } else { nth - 1 };
-                    let nth = if *turn == 1 { swapped.min(events.len() - 1) } else { nth };
+                    let nth = if *instance == 1 { swapped.min(events.len() - 1) } else { nth };
                     broker.deliver(&events[nth]).await;
                 }
             }

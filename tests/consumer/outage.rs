@@ -1,4 +1,4 @@
-//! The database goes away: nothing is acknowledged, and the consumer goes on when it is back.
+//! During a database outage the consumer acknowledges nothing. It resumes when the database recovers.
 
 use std::{
     sync::{
@@ -14,20 +14,20 @@ use sea_orm::ConnectionTrait;
 use super::fixture::*;
 use crate::support::{Kind, TestDb, each_database};
 
-const HANG_UP: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
     WHERE datname = current_database() AND pid <> pg_backend_pid()";
 
 each_database! {
-    async fn a_run_without_tables_says_what_to_do(db: TestDb) {
+    async fn missing_table_error_mentions_migrator(db: TestDb) {
         db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
         let (_broker, source) = Broker::new();
-        let ended = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
-        assert!(matches!(&ended, Err(error @ ConsumeError::Tables(_)) if error.to_string().contains("Migrator")));
+        let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
+        assert!(matches!(&result, Err(error @ ConsumeError::Tables(_)) if error.to_string().contains("Migrator")));
     }
 }
 
 each_database! {
-    async fn a_closed_pool_ends_the_run_and_acknowledges_nothing(db: TestDb) {
+    async fn closed_pool_stops_consumer_without_acknowledging(db: TestDb) {
         make_ledger(&db.conn).await;
         let pool = db.connect().await;
         let consumer = Consumer::builder(pool.clone(), "billing").on(add::<1>);
@@ -36,17 +36,18 @@ each_database! {
         broker.settle(&event("a", 1)).await;
         pool.close().await.expect("closed");
         broker.deliver(&event("a", 2)).await;
-        let ended = within(run).await.expect("no panic");
-        assert!(matches!(ended, Err(ConsumeError::Closed(_))), "{ended:?}");
-        assert!(broker.heard_all());
+        let result = within(run).await.expect("task panicked");
+        assert!(matches!(result, Err(ConsumeError::Closed(_))), "{result:?}");
+        assert!(broker.no_more_acks());
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
 
 each_database! {
-    async fn statements_that_are_refused_for_a_while_cost_nothing(db: TestDb) {
+    async fn temporary_statement_errors_do_not_count_as_attempts(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.connect().await, "billing").retries(soon().max_attempts(1)).on(add::<1>);
+        let consumer =
+            Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(1)).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -55,7 +56,7 @@ each_database! {
         let one = event("a", 1);
         broker.deliver(&one).await;
         broker.deliver(&event("b", 1)).await;
-        assert!(broker.heard_all());
+        assert!(broker.no_more_acks());
         db.conn.execute_unprepared("ALTER TABLE away RENAME TO consumer_positions").await.expect("renamed");
         until(&mut status, |status| status.applied == 2).await;
         broker.acknowledged().await;
@@ -64,33 +65,33 @@ each_database! {
     }
 }
 
-/// `SQLite` runs inside this program.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_database_that_hangs_up_is_waited_for() {
+async fn consumer_recovers_from_terminated_connections() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(soon().max_attempts(1)).on(add::<1>);
+    let consumer =
+        Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(1)).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.settle(&event("a", 1)).await;
     for sequence in 2..=20 {
-        db.conn.execute_unprepared(HANG_UP).await.expect("hung up");
+        db.conn.execute_unprepared(TERMINATE_CONNECTIONS).await.expect("terminate connections");
         broker.settle(&event("a", sequence)).await;
     }
     let status = until(&mut status, |status| status.applied == 20).await;
-    assert_eq!((status.failures, status.parked), (0, 0), "no attempt is burnt");
+    assert_eq!((status.failures, status.parked), (0, 0), "outages should not count as attempts");
     assert_eq!(effects(&db.conn, "a").await, (1..=20).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_connection_that_breaks_in_a_handler_burns_no_attempt() {
+async fn single_disconnect_in_handler_does_not_count_as_attempt() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let breaks = Arc::new(AtomicBool::new(true));
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(soon().max_attempts(1)).on(
+    let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(1)).on(
         async move |event: Added, delivery: Delivery, tx: &Tx| {
             if breaks.swap(false, Ordering::SeqCst) {
                 tx.execute_unprepared("SELECT pg_terminate_backend(pg_backend_pid())").await?;
@@ -107,13 +108,13 @@ async fn a_connection_that_breaks_in_a_handler_burns_no_attempt() {
     assert_eq!(effects(&db.conn, "a").await, [1]);
 }
 
-/// A session that the server ends because the handler takes too long, for example.
+/// This happens, for example, when the server terminates the session of a slow handler.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_handler_that_always_loses_its_connection_fails_like_any_other() {
+async fn repeated_disconnect_in_handler_quarantines_event() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.connect().await, "billing").retries(soon().max_attempts(2)).on(
+    let consumer = Consumer::builder(db.connect().await, "billing").retries(fast_retries().max_attempts(2)).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "bad" {
                 tx.execute_unprepared("SELECT pg_terminate_backend(pg_backend_pid())").await?;
@@ -131,37 +132,47 @@ async fn a_handler_that_always_loses_its_connection_fails_like_any_other() {
     assert_eq!(effects(&db.conn, "good").await, [1]);
 }
 
-/// As an address does during a failover.
+/// During a failover, the database address may briefly point to a standby.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_consumer_that_begins_on_a_standby_waits_for_the_primary() {
+async fn consumer_started_on_standby_waits_for_primary() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let pool = db.connect().await;
-    db.run("DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET default_transaction_read_only = on', current_database()); END $$").await;
-    db.run(HANG_UP).await;
+    db.run(
+        "DO $$ BEGIN \
+        EXECUTE format('ALTER DATABASE %I SET default_transaction_read_only = on', current_database()); END $$",
+    )
+    .await;
+    db.run(TERMINATE_CONNECTIONS).await;
     let consumer = Consumer::builder(pool, "billing").on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
-    let ended = tokio::time::timeout(Duration::from_secs(1), run).await;
-    assert!(ended.is_err(), "{ended:?}");
-    db.run("BEGIN; SET TRANSACTION READ WRITE; \
-        DO $$ BEGIN EXECUTE format('ALTER DATABASE %I RESET default_transaction_read_only', current_database()); END $$; COMMIT")
-        .await;
-    db.run(HANG_UP).await;
+    let result = tokio::time::timeout(Duration::from_secs(1), run).await;
+    assert!(result.is_err(), "{result:?}");
+    db.run(
+        "BEGIN; SET TRANSACTION READ WRITE; \
+        DO $$ BEGIN \
+        EXECUTE format('ALTER DATABASE %I RESET default_transaction_read_only', current_database()); END $$; COMMIT",
+    )
+    .await;
+    db.run(TERMINATE_CONNECTIONS).await;
     broker.settle(&event("a", 1)).await;
     until(&mut status, |status| status.applied == 1).await;
 }
 
-/// The time of a call begins when the database has taken word of it.
+/// The timeout starts only after the start of the step is recorded in the journal.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_call_after_a_long_outage_has_its_whole_time() {
+async fn outage_does_not_consume_effect_timeout() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    db.run("CREATE FUNCTION away() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'away' USING ERRCODE = '57P03'; END $$")
-        .await;
+    db.run(
+        "CREATE FUNCTION away() RETURNS trigger LANGUAGE plpgsql \
+        AS $$ BEGIN RAISE EXCEPTION 'away' USING ERRCODE = '57P03'; END $$",
+    )
+    .await;
     db.run("CREATE TRIGGER away BEFORE INSERT ON consumer_effects EXECUTE FUNCTION away()").await;
     let called = tokio::sync::watch::Sender::new(0);
     let calls = called.clone();
@@ -179,7 +190,7 @@ async fn a_call_after_a_long_outage_has_its_whole_time() {
     let (mut broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));
     broker.deliver(&event("a", 1)).await;
-    // The outage: longer than a call may take.
+    // Make the outage last longer than the effect timeout.
     tokio::time::sleep(Duration::from_secs(6)).await;
     db.run("DROP TRIGGER away ON consumer_effects").await;
     broker.acknowledged().await;

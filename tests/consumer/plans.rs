@@ -54,7 +54,7 @@ async fn many_parked_events_after_a_quiet_time() {
         db.count(&format!("SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables WHERE {tables}")).await;
     assert!(scanned <= 3 * PARKED, "{scanned} rows were scanned for 100 deliveries");
     let per_event = (db.buffers("consumer_%|processed_events").await - before) / 100;
-    crate::drill::tell(&format!("{per_event} buffers per event"));
+    crate::drill::report(&format!("{per_event} buffers per event"));
     assert!((1..=60).contains(&per_event), "{per_event} buffers per event");
 }
 

@@ -17,7 +17,7 @@ async fn assert_not_ready_between(db: &TestDb, block: &str, unblock: &str) {
     make_ledger(&db.conn).await;
     // With a single connection, session settings apply to all of the consumer's statements.
     let pool = db.connect_with(1).await;
-    let consumer = Consumer::builder(pool.clone(), "billing").retries(soon().max_attempts(1)).on(add::<1>);
+    let consumer = Consumer::builder(pool.clone(), "billing").retries(fast_retries().max_attempts(1)).on(add::<1>);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
@@ -28,7 +28,7 @@ async fn assert_not_ready_between(db: &TestDb, block: &str, unblock: &str) {
     let pending = event("a", 2);
     broker.deliver(&pending).await;
     let unready = timeout(Duration::from_secs(20), until(&mut status, |status| !status.health().ready)).await;
-    assert!(broker.heard_all(), "event was acknowledged while writes were blocked");
+    assert!(broker.no_more_acks(), "event was acknowledged while writes were blocked");
     assert!(unready.expect("consumer stayed ready while writes were blocked").health().live);
     let ready = timeout(TWO_POLLS, until(&mut status, |status| status.health().ready)).await;
     assert!(ready.is_err(), "consumer became ready while writes were blocked");

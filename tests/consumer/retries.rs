@@ -1,4 +1,4 @@
-//! One attempt is one attempt: whoever works beside it, and whatever is repaired meanwhile.
+//! Retries that overlap with other instances and with repairs.
 
 use std::sync::{
     Arc,
@@ -12,18 +12,18 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use super::{fixture::*, shop::Gate};
 use crate::support::{Kind, TestDb, each_database};
 
-/// A run that never gets aggregate `a` done. The gate is behind its first attempt.
-fn unlucky(
+/// Spawns a consumer whose handler passes `gate` and then fails for every event of aggregate `a`.
+fn spawn_failing_consumer(
     db: DatabaseConnection,
-    (gate, tries): (Gate, Arc<AtomicU32>),
+    (gate, attempts): (Gate, Arc<AtomicU32>),
     source: mpsc::Receiver<Incoming>,
 ) -> JoinHandle<Result<(), ConsumeError>> {
-    let consumer = Consumer::builder(db, "billing").retries(soon().max_attempts(2)).concurrency(1).on(
+    let consumer = Consumer::builder(db, "billing").retries(fast_retries().max_attempts(2)).concurrency(1).on(
         async move |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "a" {
-                tries.fetch_add(1, Ordering::SeqCst);
+                attempts.fetch_add(1, Ordering::SeqCst);
                 gate.pass(&delivery).await;
-                Err("unlucky")?;
+                Err("injected failure")?;
             }
             add(event, delivery, tx).await
         },
@@ -32,20 +32,20 @@ fn unlucky(
 }
 
 each_database! {
-    /// All runs hear of a parked event at the same time.
-    async fn a_failing_event_is_tried_as_often_as_it_says_however_many_runs_there_are(db: TestDb) {
+    /// A parked event becomes due for all instances at the same time.
+    async fn max_attempts_is_shared_between_instances(db: TestDb) {
         make_ledger(&db.conn).await;
-        let (gate, tries) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
+        let (gate, attempts) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
         let mut brokers = Vec::new();
         for _ in 0..3 {
             let (broker, source) = Broker::new();
-            unlucky(db.connect().await, (gate.clone(), Arc::clone(&tries)), source);
+            spawn_failing_consumer(db.connect().await, (gate.clone(), Arc::clone(&attempts)), source);
             brokers.push(broker);
         }
         brokers[0].settle(&event("a", 1)).await;
         gate.wait_for_arrivals(1).await;
         if db.kind != Kind::Sqlite {
-            // The other two have one place each, and do not wait with it.
+            // The other two instances must not use their only permit to wait for the locked event.
             for (nth, broker) in brokers.iter().enumerate() {
                 broker.deliver(&event(&format!("b{nth}"), 1)).await;
             }
@@ -54,26 +54,26 @@ each_database! {
         gate.open();
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 2"]);
-        assert_eq!(tries.load(Ordering::SeqCst), 2);
+        assert_eq!(attempts.load(Ordering::SeqCst), 2);
     }
 }
 
 each_database! {
-    async fn a_retry_elsewhere_holds_up_no_batch(db: TestDb) {
+    async fn retry_on_other_instance_does_not_block_batch(db: TestDb) {
         if db.kind == Kind::Sqlite {
-            // One transaction writes at a time.
+            // SQLite allows only one writer at a time.
             return;
         }
         make_ledger(&db.conn).await;
-        let (gate, tries) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
+        let (gate, attempts) = (Gate::new(|delivery| delivery.attempt() > 1), Arc::new(AtomicU32::new(0)));
         let (mut broker, source) = Broker::new();
-        unlucky(db.connect().await, (gate.clone(), tries), source);
+        spawn_failing_consumer(db.connect().await, (gate.clone(), attempts), source);
         broker.settle(&event("a", 1)).await;
         gate.wait_for_arrivals(1).await;
 
-        // All there before the run begins, so that they are taken together.
+        // Queue all events before the consumer starts, so that it reads them as one batch.
         let (mut broker, source) = Broker::new();
-        let others: Vec<_> = ["a", "b", "c", "d"].iter().map(|of| event(of, if *of == "a" { 2 } else { 1 })).collect();
+        let others: Vec<_> = ["a", "b", "c", "d"].iter().map(|id| event(id, if *id == "a" { 2 } else { 1 })).collect();
         for event in &others {
             broker.deliver(event).await;
         }
@@ -87,18 +87,18 @@ each_database! {
 }
 
 each_database! {
-    /// What was called for was another payload.
-    async fn a_payload_that_is_replaced_during_its_calls_has_calls_of_its_own(db: TestDb) {
+    /// The completed effects belong to the old payload.
+    async fn payload_replaced_during_effects_reruns_them(db: TestDb) {
         make_ledger(&db.conn).await;
         let gate = Gate::new(|delivery| delivery.attempt() > 1);
-        let at_call = gate.clone();
+        let effect_gate = gate.clone();
         let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .retries(soon())
+            .retries(fast_retries())
             .effects(async move |event: Added, delivery: Delivery, effects: Effects| {
                 let amount = event.amount;
                 effects.idempotent(&format!("charge-{amount}"), async |_| Ok(amount)).await?;
-                at_call.pass(&delivery).await;
-                if delivery.attempt() == 1 { Err("not at once".into()) } else { Ok(()) }
+                effect_gate.pass(&delivery).await;
+                if delivery.attempt() == 1 { Err("first attempt failed".into()) } else { Ok(()) }
             })
             .on(async |event: Added, delivery: Delivery, tx: &Tx| {
                 let charged: Option<i64> = delivery.response(&format!("charge-{}", event.amount))?;
@@ -110,8 +110,8 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
         gate.wait_for_arrivals(1).await;
-        // As a repair does.
-        db.run(db.either(
+        // Replace the payload as a repair would.
+        db.run(db.by_kind(
             "UPDATE consumer_parked SET envelope = json_set(envelope, '$.payload.amount', 7)",
             "UPDATE consumer_parked SET envelope = jsonb_set(envelope, '{payload,amount}', '7')",
             "UPDATE consumer_parked SET envelope = JSON_SET(envelope, '$.payload.amount', 7)",
@@ -119,7 +119,7 @@ each_database! {
         .await;
         gate.open();
         let status = until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(status.failures, 1, "only the first attempt has failed");
+        assert_eq!(status.failures, 1, "only the first attempt should fail");
         assert_eq!(db.count("SELECT CAST(max(amount) AS bigint) FROM ledger").await, 7);
     }
 }

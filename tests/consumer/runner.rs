@@ -1,4 +1,4 @@
-//! A run: many aggregates at once, several programs of one name, stops and drops.
+//! The consumer's main loop: concurrency, competing instances, shutdown and cancellation.
 
 use std::{
     sync::{Arc, Mutex},
@@ -16,25 +16,27 @@ use super::fixture::*;
 use crate::support::{Kind, TestDb, each_database};
 
 each_database! {
-    async fn one_name_in_two_programs_gives_one_effect_in_order(db: TestDb) {
+    async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {
         make_ledger(&db.conn).await;
         let mut brokers = Vec::new();
         let mut runs = Vec::new();
         for _ in 0..2 {
-            let consumer = Consumer::builder(db.connect().await, "billing").retries(soon().max_attempts(20)).on(
-                async |event: Added, delivery: Delivery, tx: &Tx| {
-                    let stumbles = delivery.aggregate_sequence() % 3 == 0 && delivery.attempt() == 1;
+            let consumer = Consumer::builder(db.connect().await, "billing")
+                .retries(fast_retries().max_attempts(20))
+                .on(async |event: Added, delivery: Delivery, tx: &Tx| {
+                    let fails = delivery.aggregate_sequence() % 3 == 0 && delivery.attempt() == 1;
                     add(event, delivery, tx).await?;
-                    if stumbles { Err("not the first time")? }
+                    if fails {
+                        Err("first attempt failed")?;
+                    }
                     Ok(())
-                },
-            );
+                });
             let status = consumer.status();
             let (broker, source) = Broker::new();
             runs.push((tokio::spawn(consumer.run(source)), status));
             brokers.push(broker);
         }
-        let events: Vec<_> = (1..=10).flat_map(|sequence| ["a", "b", "c"].map(|of| event(of, sequence))).collect();
+        let events: Vec<_> = (1..=10).flat_map(|sequence| ["a", "b", "c"].map(|id| event(id, sequence))).collect();
         for event in &events {
             for broker in &brokers {
                 broker.deliver(event).await;
@@ -45,13 +47,16 @@ each_database! {
                 broker.acknowledged().await;
             }
         }
-        let (_, mut second) = runs.pop().expect("two runs");
-        let (_, first) = runs.pop().expect("two runs");
+        let (_, mut second) = runs.pop().expect("two instances");
+        let (_, first) = runs.pop().expect("two instances");
         let mut first_seen = first.clone();
         within(async {
             loop {
-                if first.borrow().applied + second.borrow().applied == 30 { break }
-                tokio::select! { changed = first_seen.changed() => changed, changed = second.changed() => changed }.expect("runs");
+                if first.borrow().applied + second.borrow().applied == 30 {
+                    break;
+                }
+                tokio::select! { changed = first_seen.changed() => changed, changed = second.changed() => changed }
+                    .expect("consumer stopped");
             }
         })
         .await;
@@ -63,17 +68,16 @@ each_database! {
 }
 
 each_database! {
-    async fn aggregates_do_not_wait_for_each_other_and_each_keeps_its_order(db: TestDb) {
+    async fn aggregates_run_concurrently_and_keep_their_order(db: TestDb) {
         make_ledger(&db.conn).await;
         let gate = Arc::new(Semaphore::new(0));
-        let began = Arc::new(Mutex::new(Vec::new()));
-        let (opened, log) = (Arc::clone(&gate), Arc::clone(&began));
-        // Without a transaction open in the handler, so that SQLite's one writer does not hide the concurrency.
+        let started = Arc::new(Mutex::new(Vec::new()));
+        let (handler_gate, log) = (Arc::clone(&gate), Arc::clone(&started));
         let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).on(
             async move |_: Added, delivery: Delivery, _: &Tx| {
                 log.lock().expect("log").push((delivery.aggregate_id().to_owned(), delivery.aggregate_sequence()));
                 if delivery.aggregate_id() == "slow" {
-                    opened.acquire().await?.forget();
+                    handler_gate.acquire().await?.forget();
                 }
                 Ok(())
             },
@@ -86,7 +90,7 @@ each_database! {
             broker.deliver(&slow_2).await;
             broker.settle(&event("quick", 1)).await;
             broker.settle(&event("quick", 2)).await;
-            assert!(!began.lock().expect("log").contains(&("slow".into(), 2)), "one delivery of an aggregate at a time");
+            assert!(!started.lock().expect("log").contains(&("slow".into(), 2)), "one aggregate ran concurrently");
             gate.add_permits(2);
             assert_eq!(broker.acknowledged().await, slow_1.context.event_id);
             assert_eq!(broker.acknowledged().await, slow_2.context.event_id);
@@ -98,7 +102,7 @@ each_database! {
 }
 
 each_database! {
-    async fn a_dropped_run_loses_nothing(db: TestDb) {
+    async fn cancelled_consumer_loses_no_events(db: TestDb) {
         make_ledger(&db.conn).await;
         let one = event("a", 1);
         let (entered, inside) = oneshot::channel();
@@ -107,17 +111,19 @@ each_database! {
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 add(event, delivery, tx).await?;
                 let entered = entered.lock().expect("entered").take();
-                if let Some(entered) = entered { let _ = entered.send(()); }
+                if let Some(entered) = entered {
+                    let _ = entered.send(());
+                }
                 std::future::pending().await
             },
         );
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(stuck.run(source));
         broker.deliver(&one).await;
-        within(inside).await.expect("the handler runs");
+        within(inside).await.expect("handler did not start");
         run.abort();
         assert!(within(run).await.expect_err("aborted").is_cancelled());
-        assert!(broker.heard_all(), "nothing was acknowledged");
+        assert!(broker.no_more_acks(), "uncommitted event was acknowledged");
 
         let (mut broker, source) = Broker::new();
         tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
@@ -127,47 +133,48 @@ each_database! {
 }
 
 each_database! {
-    async fn a_graceful_stop_ends_what_is_in_work_and_gives_the_rest_back(db: TestDb) {
+    async fn graceful_stop_finishes_only_in_flight_deliveries(db: TestDb) {
         make_ledger(&db.conn).await;
         let gate = Arc::new(Semaphore::new(0));
-        let opened = Arc::clone(&gate);
+        let handler_gate = Arc::clone(&gate);
         let (entered, inside) = oneshot::channel();
         let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(
-            async move |event: Added, delivery: Delivery, tx: &Tx| {
+        let consumer =
+            Consumer::builder(db.conn.clone(), "billing").on(async move |event: Added, delivery: Delivery, tx: &Tx| {
                 let entered = entered.lock().expect("entered").take();
-                if let Some(entered) = entered { let _ = entered.send(()); }
-                opened.acquire().await?.forget();
+                if let Some(entered) = entered {
+                    let _ = entered.send(());
+                }
+                handler_gate.acquire().await?.forget();
                 add(event, delivery, tx).await
-            },
-        );
+            });
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         let (stop, stopped) = oneshot::channel::<()>();
-        let (hear, heard) = oneshot::channel();
+        let (confirm_stop, stop_confirmed) = oneshot::channel();
         let stopped = async move {
             let _ = stopped.await;
-            let _ = hear.send(());
+            let _ = confirm_stop.send(());
         };
         let run = tokio::spawn(consumer.run_until(source, stopped));
         let (one, two) = (event("a", 1), event("a", 2));
         broker.deliver(&one).await;
         broker.deliver(&two).await;
-        within(inside).await.expect("the handler runs");
+        within(inside).await.expect("handler did not start");
         assert!(status.borrow_and_update().running);
-        stop.send(()).expect("it listens");
-        within(heard).await.expect("it stops");
+        stop.send(()).expect("consumer dropped the stop signal");
+        within(stop_confirmed).await.expect("consumer did not observe the stop signal");
         gate.add_permits(5);
-        within(run).await.expect("no panic").expect("stopped gracefully");
+        within(run).await.expect("task panicked").expect("consumer failed");
         assert!(!status.borrow().running);
         assert_eq!(broker.acknowledged().await, one.context.event_id);
-        assert!(broker.heard_all());
+        assert!(broker.no_more_acks());
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }
 }
 
 each_database! {
-    async fn what_waited_for_the_last_event_of_a_killed_run_is_applied_by_the_next(db: TestDb) {
+    async fn unblocked_parked_events_are_applied_after_crash(db: TestDb) {
         make_ledger(&db.conn).await;
         let (entered, inside) = oneshot::channel();
         let entered = Arc::new(Mutex::new(Some(entered)));
@@ -175,7 +182,9 @@ each_database! {
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 3 {
                     let entered = entered.lock().expect("entered").take();
-                    if let Some(entered) = entered { let _ = entered.send(()); }
+                    if let Some(entered) = entered {
+                        let _ = entered.send(());
+                    }
                     return std::future::pending().await;
                 }
                 add(event, delivery, tx).await
@@ -186,7 +195,7 @@ each_database! {
         for sequence in [1, 3, 4, 2] {
             broker.settle(&event("a", sequence)).await;
         }
-        within(inside).await.expect("the handler runs");
+        within(inside).await.expect("handler did not start");
         run.abort();
         assert!(within(run).await.expect_err("aborted").is_cancelled());
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
@@ -201,24 +210,24 @@ each_database! {
     }
 }
 
-struct Broken(u32);
+struct FailingSource(u32);
 
-impl Source for Broken {
+impl Source for FailingSource {
     async fn next(&mut self) -> Result<Option<outbox_runtime::Incoming>, SourceError> {
         self.0 += 1;
-        if self.0 < 3 { Err(SourceError::unavailable("for now")) } else { Err(SourceError::fatal("for good")) }
+        if self.0 < 3 { Err(SourceError::unavailable("temporary")) } else { Err(SourceError::fatal("permanent")) }
     }
 }
 
 each_database! {
-    async fn a_source_that_is_away_is_asked_again_and_one_that_is_broken_ends_the_run(db: TestDb) {
-        let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(Broken(0)));
-        let ended = within(run).await.expect("no panic");
-        assert!(matches!(ended, Err(ConsumeError::Source(SourceError::Fatal { .. }))));
+    async fn source_errors_are_retried_unless_fatal(db: TestDb) {
+        let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(FailingSource(0)));
+        let result = within(run).await.expect("task panicked");
+        assert!(matches!(result, Err(ConsumeError::Source(SourceError::Fatal { .. }))));
     }
 }
 
-/// Compiles: the run that a function returns can be spawned, whatever its handlers capture.
+/// Checks at compile time that a returned consumer future can be spawned even if its handlers capture state.
 #[allow(dead_code)]
 fn audit(
     db: sea_orm::DatabaseConnection,
@@ -242,8 +251,8 @@ fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::LocalSource)
 }
 
 each_database! {
-    /// Compiles, above all: closures, several of them, in a block that the caller wrote.
-    async fn a_run_can_be_spawned_from_any_async_block(db: TestDb) {
+    /// Mainly a compile-time check that closure handlers keep the caller's async block `Send`.
+    async fn consumer_can_be_spawned_from_async_block(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await)
@@ -252,7 +261,7 @@ each_database! {
         let run = tokio::spawn(async move { consumer.run(source).await });
         broker.settle(&event("a", 1)).await;
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
 
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .on(async |event: Added, delivery: Delivery, tx: &Tx| add(event, delivery, tx).await);
@@ -261,21 +270,21 @@ each_database! {
         let run = tokio::spawn(async move { consumer.run_until(source, stopped).await });
         broker.settle(&event("a", 2)).await;
         drop(stop);
-        within(run).await.expect("no panic").expect("stopped");
+        within(run).await.expect("task panicked").expect("consumer failed");
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
     }
 }
 
-/// The run reads ahead up to a limit; more than that of one aggregate wait here, behind many of its parked events.
+/// One aggregate has many parked events, followed by more deliveries than the read-ahead limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn an_aggregate_that_catches_up_leaves_the_others_their_turn() {
+async fn parked_backlog_does_not_starve_other_aggregates() {
     const PARKED: i64 = 700;
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
-    // Thousands of transactions, one after the other: nothing here outlives the server.
-    let quick = "ALTER DATABASE %I SET synchronous_commit = off";
-    db.run(&format!("DO $$ BEGIN EXECUTE format('{quick}', current_database()); END $$")).await;
+    // Speed up the many sequential commits. This test does not need durability.
+    let async_commit = "ALTER DATABASE %I SET synchronous_commit = off";
+    db.run(&format!("DO $$ BEGIN EXECUTE format('{async_commit}', current_database()); END $$")).await;
     let conn = db.connect().await;
     let old = Consumer::builder(conn.clone(), "billing").on(add::<1>);
     let (mut broker, source) = Broker::new();
@@ -283,9 +292,10 @@ async fn an_aggregate_that_catches_up_leaves_the_others_their_turn() {
     broker.settle(&event_of("ledger.added", 2, "hot", 1)).await;
     broker.settle(&event("hot", 2)).await;
     drop(broker);
-    within(run).await.expect("no panic").expect("closed");
+    within(run).await.expect("task panicked").expect("consumer failed");
     db.run(&format!(
-        "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+        "INSERT INTO consumer_parked \
+         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
          SELECT consumer_name, id, aggregate_type, aggregate_id, seq,
                 envelope || jsonb_build_object('event_id', id, 'aggregate_sequence', seq), reason
          FROM consumer_parked, (SELECT seq, gen_random_uuid() AS id FROM generate_series(3, {PARKED}) AS seq) AS more
@@ -306,13 +316,13 @@ async fn an_aggregate_that_catches_up_leaves_the_others_their_turn() {
     assert_eq!(effects(&db.conn, "hot").await, (1..=last).collect::<Vec<_>>());
     let before =
         db.count("SELECT count(*) FROM ledger WHERE id < (SELECT id FROM ledger WHERE aggregate = 'cold')").await;
-    assert!(before < PARKED, "{before} were applied before the other aggregate's first");
+    assert!(before < PARKED, "{before} events were applied before the cold aggregate's event");
 }
 
-/// On `MariaDB` a connection whose statement was cut off goes back to its pool out of step (sqlx issue 563).
+/// On MariaDB, cancelling a statement returns a desynchronized connection to the pool (sqlx issue 563).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_run_that_is_stopped_lets_its_look_end() {
+async fn graceful_stop_waits_for_in_flight_query() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let lock = async || {
@@ -329,22 +339,22 @@ async fn a_run_that_is_stopped_lets_its_look_end() {
         let consumer = Consumer::builder(conn.clone(), "billing").on(add::<1>);
         (stop, broker, tokio::spawn(consumer.run_until(source, stopped)))
     };
-    let soon = Duration::from_millis(500);
-    // At its beginning.
+    let grace_period = Duration::from_millis(500);
+    // Stop during startup.
     let locked = lock().await;
     let (stop, _broker, mut run) = start();
     db.until(waiting, 1).await;
     drop(stop);
-    timeout(soon, &mut run).await.expect_err("it ended before its look");
+    timeout(grace_period, &mut run).await.expect_err("consumer stopped before its query finished");
     locked.rollback().await.unwrap();
-    within(run).await.expect("no panic").expect("stopped");
-    // And while it runs.
+    within(run).await.expect("task panicked").expect("consumer failed");
+    // Stop during a poll.
     let (stop, mut broker, mut run) = start();
     broker.settle(&event("a", 1)).await;
     let locked = lock().await;
     db.until(waiting, 1).await;
     drop(stop);
-    timeout(soon, &mut run).await.expect_err("it ended before its look");
+    timeout(grace_period, &mut run).await.expect_err("consumer stopped before its query finished");
     locked.rollback().await.unwrap();
-    within(run).await.expect("no panic").expect("stopped");
+    within(run).await.expect("task panicked").expect("consumer failed");
 }

@@ -1,4 +1,4 @@
-//! Orders in a log, all published, and a consumer that books them.
+//! Published order events and a handler that books them in the ledger.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,7 +11,7 @@ use super::fixture::{make_ledger, within};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderPlaced, OrderRaised},
-    relay::{orders, patient, pending},
+    relay::{long_lease_relay, pending, save_orders},
     support::{Failed, TestDb, publisher::Recorder},
 };
 
@@ -21,48 +21,48 @@ pub enum Change {
     Raised(OrderRaised),
 }
 
-/// The effect: one row per event, which says whether a replay has brought it.
+/// Inserts one ledger row per event, recording whether the delivery was live or replayed.
 pub async fn book(change: Change, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let amount = match change {
         Change::Placed(placed) => placed.total_cents,
         Change::Raised(raised) => raised.by_cents,
     };
-    let way = if delivery.is_replay() { "replay" } else { "live" };
+    let origin = if delivery.is_replay() { "replay" } else { "live" };
     let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
     tx.execute_unprepared(&format!(
-        "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('{way}', '{aggregate}', {sequence}, {amount})"
+        "INSERT INTO ledger (consumer, aggregate, seq, amount) VALUES ('{origin}', '{aggregate}', {sequence}, {amount})"
     ))
     .await?;
     Ok(())
 }
 
-/// Deletes what [`book`] has written.
+/// Deletes the rows written by [`book`].
 pub async fn unbook(tx: &Tx) -> Result<(), HandlerError> {
     tx.execute_unprepared("DELETE FROM ledger").await?;
     Ok(())
 }
 
-/// Tables, orders with so many events each, and all of them published: ids, and what the broker has got.
+/// Creates the tables and publishes `count` orders with `events` events each. Returns the order IDs and the events.
 pub async fn shop(db: &TestDb, count: usize, events: i64) -> (Vec<Uuid>, Vec<Envelope>) {
     fixtures::create_tables(db).await;
     make_ledger(&db.conn).await;
-    let ids = orders(db, count, events).await;
+    let ids = save_orders(db, count, events).await;
     let live = publish(db).await;
     (ids, live)
 }
 
-/// Publishes what is pending; what the broker has got.
+/// Publishes all pending events and returns them.
 pub async fn publish(db: &TestDb) -> Vec<Envelope> {
     let recorder = Recorder::new();
     let waiting = usize::try_from(pending(db).await).unwrap();
-    let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
     within(recorder.wait_for(waiting)).await;
     relay.stop().await.unwrap();
     assert_eq!(pending(db).await, 0);
     recorder.log()
 }
 
-/// The order's next event, saved.
+/// Saves an `OrderRaised` event for the order.
 pub async fn raise(db: &DatabaseConnection, id: Uuid, by: i64) {
     let raised = transact(db, TxPolicy::default(), async |tx: &Tx| {
         let mut order = Order::load(tx, id).await?;
@@ -73,7 +73,7 @@ pub async fn raise(db: &DatabaseConnection, id: Uuid, by: i64) {
     raised.await.unwrap();
 }
 
-/// What is booked, as `way sequence`, in the order in which it was.
+/// Returns the order's ledger rows as `origin sequence`, in insertion order.
 pub async fn booked(db: &TestDb, id: Uuid) -> Vec<String> {
     let sql = format!("SELECT consumer || ' ' || CAST(seq AS text) FROM ledger WHERE aggregate = '{id}' ORDER BY id");
     match db.kind {
@@ -85,13 +85,14 @@ pub async fn booked(db: &TestDb, id: Uuid) -> Vec<String> {
     }
 }
 
-pub fn all(way: &str, sequences: std::ops::RangeInclusive<i64>) -> Vec<String> {
-    sequences.map(|sequence| format!("{way} {sequence}")).collect()
+/// Builds the expected result of [`booked`].
+pub fn bookings(origin: &str, sequences: std::ops::RangeInclusive<i64>) -> Vec<String> {
+    sequences.map(|sequence| format!("{origin} {sequence}")).collect()
 }
 
-/// All leases of replays are over.
+/// Expires all replay leases.
 pub async fn end_leases(db: &TestDb) {
-    db.run(db.either(
+    db.run(db.by_kind(
         "UPDATE outbox_replays SET heartbeat_until = 0",
         "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
         "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
@@ -99,27 +100,27 @@ pub async fn end_leases(db: &TestDb) {
     .await;
 }
 
-/// A gate in a handler, for the events that it is told to stop.
+/// Blocks the handlers of matching deliveries until it is opened.
 #[derive(Clone)]
 pub struct Gate {
-    stops: Arc<Mutex<Box<dyn Fn(&Delivery) -> bool + Send>>>,
+    blocks: Arc<Mutex<Box<dyn Fn(&Delivery) -> bool + Send>>>,
     permits: Arc<Semaphore>,
     arrived: watch::Sender<usize>,
 }
 
 impl Gate {
-    pub fn new(stops: impl Fn(&Delivery) -> bool + Send + 'static) -> Self {
-        let stops: Box<dyn Fn(&Delivery) -> bool + Send> = Box::new(stops);
+    pub fn new(blocks: impl Fn(&Delivery) -> bool + Send + 'static) -> Self {
+        let blocks: Box<dyn Fn(&Delivery) -> bool + Send> = Box::new(blocks);
         Self {
-            stops: Arc::new(Mutex::new(stops)),
+            blocks: Arc::new(Mutex::new(blocks)),
             permits: Arc::new(Semaphore::new(0)),
             arrived: watch::Sender::new(0),
         }
     }
 
     pub async fn pass(&self, delivery: &Delivery) {
-        let stops = (self.stops.lock().unwrap())(delivery);
-        if stops {
+        let blocks = (self.blocks.lock().unwrap())(delivery);
+        if blocks {
             self.arrived.send_modify(|arrived| *arrived += 1);
             self.permits.acquire().await.unwrap().forget();
         }

@@ -1,4 +1,4 @@
-//! What the database will not store while it takes everything else: it costs its own aggregate, and no other.
+//! An event that the database cannot store blocks only its own aggregate.
 
 use outbox_runtime::{ConsumeError, Consumer, Delivery, Incoming, Source, SourceError, Tx};
 
@@ -6,9 +6,9 @@ use super::fixture::*;
 use crate::support::{Kind, TestDb, each_database};
 
 each_database! {
-    async fn a_u0000_of_a_foreign_producer_survives_parking(db: TestDb) {
+    async fn nul_characters_survive_parking(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 assert_eq!(delivery.headers()["note"], "a\0b\\u0000c");
                 if delivery.attempt() < 3 {
@@ -20,10 +20,10 @@ each_database! {
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        let mut zero = event("a", 1);
-        zero.context.headers.insert("note".into(), "a\0b\\u0000c".into());
-        zero.payload["note\0"] = "\0".into();
-        broker.settle(&zero).await;
+        let mut with_nul = event("a", 1);
+        with_nul.context.headers.insert("note".into(), "a\0b\\u0000c".into());
+        with_nul.payload["note\0"] = "\0".into();
+        broker.settle(&with_nul).await;
         let status = until(&mut status, |status| status.applied == 1).await;
         assert_eq!((status.parked, status.failures, status.write_errors), (1, 2, 0));
         assert_eq!(effects(&db.conn, "a").await, [1]);
@@ -31,14 +31,14 @@ each_database! {
 }
 
 each_database! {
-    async fn a_damaged_parked_row_is_quarantined_and_a_repair_lets_it_go_on(db: TestDb) {
+    async fn corrupt_parked_row_is_quarantined_until_repaired(db: TestDb) {
         make_ledger(&db.conn).await;
         let old = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
         let (mut broker, source) = Broker::new();
         let run = tokio::spawn(old.run(source));
         broker.settle(&event_of("ledger.added", 2, "a", 1)).await;
         drop(broker);
-        within(run).await.expect("no panic").expect("closed");
+        within(run).await.expect("task panicked").expect("consumer failed");
         db.run("CREATE TABLE kept AS SELECT envelope FROM consumer_parked").await;
         db.run("UPDATE consumer_parked SET envelope = '{\"event_id\": 7}'").await;
 
@@ -53,9 +53,10 @@ each_database! {
         assert!(last_errors(&db.conn, "a").await[0].contains("consumer_parked"));
         assert_eq!(effects(&db.conn, "b").await, [1]);
 
-        let now = db.either("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
+        let now = db.by_kind("0", "clock_timestamp()", "UTC_TIMESTAMP(6)");
         let repair = format!(
-            "UPDATE consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} WHERE reason = 'quarantined'"
+            "UPDATE consumer_parked SET envelope = (SELECT envelope FROM kept), retry_at = {now} \
+             WHERE reason = 'quarantined'"
         );
         db.run(&repair).await;
         until(&mut status, |status| status.applied == 3).await;
@@ -64,10 +65,10 @@ each_database! {
 }
 
 each_database! {
-    /// More of them than deliveries may be in work at once.
-    async fn refused_events_are_not_acknowledged_and_others_go_on(db: TestDb) {
+    /// The rejected events outnumber the concurrency limit.
+    async fn unstorable_events_stay_unacknowledged_without_blocking_others(db: TestDb) {
         make_ledger(&db.conn).await;
-        // An aggregate's position cannot be written, whatever the reason: here, a rule of the table.
+        // Make the database reject the positions of some aggregates.
         match db.kind {
             Kind::Sqlite => {
                 db.run(
@@ -84,29 +85,30 @@ each_database! {
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        let odd: Vec<_> = (0..20).map(|nth| event(&format!("odd{nth}"), 1)).collect();
-        for event in &odd {
+        let rejected: Vec<_> = (0..20).map(|nth| event(&format!("odd{nth}"), 1)).collect();
+        for event in &rejected {
             broker.deliver(event).await;
         }
-        // Its copies join it, its follower waits behind it.
-        let follower = event("odd0", 2);
-        broker.deliver(&follower).await;
+        // Duplicates join the pending delivery, and the next event queues behind it.
+        let successor = event("odd0", 2);
+        broker.deliver(&successor).await;
         for _ in 0..3 {
-            broker.deliver(&odd[0]).await;
+            broker.deliver(&rejected[0]).await;
         }
         for sequence in 1..=10 {
             broker.settle(&event("a", sequence)).await;
         }
         until(&mut status, |status| status.write_errors >= 40).await;
-        assert!(broker.heard_all());
+        assert!(broker.no_more_acks());
         assert_eq!(effects(&db.conn, "a").await, (1..=10).collect::<Vec<_>>());
 
         db.run({
             let constraint = "ALTER TABLE consumer_positions DROP CONSTRAINT odd";
-            db.either("DROP TRIGGER odd", constraint, constraint)
-        }).await;
+            db.by_kind("DROP TRIGGER odd", constraint, constraint)
+        })
+        .await;
         let status = until(&mut status, |status| status.applied == 31).await;
-        assert_eq!((status.failures, status.parked), (0, 0), "no attempt is burnt");
+        assert_eq!((status.failures, status.parked), (0, 0), "write errors should not count as attempts");
         for _ in 0..24 {
             broker.acknowledged().await;
         }
@@ -114,10 +116,10 @@ each_database! {
     }
 }
 
-/// `text` refuses U+0000, so nothing of such an aggregate can be stored at all.
+/// PostgreSQL rejects U+0000 in `text`, so no row can be stored for such an aggregate.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_u0000_in_an_aggregates_id_stops_nobody_else() {
+async fn nul_in_aggregate_id_does_not_block_other_aggregates() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
@@ -130,20 +132,20 @@ async fn a_u0000_in_an_aggregates_id_stops_nobody_else() {
     }
     broker.settle(&event("b", 1)).await;
     until(&mut status, |status| status.write_errors >= 20).await;
-    assert!(broker.heard_all());
+    assert!(broker.no_more_acks());
     assert_eq!(effects(&db.conn, "b").await, [1]);
-    // They do not keep the run from its end.
+    // The unstorable events must not prevent shutdown.
     drop(stop);
-    within(run).await.expect("no panic").expect("stopped");
+    within(run).await.expect("task panicked").expect("consumer failed");
 }
 
-/// The server hangs up on what is larger than its packets, which looks like an outage.
+/// The server closes the connection when a statement exceeds `max_allowed_packet`, which resembles an outage.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
-async fn an_event_that_is_too_large_to_be_parked_stops_nobody_else() {
+async fn event_too_large_to_park_does_not_block_other_aggregates() {
     let db = TestDb::new(Kind::MariaDb).await;
     make_ledger(&db.conn).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).retries(soon()).on(
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).retries(fast_retries()).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "a" { Err("no".into()) } else { add(event, delivery, tx).await }
         },
@@ -160,30 +162,30 @@ async fn an_event_that_is_too_large_to_be_parked_stops_nobody_else() {
     assert_eq!((effects(&db.conn, "b").await, parked(&db.conn, "a").await.len()), (vec![1], 0));
 }
 
-/// Breaks once the other end is gone.
-struct Breaking(tokio::sync::mpsc::Receiver<Incoming>);
+/// A source that returns a fatal error once its channel is closed.
+struct FailOnClose(tokio::sync::mpsc::Receiver<Incoming>);
 
-impl Source for Breaking {
+impl Source for FailOnClose {
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         self.0.next().await?.map(Some).ok_or_else(|| SourceError::fatal("the partition is corrupt"))
     }
 }
 
-/// What the database refuses is tried for ever, but not by a run that has nothing to read from.
+/// Rejected writes are otherwise retried forever.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_broken_source_ends_the_run_although_an_event_is_refused() {
+async fn fatal_source_error_stops_consumer_during_write_retries() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     for batch in [1, 10] {
         let consumer = Consumer::builder(db.conn.clone(), "billing").batch(batch).on(add::<1>);
         let mut status = consumer.status();
         let (broker, source) = Broker::new();
-        let run = tokio::spawn(consumer.run(Breaking(source)));
+        let run = tokio::spawn(consumer.run(FailOnClose(source)));
         broker.deliver(&event("\0", 1)).await;
         until(&mut status, |status| status.write_errors >= 1).await;
         drop(broker);
-        let ended = within(run).await.expect("no panic");
-        assert!(matches!(ended, Err(ConsumeError::Source(_))), "{ended:?}");
+        let result = within(run).await.expect("task panicked");
+        assert!(matches!(result, Err(ConsumeError::Source(_))), "{result:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! One trouble in one place: a line is started, disturbed, left alone and counted.
+//! Runs one crash case: starts a pipeline, injects faults, waits for the pipeline to drain and checks the result.
 
 use std::{
     collections::BTreeMap,
@@ -12,130 +12,133 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
     checker,
-    checker::Found,
-    fault::{Role, Trouble},
+    checker::Report,
+    fault::{Role, Scenario},
     program::REPLAY_LEASE,
-    stack::{Place, Stack},
+    stack::{Backends, Stack},
 };
 use crate::{
-    drill::{child::Child, faked},
-    support::{network::Weather, signal::Signal},
+    drill::{child::Child, faketime_env},
+    support::{network::LinkState, signal::Signal},
 };
 
-/// For what is expected to happen; reached only by a case that fails.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Maximum time to wait for a condition. Only a failing case reaches it.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// What a replay reads at once.
-const REPLAY_PAGE: i64 = 200;
+/// Number of events that a replay reads per page.
+const REPLAY_PAGE_SIZE: i64 = 200;
 
-/// How many relays have lanes.
-const OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
+const COUNT_LANE_OWNERS: &str = "SELECT count(DISTINCT claimed_by) FROM outbox_lanes";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Case {
-    pub place: Place,
-    pub trouble: Trouble,
+    pub backends: Backends,
+    pub scenario: Scenario,
     /// Whether the consumers apply several events per transaction.
     pub batching: bool,
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}{}", self.place, self.trouble, if self.batching { "/batching" } else { "" })
+        write!(f, "{}/{}{}", self.backends, self.scenario, if self.batching { "/batching" } else { "" })
     }
 }
 
-/// A process and what it was started with.
-struct Member {
+/// A child process and the settings needed to restart it.
+struct Process {
     role: Role,
-    part: usize,
-    clock: Option<&'static str>,
-    /// It is to end itself.
+    instance: usize,
+    clock_offset: Option<&'static str>,
+    /// Whether a fault point is armed, so that the process is expected to abort.
     is_armed: bool,
     child: Child,
 }
 
 #[allow(clippy::struct_excessive_bools, reason = "independent settings")]
-struct Line {
+struct Pipeline {
     stack: Stack,
-    members: Vec<Member>,
+    processes: Vec<Process>,
     kills: usize,
-    /// A mistake that all processes make.
-    broken: Option<String>,
-    /// Old events are deleted soon.
-    cleans: bool,
-    /// Holds stand for a second, so that events gather behind them.
-    holds: bool,
+    /// The deliberate bug that is enabled in every process.
+    mutation: Option<String>,
+    /// Whether cleanup deletes old events during the case.
+    short_retention: bool,
+    /// Whether holds last up to a second, so that blocked events accumulate.
+    long_holds: bool,
     batching: bool,
     writes: bool,
-    /// What did not take place, or should not have.
-    missed: Option<String>,
+    /// Set if a planned fault did not occur or a process exited unexpectedly.
+    scenario_error: Option<String>,
 }
 
 impl Case {
-    /// The same seed brings the same disturbances, as far as other processes allow.
-    pub async fn run(&self, seed: u64, broken: Option<String>) -> Found {
-        let mut chance = StdRng::seed_from_u64(seed);
-        let stack = Stack::start(self.place, self.trouble).await;
-        let cleans = matches!(self.trouble, Trouble::Broker | Trouble::Point(FaultPoint::DuringCleanup));
-        let holds = self.trouble == Trouble::Point(FaultPoint::DuringRelease);
-        let mut line = Line {
+    /// Runs the case. The seed determines the faults and their timing, but not how the processes are scheduled.
+    pub async fn run(&self, seed: u64, mutation: Option<String>) -> Report {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let stack = Stack::start(self.backends, self.scenario).await;
+        let short_retention = matches!(self.scenario, Scenario::Broker | Scenario::Point(FaultPoint::DuringCleanup));
+        let long_holds = self.scenario == Scenario::Point(FaultPoint::DuringRelease);
+        let mut pipeline = Pipeline {
             stack,
-            members: Vec::new(),
+            processes: Vec::new(),
             kills: 0,
-            broken,
-            cleans,
-            holds,
+            mutation,
+            short_retention,
+            long_holds,
             batching: self.batching,
             writes: true,
-            missed: None,
+            scenario_error: None,
         };
-        let missed = line.live_through(self.trouble, &mut chance).await;
-        line.missed = missed.or(line.missed.take());
-        let has_batched = async |line: &mut Line| {
-            line.mend();
-            line.stack.consumer.rows("batches").await > 0
+        let scenario_error = pipeline.inject_faults(self.scenario, &mut rng).await;
+        pipeline.scenario_error = scenario_error.or(pipeline.scenario_error.take());
+        let has_batched = async |pipeline: &mut Pipeline| {
+            pipeline.restart_exited();
+            pipeline.stack.consumer.rows("batches").await > 0
         };
-        if self.batching && !line.until(has_batched).await {
-            line.missed.get_or_insert_with(|| "no transaction applied more than one event".into());
+        if self.batching && !pipeline.until(has_batched).await {
+            pipeline.scenario_error.get_or_insert_with(|| "no transaction applied more than one event".into());
         }
-        line.stop_writing().await;
-        line.settle().await;
+        pipeline.stop_writing().await;
+        pipeline.drain().await;
         let mut replayed = BTreeMap::new();
-        if self.trouble == Trouble::Point(FaultPoint::DuringReplay) {
-            replayed = checker::committed(&line.stack.producer).await;
-            line.replay().await;
-            // What comes after the copies is taken after them.
-            line.writes = true;
-            line.join(Role::Writer, 0, None, None);
+        if self.scenario == Scenario::Point(FaultPoint::DuringReplay) {
+            replayed = checker::committed(&pipeline.stack.producer).await;
+            pipeline.replay().await;
+            // Write more events. Once they are applied, the replayed copies before them have been consumed too.
+            pipeline.writes = true;
+            pipeline.spawn(Role::Writer, 0, None, None);
             tokio::time::sleep(Duration::from_millis(1_500)).await;
-            line.stop_writing().await;
-            line.settle().await;
+            pipeline.stop_writing().await;
+            pipeline.drain().await;
         }
-        for member in &mut line.members {
-            member.child.kill().await;
+        for process in &mut pipeline.processes {
+            process.child.kill().await;
         }
-        let found = checker::check(&line.stack, cleans, &replayed).await;
-        let found = Found { kills: line.kills, missed: line.missed.or(found.missed.clone()), ..found };
-        line.stack.end().await;
-        found
+        let report = checker::check(&pipeline.stack, short_retention, &replayed).await;
+        let report = Report {
+            kills: pipeline.kills,
+            scenario_error: pipeline.scenario_error.or(report.scenario_error.clone()),
+            ..report
+        };
+        pipeline.stack.clean_up().await;
+        report
     }
 }
 
-impl Line {
-    fn child(&self, role: Role, part: usize, more: &[(&str, &str)], clock: Option<&str>) -> Child {
+impl Pipeline {
+    fn child(&self, role: Role, instance: usize, extra_settings: &[(&str, &str)], clock_offset: Option<&str>) -> Child {
         let settings = self.stack.settings();
         let mut settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let part = part.to_string();
-        settings.extend([("ROLE", role.as_str()), ("PART", &part)]);
-        if let Some(broken) = &self.broken {
-            settings.push(("BROKEN", broken));
+        let instance = instance.to_string();
+        settings.extend([("ROLE", role.as_str()), ("INSTANCE", &instance)]);
+        if let Some(mutation) = &self.mutation {
+            settings.push(("MUTATION", mutation));
         }
-        if self.cleans {
+        if self.short_retention {
             settings.push(("RETENTION", "300"));
         }
-        if self.holds {
-            settings.push(("HELD", "1000"));
+        if self.long_holds {
+            settings.push(("MAX_RETRY_DELAY", "1000"));
         }
         if self.batching {
             settings.push(("BATCH", "20"));
@@ -143,66 +146,66 @@ impl Line {
         if self.writes {
             settings.push(("WRITES", "1"));
         }
-        settings.extend(more);
-        let environment = clock.map(faked).unwrap_or_default();
+        settings.extend(extra_settings);
+        let environment = clock_offset.map(faketime_env).unwrap_or_default();
         let environment: Vec<(&str, &str)> = environment.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        Child::of("crash::program::program", &settings, &environment)
+        Child::start_program("crash::program::program", &settings, &environment)
     }
 
-    fn join(&mut self, role: Role, part: usize, faults: Option<&str>, clock: Option<&'static str>) {
+    fn spawn(&mut self, role: Role, instance: usize, faults: Option<&str>, clock_offset: Option<&'static str>) {
         let faults = faults.map(|faults| ("FAULTS", faults));
-        let child = self.child(role, part, faults.as_slice(), clock);
-        self.members.push(Member { role, part, clock, is_armed: faults.is_some(), child });
+        let child = self.child(role, instance, faults.as_slice(), clock_offset);
+        self.processes.push(Process { role, instance, clock_offset, is_armed: faults.is_some(), child });
     }
 
-    /// Everybody; `faults` wait for those of this role.
+    /// Starts all processes and arms `faults` in those with the given role.
     fn start(&mut self, faults: Option<(Role, &str)>) {
-        let is_one_process = self.stack.place == Place::SqliteLocal;
-        let mut join = |role, part| {
-            let faults = faults.filter(|(of, _)| *of == role).map(|(_, faults)| faults);
-            self.join(role, part, faults, None);
+        let is_one_process = self.stack.backends == Backends::SqliteLocal;
+        let mut spawn = |role, instance| {
+            let faults = faults.filter(|(target, _)| *target == role).map(|(_, faults)| faults);
+            self.spawn(role, instance, faults, None);
         };
         if is_one_process {
-            return join(Role::All, 0);
+            return spawn(Role::All, 0);
         }
-        join(Role::Writer, 0);
-        for part in 0..2 {
-            join(Role::Relay, part);
-            join(Role::Consumer, part);
+        spawn(Role::Writer, 0);
+        for instance in 0..2 {
+            spawn(Role::Relay, instance);
+            spawn(Role::Consumer, instance);
         }
     }
 
-    /// Starts those again that have ended.
-    fn mend(&mut self) {
-        for nth in 0..self.members.len() {
-            let Some(status) = self.members[nth].child.end() else { continue };
-            if self.members[nth].is_armed && status.signal() == Some(Signal::ABORT.as_raw()) {
+    /// Restarts the processes that have exited, and records any unexpected exit.
+    fn restart_exited(&mut self) {
+        for index in 0..self.processes.len() {
+            let Some(status) = self.processes[index].child.exit_status() else { continue };
+            if self.processes[index].is_armed && status.signal() == Some(Signal::ABORT.as_raw()) {
                 self.kills += 1;
             } else {
-                let role = self.members[nth].role.as_str();
-                self.missed.get_or_insert_with(|| format!("a {role} has ended by itself: {status}"));
+                let role = self.processes[index].role.as_str();
+                self.scenario_error.get_or_insert_with(|| format!("{role} process exited unexpectedly: {status}"));
             }
-            self.restart(nth);
+            self.restart(index);
         }
     }
 
-    fn restart(&mut self, nth: usize) {
-        let Member { role, part, clock, .. } = self.members[nth];
-        self.members[nth].is_armed = false;
-        self.members[nth].child = self.child(role, part, &[], clock);
+    fn restart(&mut self, index: usize) {
+        let Process { role, instance, clock_offset, .. } = self.processes[index];
+        self.processes[index].is_armed = false;
+        self.processes[index].child = self.child(role, instance, &[], clock_offset);
     }
 
-    async fn kill(&mut self, nth: usize) {
-        self.members[nth].child.kill().await;
+    async fn kill(&mut self, index: usize) {
+        self.processes[index].child.kill().await;
         self.kills += 1;
-        self.restart(nth);
+        self.restart(index);
     }
 
-    /// Nobody tells when another process has done something.
-    async fn until(&mut self, mut is_so: impl AsyncFnMut(&mut Self) -> bool) -> bool {
-        let began = Instant::now();
-        while !is_so(self).await {
-            if began.elapsed() > PATIENCE {
+    /// Polls until `condition` holds. Returns `false` on timeout.
+    async fn until(&mut self, mut condition: impl AsyncFnMut(&mut Self) -> bool) -> bool {
+        let started = Instant::now();
+        while !condition(self).await {
+            if started.elapsed() > TIMEOUT {
                 return false;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -210,90 +213,94 @@ impl Line {
         true
     }
 
-    /// What did not take place.
-    async fn live_through(&mut self, trouble: Trouble, chance: &mut StdRng) -> Option<String> {
+    /// Starts the processes and runs the scenario. Returns an error message if a planned fault did not occur.
+    async fn inject_faults(&mut self, scenario: Scenario, rng: &mut StdRng) -> Option<String> {
         let mut pause = async |from: u64, to: u64| {
-            // The rhythm of the disturbances; nothing is waited for.
-            tokio::time::sleep(Duration::from_millis(chance.random_range(from..=to))).await;
-            chance.random::<u32>() as usize
+            // This sleep only spaces out the faults. Callers use the random number to pick a target.
+            tokio::time::sleep(Duration::from_millis(rng.random_range(from..=to))).await;
+            rng.random::<u32>() as usize
         };
-        match trouble {
-            Trouble::Point(FaultPoint::DuringMigration) => {
+        match scenario {
+            Scenario::Point(FaultPoint::DuringMigration) => {
                 // On every database the outbox migration has at least 18 statements, and both together at least 29.
                 // The first kill leaves both unrecorded, so the second can hit either.
                 for statements in [18, 29] {
                     let faults = format!("{}@{}", FaultPoint::DuringMigration, 1 + pause(0, 0).await % statements);
                     let mut child = self.child(Role::Migrator, 0, &[("FAULTS", &faults)], None);
-                    child.hear_all().await;
-                    self.kills += usize::from(!child.said.iter().any(|line| line == "done"));
+                    child.read_to_end().await;
+                    self.kills += usize::from(!child.output.iter().any(|line| line == "done"));
                 }
-                self.child(Role::Migrator, 0, &[], None).hear(|line| line == "done").await;
+                self.child(Role::Migrator, 0, &[], None).wait_for_line(|line| line == "done").await;
                 self.start(None);
                 pause(1_000, 1_000).await;
                 return (self.kills < 2).then(|| "the migration was not killed".into());
             }
-            Trouble::Point(FaultPoint::DuringReplay) => {
+            Scenario::Point(FaultPoint::DuringReplay) => {
                 self.start(None);
-                // Three pages: the one that is killed sends two of them.
-                let committed = async |line: &mut Self| {
-                    checker::committed(&line.stack.producer).await.values().sum::<i64>() > 3 * REPLAY_PAGE
+                // Wait for three pages, because the first replay process is killed after sending two.
+                let committed = async |pipeline: &mut Self| {
+                    checker::committed(&pipeline.stack.producer).await.values().sum::<i64>() > 3 * REPLAY_PAGE_SIZE
                 };
-                return (!self.until(committed).await).then(|| "too little was written to replay".into());
+                return (!self.until(committed).await).then(|| "too few events were committed for the replay".into());
             }
-            Trouble::Point(point) => {
-                let nth = 1 + pause(0, 0).await % if is_rare(point) { 1 } else { 20 };
-                let role = Role::of(point, self.stack.place);
-                let faults = format!("{point}@{nth}");
+            Scenario::Point(point) => {
+                let occurrence = 1 + pause(0, 0).await % if is_rare(point) { 1 } else { 20 };
+                let role = Role::for_point(point, self.stack.backends);
+                let faults = format!("{point}@{occurrence}");
                 if point == FaultPoint::DuringHandover && role == Role::Relay {
-                    // The second takes half of what the first has.
-                    self.join(role, 0, Some(&faults), None);
-                    self.members[0].child.relay().await;
-                    self.join(role, 1, None, None);
-                    self.join(Role::Writer, 0, None, None);
-                    self.join(Role::Consumer, 0, None, None);
-                    self.join(Role::Consumer, 1, None, None);
+                    // Start one relay first, so that it has to hand half of its lanes to the second.
+                    self.spawn(role, 0, Some(&faults), None);
+                    self.processes[0].child.wait_for_relay_id().await;
+                    self.spawn(role, 1, None, None);
+                    self.spawn(Role::Writer, 0, None, None);
+                    self.spawn(Role::Consumer, 0, None, None);
+                    self.spawn(Role::Consumer, 1, None, None);
                 } else {
                     self.start(Some((role, &faults)));
                 }
                 let was_reached = self
-                    .until(async |line| {
-                        line.mend();
-                        line.kills > 0
+                    .until(async |pipeline| {
+                        pipeline.restart_exited();
+                        pipeline.kills > 0
                     })
                     .await;
                 if role == Role::Writer {
-                    // What a relay finds when it starts says nothing about how it hears of the rest.
-                    self.until(async |line| line.stack.producer.count(OWNERS).await == 2).await;
+                    // A relay always scans newly claimed lanes. Keep writing until after that, to test how it detects
+                    // later commits.
+                    self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 2).await;
                 }
                 pause(500, 1_000).await;
                 return (!was_reached).then(|| format!("{point} was never reached"));
             }
-            Trouble::Kills => {
+            Scenario::Kills => {
                 self.start(None);
                 for _ in 0..8 {
-                    let any = pause(200, 1_500).await % self.members.len();
-                    self.kill(any).await;
+                    let victim = pause(200, 1_500).await % self.processes.len();
+                    self.kill(victim).await;
                 }
             }
-            Trouble::Frozen => {
+            Scenario::Frozen => {
                 self.start(None);
-                let have_shared = self.until(async |line| line.stack.producer.count(OWNERS).await == 2).await;
+                let were_lanes_shared =
+                    self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 2).await;
                 pause(1_000, 2_000).await;
-                // Of each two the first.
-                let stopped: Vec<usize> = (0..self.members.len())
-                    .filter(|nth| self.members[*nth].part == 0 && self.members[*nth].role != Role::Writer)
+                // Freeze the first relay and the first consumer.
+                let stopped: Vec<usize> = (0..self.processes.len())
+                    .filter(|index| self.processes[*index].instance == 0 && self.processes[*index].role != Role::Writer)
                     .collect();
-                for nth in &stopped {
-                    self.members[*nth].child.signal(Signal::STOP);
+                for index in &stopped {
+                    self.processes[*index].child.signal(Signal::STOP);
                 }
-                let was_replaced = self.until(async |line| line.stack.producer.count(OWNERS).await == 1).await;
-                for nth in &stopped {
-                    self.members[*nth].child.signal(Signal::CONT);
+                let was_replaced =
+                    self.until(async |pipeline| pipeline.stack.producer.count(COUNT_LANE_OWNERS).await == 1).await;
+                for index in &stopped {
+                    self.processes[*index].child.signal(Signal::CONT);
                 }
                 pause(4_000, 4_000).await;
-                return (!have_shared || !was_replaced).then(|| "nobody took the lanes over".into());
+                return (!were_lanes_shared || !was_replaced)
+                    .then(|| "no relay took over the frozen relay's lanes".into());
             }
-            Trouble::Database => {
+            Scenario::Database => {
                 self.start(None);
                 for _ in 0..2 {
                     pause(1_000, 2_000).await;
@@ -303,39 +310,39 @@ impl Line {
                     server.restart().await;
                 }
             }
-            Trouble::Broker => {
+            Scenario::Broker => {
                 self.start(None);
                 for _ in 0..2 {
                     pause(1_000, 2_000).await;
                     self.stack.broker.interrupt().await;
                     pause(1_000, 1_500).await;
-                    for nth in 0..self.members.len() {
-                        if self.members[nth].role == Role::Relay {
-                            self.kill(nth).await;
+                    for index in 0..self.processes.len() {
+                        if self.processes[index].role == Role::Relay {
+                            self.kill(index).await;
                         }
                     }
                     self.stack.broker.restore().await;
                 }
             }
-            Trouble::Network => {
+            Scenario::Network => {
                 self.start(None);
                 pause(500, 500).await;
-                for weather in [Weather::Cut, Weather::Slow, Weather::HalfClosed].repeat(3) {
-                    let nth = pause(100, 500).await % self.stack.links.len();
-                    self.stack.links[nth].turns(weather).await;
+                for link_state in [LinkState::Down, LinkState::Slow, LinkState::HalfClosed].repeat(3) {
+                    let index = pause(100, 500).await % self.stack.links.len();
+                    self.stack.links[index].set_state(link_state).await;
                     pause(200, 1_000).await;
-                    self.stack.links[nth].turns(Weather::Fair).await;
+                    self.stack.links[index].set_state(LinkState::Up).await;
                 }
             }
-            Trouble::Clocks => {
-                self.join(Role::Writer, 0, None, Some("+10m"));
-                self.join(Role::Writer, 1, None, Some("-10m"));
-                // There is something to be put in order when they begin.
+            Scenario::Clocks => {
+                self.spawn(Role::Writer, 0, None, Some("+10m"));
+                self.spawn(Role::Writer, 1, None, Some("-10m"));
+                // Build a backlog, so that the relays have to order events from both writers.
                 pause(2_000, 2_000).await;
-                self.join(Role::Relay, 0, None, Some("+10m"));
-                self.join(Role::Relay, 1, None, None);
-                self.join(Role::Consumer, 0, None, Some("-10m"));
-                self.join(Role::Consumer, 1, None, None);
+                self.spawn(Role::Relay, 0, None, Some("+10m"));
+                self.spawn(Role::Relay, 1, None, None);
+                self.spawn(Role::Consumer, 0, None, Some("-10m"));
+                self.spawn(Role::Consumer, 1, None, None);
                 pause(2_000, 2_000).await;
             }
         }
@@ -344,56 +351,55 @@ impl Line {
 
     async fn stop_writing(&mut self) {
         self.writes = false;
-        let mut members = std::mem::take(&mut self.members);
-        for member in &mut members {
-            if matches!(member.role, Role::Writer | Role::All) {
-                member.child.kill().await;
+        let mut processes = std::mem::take(&mut self.processes);
+        for process in &mut processes {
+            if matches!(process.role, Role::Writer | Role::All) {
+                process.child.kill().await;
             }
         }
-        members.retain(|member| member.role != Role::Writer);
-        self.members = members;
-        for nth in 0..self.members.len() {
-            if self.members[nth].role == Role::All {
-                self.restart(nth);
+        processes.retain(|process| process.role != Role::Writer);
+        self.processes = processes;
+        for index in 0..self.processes.len() {
+            if self.processes[index].role == Role::All {
+                self.restart(index);
             }
         }
     }
 
-    /// Until nothing waits any more, or for long enough.
-    async fn settle(&mut self) {
+    /// Waits until every committed event is applied, or until there has been no progress for [`TIMEOUT`].
+    async fn drain(&mut self) {
         let (mut last, mut changed) = ((0, 0), Instant::now());
-        while changed.elapsed() < PATIENCE {
-            self.mend();
+        while changed.elapsed() < TIMEOUT {
+            self.restart_exited();
             let committed: i64 = checker::committed(&self.stack.producer).await.values().sum();
-            let now = (checker::effects(&self.stack.consumer).await, checker::waiting(&self.stack).await);
+            let now = (checker::effects(&self.stack.consumer).await, checker::backlog(&self.stack).await);
             if now.0 >= committed && now.1 == 0 {
                 break;
             }
-            // As long as something moves, there is hope.
             if now != last {
                 (last, changed) = (now, Instant::now());
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        // What comes once more comes soon.
+        // Allow time for late duplicates to arrive.
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 
-    /// Everything is sent once more, by a process that is killed on the way and another that goes on.
+    /// Replays all events, killing the first replay process partway and resuming in a second one.
     async fn replay(&mut self) {
         let faults = format!("{}@2", FaultPoint::DuringReplay);
         let mut child = self.child(Role::Replayer, 0, &[("FAULTS", &faults)], None);
-        child.hear_all().await;
-        assert!(!child.said.iter().any(|line| line == "done"), "{:?}", child.said);
+        child.read_to_end().await;
+        assert!(!child.output.iter().any(|line| line == "done"), "{:?}", child.output);
         self.kills += 1;
-        let id = child.all_that("replay").remove(0);
-        // Nobody may go on with it before.
+        let id = child.lines_with_prefix("replay").remove(0);
+        // The replay cannot be resumed until its lease expires.
         tokio::time::sleep(REPLAY_LEASE + Duration::from_millis(500)).await;
-        self.child(Role::Replayer, 0, &[("RESUME", &id)], None).hear(|line| line == "done").await;
+        self.child(Role::Replayer, 0, &[("RESUME", &id)], None).wait_for_line(|line| line == "done").await;
     }
 }
 
-/// It is reached a few times in a case.
+/// Returns whether a case reaches `point` only a few times.
 fn is_rare(point: FaultPoint) -> bool {
     matches!(
         point,

@@ -1,5 +1,4 @@
-//! What became of a case, by queries of its own: the writers' own notes tell what there should be, and everything else is compared with
-//! them.
+//! Checks the outcome of a case against the writers' own records. Shares no queries with the library.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,44 +10,55 @@ use sea_orm::EntityTrait as _;
 use super::{journal::Journal, stack::Stack};
 use crate::{fixtures::order, support::TestDb};
 
-/// Counted faults.
+/// The outcome of a case.
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct Report {
     pub kills: usize,
     /// Events of committed changes.
     pub committed: i64,
-    /// Without an effect.
+    /// Committed changes or events that are missing, summed over the stages in `lost_at`.
     pub lost: i64,
-    /// Events or effects of no committed change.
+    /// Events or effects without a committed change.
     pub phantom: i64,
-    /// Of one aggregate, later before earlier: at the broker for the first time, or in effect.
+    /// Events that first reached the broker, or were applied, before their predecessor.
     pub inversions: i64,
     pub double_effects: i64,
-    /// Left in a queue, behind a hold or parked, though nothing stands in the way any more.
+    /// Pending events, holds and parked events that remain after the faults have stopped.
     pub stuck: i64,
-    /// Events that the broker has taken more than once.
+    /// Duplicate messages at the broker. At-least-once delivery allows them.
     pub copies: i64,
-    /// What the case was there for did not take place.
-    pub missed: Option<String>,
-    /// Where something is lost.
+    /// Set if the scenario did not run as planned.
+    pub scenario_error: Option<String>,
+    /// The stages of the pipeline at which losses were found.
     pub lost_at: Vec<&'static str>,
 }
 
-impl Found {
-    fn loses(&mut self, place: &'static str, lost: i64) {
+impl Report {
+    fn add_lost(&mut self, stage: &'static str, lost: i64) {
         self.lost += lost;
-        self.lost_at.extend((lost > 0).then_some(place));
+        self.lost_at.extend((lost > 0).then_some(stage));
     }
 
-    pub fn is_right(&self) -> bool {
-        let faults = [self.lost, self.phantom, self.inversions, self.double_effects, self.stuck];
-        self.committed > 0 && faults == [0; 5] && self.missed.is_none()
+    pub fn passed(&self) -> bool {
+        let violations = [self.lost, self.phantom, self.inversions, self.double_effects, self.stuck];
+        self.committed > 0 && violations == [0; 5] && self.scenario_error.is_none()
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { kills, committed, lost, phantom, inversions, double_effects, stuck, copies, missed, lost_at } = self;
+        let Self {
+            kills,
+            committed,
+            lost,
+            phantom,
+            inversions,
+            double_effects,
+            stuck,
+            copies,
+            scenario_error,
+            lost_at,
+        } = self;
         write!(
             f,
             "kills={kills} committed={committed} lost={lost} phantom={phantom} inversions={inversions} \
@@ -57,24 +67,24 @@ impl fmt::Display for Found {
         if !lost_at.is_empty() {
             write!(f, " lost_at={}", lost_at.join(","))?;
         }
-        missed.as_ref().map_or(Ok(()), |missed| write!(f, " missed={missed}"))
+        scenario_error.as_ref().map_or(Ok(()), |error| write!(f, " scenario_error={error}"))
     }
 }
 
-/// How many changes of each order are committed, with an event each.
+/// Returns the number of committed changes per order. Each change emits one event.
 pub async fn committed(db: &TestDb) -> BTreeMap<String, i64> {
     pairs(db, "SELECT aggregate_id || ' ' || count(*) FROM changes GROUP BY aggregate_id").await.into_iter().collect()
 }
 
-/// Changes that a writer was told to be committed, and that are not there.
-async fn broken_words(stack: &Stack) -> i64 {
-    let there: BTreeSet<String> = stack.producer.texts("SELECT id FROM changes").await.into_iter().collect();
-    let answered = std::fs::read_to_string(&stack.answered).unwrap();
-    i64::try_from(answered.lines().filter(|change| !there.contains(*change)).count()).unwrap()
+/// Counts the changes whose commit succeeded but that are missing from the database.
+async fn lost_commits(stack: &Stack) -> i64 {
+    let stored: BTreeSet<String> = stack.producer.texts("SELECT id FROM changes").await.into_iter().collect();
+    let commit_log = std::fs::read_to_string(&stack.commit_log).unwrap();
+    i64::try_from(commit_log.lines().filter(|change| !stored.contains(*change)).count()).unwrap()
 }
 
-/// Rows that are not as old as their changes; an order was placed, and then raised by 1 each time.
-async fn wrong_rows(stack: &Stack, committed: &BTreeMap<String, i64>) -> i64 {
+/// Counts the orders whose total does not match their changes. The first change sets it to 0 and each later one adds 1.
+async fn mismatched_orders(stack: &Stack, committed: &BTreeMap<String, i64>) -> i64 {
     let orders = order::Entity::find().all(&stack.producer.conn).await.unwrap();
     let rows: BTreeMap<String, i64> =
         orders.into_iter().map(|order| (order.id.to_string(), 1 + order.total_cents)).collect();
@@ -86,56 +96,60 @@ pub async fn effects(db: &TestDb) -> i64 {
     db.count("SELECT count(*) FROM effects").await
 }
 
-/// What waits in the tables, for whatever reason.
-pub async fn waiting(stack: &Stack) -> i64 {
+/// Counts pending events, holds and parked events.
+pub async fn backlog(stack: &Stack) -> i64 {
     let pending = stack.producer.count("SELECT count(*) FROM outbox_pending").await;
     let held = stack.producer.count("SELECT count(*) FROM outbox_holds").await;
     pending + held + stack.consumer.count("SELECT count(*) FROM consumer_parked").await
 }
 
-/// `cleaned`: the log does not have all of it any more. `replayed`: events that were sent once more, by their aggregates.
-pub async fn check(stack: &Stack, cleaned: bool, replayed: &BTreeMap<String, i64>) -> Found {
+/// Compares the event log, the broker's journal and the consumer's effects with the committed changes.
+///
+/// The log is skipped if `cleaned` is set, because cleanup has deleted part of it. `replayed` gives the last replayed
+/// sequence of each aggregate.
+pub async fn check(stack: &Stack, cleaned: bool, replayed: &BTreeMap<String, i64>) -> Report {
     let committed = committed(&stack.producer).await;
-    let mut found = Found { committed: committed.values().sum(), stuck: waiting(stack).await, ..Found::default() };
-    let (answers, rows) = (broken_words(stack).await, wrong_rows(stack, &committed).await);
-    found.loses("answers", answers);
-    found.loses("rows", rows);
+    let mut report = Report { committed: committed.values().sum(), stuck: backlog(stack).await, ..Report::default() };
+    let (commits, rows) = (lost_commits(stack).await, mismatched_orders(stack, &committed).await);
+    report.add_lost("commits", commits);
+    report.add_lost("rows", rows);
     if !cleaned {
         let log = pairs(
             &stack.producer,
             "SELECT aggregate_id || ' ' || aggregate_sequence FROM outbox_events ORDER BY aggregate_sequence",
         )
         .await;
-        let (of_log, _) = compare(&committed, &log);
-        found.loses("log", of_log.lost);
-        found.phantom += of_log.phantom + of_log.double_effects;
+        let (log_report, _) = compare(&committed, &log);
+        report.add_lost("log", log_report.lost);
+        report.phantom += log_report.phantom + log_report.double_effects;
     }
     let effects = pairs(&stack.consumer, "SELECT aggregate_id || ' ' || sequence FROM effects ORDER BY nth").await;
-    let (of_effects, inversions) = compare(&committed, &effects);
-    found.loses("effects", of_effects.lost);
-    found.phantom += of_effects.phantom;
-    found.double_effects += of_effects.double_effects;
-    found.inversions += inversions;
+    let (effects_report, inversions) = compare(&committed, &effects);
+    report.add_lost("effects", effects_report.lost);
+    report.phantom += effects_report.phantom;
+    report.double_effects += effects_report.double_effects;
+    report.inversions += inversions;
     if let Some(journal) = stack.journal().await {
-        let (of_broker, inversions) = compare(&committed, &journal);
-        found.loses("broker", of_broker.lost);
-        found.copies = of_broker.double_effects;
-        found.phantom += of_broker.phantom;
-        found.inversions += inversions;
-        let left_out = sent_once(replayed, journal);
-        found.missed = (left_out > 0).then(|| format!("the replay has left out {left_out} events"));
+        let (broker_report, inversions) = compare(&committed, &journal);
+        report.add_lost("broker", broker_report.lost);
+        report.copies = broker_report.double_effects;
+        report.phantom += broker_report.phantom;
+        report.inversions += inversions;
+        let skipped = count_not_replayed(replayed, journal);
+        report.scenario_error = (skipped > 0).then(|| format!("the replay skipped {skipped} events"));
     }
-    found
+    report
 }
 
-/// How many of these the broker was sent once only, or never.
-fn sent_once(events: &BTreeMap<String, i64>, journal: Journal) -> usize {
+/// Counts the `events` that the broker received fewer than two times.
+fn count_not_replayed(events: &BTreeMap<String, i64>, journal: Journal) -> usize {
     let mut sent: BTreeMap<(String, i64), usize> = BTreeMap::new();
     for event in journal {
         *sent.entry(event).or_default() += 1;
     }
-    let each = events.iter().flat_map(|(aggregate, last)| (1..=*last).map(|sequence| (aggregate.clone(), sequence)));
-    each.filter(|event| sent.get(event).copied().unwrap_or(0) < 2).count()
+    let expected =
+        events.iter().flat_map(|(aggregate, last)| (1..=*last).map(|sequence| (aggregate.clone(), sequence)));
+    expected.filter(|event| sent.get(event).copied().unwrap_or(0) < 2).count()
 }
 
 async fn pairs(db: &TestDb, sql: &str) -> Vec<(String, i64)> {
@@ -147,42 +161,42 @@ async fn pairs(db: &TestDb, sql: &str) -> Vec<(String, i64)> {
     rows.into_iter().map(pair).collect()
 }
 
-/// And how often an event was seen for the first time before the one before it.
-fn compare(committed: &BTreeMap<String, i64>, seen: &[(String, i64)]) -> (Found, i64) {
-    let (mut found, mut inversions) = (Found::default(), 0);
-    let mut of: BTreeMap<&str, BTreeSet<i64>> = BTreeMap::new();
+/// Counts lost, phantom and duplicate events in `seen`. Also returns how many first appeared before their predecessor.
+fn compare(committed: &BTreeMap<String, i64>, seen: &[(String, i64)]) -> (Report, i64) {
+    let (mut report, mut inversions) = (Report::default(), 0);
+    let mut by_aggregate: BTreeMap<&str, BTreeSet<i64>> = BTreeMap::new();
     for (aggregate, sequence) in seen {
-        let before = of.entry(aggregate).or_default();
+        let before = by_aggregate.entry(aggregate).or_default();
         if !before.insert(*sequence) {
-            found.double_effects += 1;
+            report.double_effects += 1;
         } else if *sequence > 1 && !before.contains(&(sequence - 1)) {
             inversions += 1;
         }
     }
-    for (aggregate, sequences) in &of {
+    for (aggregate, sequences) in &by_aggregate {
         let last = committed.get(*aggregate).copied().unwrap_or(0);
-        found.phantom += i64::try_from(sequences.iter().filter(|sequence| **sequence > last).count()).unwrap();
+        report.phantom += i64::try_from(sequences.iter().filter(|sequence| **sequence > last).count()).unwrap();
     }
     for (aggregate, last) in committed {
-        let none = BTreeSet::new();
-        let sequences = of.get(aggregate.as_str()).unwrap_or(&none);
+        let empty = BTreeSet::new();
+        let sequences = by_aggregate.get(aggregate.as_str()).unwrap_or(&empty);
         let lost = (1..=*last).filter(|sequence| !sequences.contains(sequence)).count();
-        found.lost += i64::try_from(lost).unwrap();
+        report.lost += i64::try_from(lost).unwrap();
     }
-    (found, inversions)
+    (report, inversions)
 }
 
 #[test]
-fn every_fault_is_counted() {
+fn compare_counts_each_kind_of_violation() {
     let committed = BTreeMap::from([("a".to_owned(), 3), ("b".to_owned(), 1)]);
     let seen = |pairs: &[(&str, i64)]| pairs.iter().map(|(id, n)| ((*id).to_owned(), *n)).collect::<Vec<_>>();
-    let faults = |pairs: &[(&str, i64)]| {
-        let (found, inversions) = compare(&committed, &seen(pairs));
-        (found.lost, found.phantom, found.double_effects, inversions)
+    let violations = |pairs: &[(&str, i64)]| {
+        let (report, inversions) = compare(&committed, &seen(pairs));
+        (report.lost, report.phantom, report.double_effects, inversions)
     };
-    assert_eq!(faults(&[("a", 1), ("b", 1), ("a", 2), ("a", 3)]), (0, 0, 0, 0));
-    assert_eq!(faults(&[("a", 1), ("a", 2), ("a", 3)]), (1, 0, 0, 0));
-    assert_eq!(faults(&[("a", 1), ("a", 3), ("a", 2), ("b", 1)]), (0, 0, 0, 1));
-    assert_eq!(faults(&[("a", 1), ("a", 1), ("a", 2), ("a", 3), ("b", 1)]), (0, 0, 1, 0));
-    assert_eq!(faults(&[("a", 1), ("a", 2), ("a", 3), ("b", 1), ("b", 2), ("c", 1)]), (0, 2, 0, 0));
+    assert_eq!(violations(&[("a", 1), ("b", 1), ("a", 2), ("a", 3)]), (0, 0, 0, 0));
+    assert_eq!(violations(&[("a", 1), ("a", 2), ("a", 3)]), (1, 0, 0, 0));
+    assert_eq!(violations(&[("a", 1), ("a", 3), ("a", 2), ("b", 1)]), (0, 0, 0, 1));
+    assert_eq!(violations(&[("a", 1), ("a", 1), ("a", 2), ("a", 3), ("b", 1)]), (0, 0, 1, 0));
+    assert_eq!(violations(&[("a", 1), ("a", 2), ("a", 3), ("b", 1), ("b", 2), ("c", 1)]), (0, 2, 0, 0));
 }

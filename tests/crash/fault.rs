@@ -1,30 +1,30 @@
-//! What happens to a line.
+//! Fault scenarios and the roles of the processes that they affect.
 
 use std::fmt;
 
 use outbox_runtime::testing::fault::FaultPoint;
 
-use super::stack::Place;
+use super::stack::Backends;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    /// A process is killed where it is most awkward.
+pub enum Scenario {
+    /// A process aborts at this fault point.
     Point(FaultPoint),
-    /// Any process, at any time.
+    /// Random processes are killed at random times.
     Kills,
-    /// Relays and consumers are stopped for longer than a lease, and go on.
+    /// A relay and a consumer are suspended for longer than a lease, then resumed.
     Frozen,
-    /// The database server ends at once, and is started again.
+    /// The database server is killed and restarted.
     Database,
-    /// The broker is away for some time.
+    /// The broker is temporarily unavailable, and the relays are killed during the outage.
     Broker,
-    /// The ways to the databases are cut, slow, or open in one direction only.
+    /// Database connections are cut, delayed or half-closed.
     Network,
-    /// Two writers and a relay whose clocks are ten minutes off, each in its own direction.
+    /// Two writers, a relay and a consumer have clocks that are ten minutes ahead or behind.
     Clocks,
 }
 
-impl Trouble {
+impl Scenario {
     pub fn all() -> Vec<Self> {
         let points = FaultPoint::ALL.into_iter().map(Self::Point);
         points.chain([Self::Kills, Self::Frozen, Self::Database, Self::Broker, Self::Network, Self::Clocks]).collect()
@@ -40,13 +40,15 @@ impl Trouble {
         }
     }
 
-    /// `SQLite` is a file, and one process is everything there. librdkafka waits until a time of day, which a false clock changes for the
-    /// program and not for the kernel.
-    pub fn fits(self, place: Place) -> bool {
-        if self == Self::Clocks && place == Place::PostgresKafka {
+    /// Returns whether this scenario can run on `backends`.
+    ///
+    /// The SQLite setup is a single process without servers. Kafka cannot run with clock skew, because librdkafka waits
+    /// for wall-clock deadlines and libfaketime does not change the kernel's clock.
+    pub fn supports(self, backends: Backends) -> bool {
+        if self == Self::Clocks && backends == Backends::PostgresKafka {
             return false;
         }
-        place != Place::SqliteLocal
+        backends != Backends::SqliteLocal
             || !matches!(
                 self,
                 Self::Database
@@ -59,7 +61,7 @@ impl Trouble {
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Point(point) => point.fmt(f),
@@ -73,27 +75,27 @@ impl fmt::Display for Trouble {
     }
 }
 
-/// The part of a line that a process has.
+/// The job of a process in the pipeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Writer,
     Relay,
     Consumer,
-    /// Everything in one process.
+    /// Runs the writer, relays and consumer in one process.
     All,
-    /// Makes the tables.
+    /// Runs the migrations.
     Migrator,
-    /// Sends everything once more.
+    /// Replays all events.
     Replayer,
 }
 
 impl Role {
-    /// Whose code has this point.
-    pub fn of(point: FaultPoint, place: Place) -> Self {
+    /// Returns the role of the process that reaches `point`.
+    pub fn for_point(point: FaultPoint, backends: Backends) -> Self {
         match point {
             FaultPoint::DuringMigration => Self::Migrator,
             FaultPoint::DuringReplay => Self::Replayer,
-            _ if place == Place::SqliteLocal => Self::All,
+            _ if backends == Backends::SqliteLocal => Self::All,
             FaultPoint::BeforeCommit | FaultPoint::AfterCommit => Self::Writer,
             FaultPoint::AfterInbox | FaultPoint::AfterApply => Self::Consumer,
             _ => Self::Relay,

@@ -1,4 +1,4 @@
-//! What a broker has taken, read by its own client and not by ours: aggregate and sequence, in the order of each aggregate.
+//! Reads the messages stored by each broker through its native client, bypassing the library's sources.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -19,11 +19,12 @@ use outbox_runtime::{
 
 use crate::brokers::adapters::{Kafka, Nats, Rabbit, Redis};
 
+/// Aggregate ID and sequence of each message. The messages of an aggregate are in the broker's order.
 pub type Journal = Vec<(String, i64)>;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-pub async fn of_nats(nats: &Nats) -> Journal {
+pub async fn read_nats(nats: &Nats) -> Journal {
     let stream = async_nats::jetstream::new(nats.client().await).get_stream("outbox").await.unwrap();
     let last = stream.get_info().await.unwrap().state.last_sequence;
     let mut journal = Vec::new();
@@ -35,16 +36,16 @@ pub async fn of_nats(nats: &Nats) -> Journal {
     journal
 }
 
-pub async fn of_kafka(kafka: &Kafka) -> Journal {
+pub async fn read_kafka(kafka: &Kafka) -> Journal {
     let mut config = kafka.config();
     config.set("group.id", "journal");
     let topic = kafka.topic().to_owned();
     tokio::task::spawn_blocking(move || {
         let consumer: BaseConsumer = config.create().unwrap();
-        let (mut list, mut left) = (TopicPartitionList::new(), 0);
+        let (mut list, mut message_count) = (TopicPartitionList::new(), 0);
         for partition in 0..3 {
             list.add_partition_offset(&topic, partition, Offset::Beginning).unwrap();
-            left += consumer.fetch_watermarks(&topic, partition, PATIENCE).unwrap().1;
+            message_count += consumer.fetch_watermarks(&topic, partition, TIMEOUT).unwrap().1;
         }
         consumer.assign(&list).unwrap();
         let read = |message: BorrowedMessage<'_>| {
@@ -55,9 +56,10 @@ pub async fn of_kafka(kafka: &Kafka) -> Journal {
             };
             (header("ce_subject"), header("ce_sequence").parse().unwrap())
         };
-        let mut journal: Journal =
-            (0..left).map(|_| read(consumer.poll(PATIENCE).expect("as many as there are").unwrap())).collect();
-        // The server may be late with the number of the last.
+        let mut journal: Journal = (0..message_count)
+            .map(|_| read(consumer.poll(TIMEOUT).expect("timed out before reaching the high watermark").unwrap()))
+            .collect();
+        // The reported high watermark may lag behind the last message.
         while let Some(message) = consumer.poll(Duration::from_secs(1)) {
             journal.push(read(message.unwrap()));
         }
@@ -67,7 +69,7 @@ pub async fn of_kafka(kafka: &Kafka) -> Journal {
     .unwrap()
 }
 
-pub async fn of_redis(redis: &Redis) -> Journal {
+pub async fn read_redis(redis: &Redis) -> Journal {
     let mut connection = redis.connection().await;
     let mut journal = Vec::new();
     for partition in 0..PARTITIONS {
@@ -91,7 +93,10 @@ fn queue(rabbit: &Rabbit) -> String {
     format!("{}.journal", rabbit.exchange())
 }
 
-/// A queue that gets a copy of everything. With it nothing is refused for want of a queue, so those of the consumer are made here.
+/// Binds a queue that receives a copy of every message.
+///
+/// This makes every message routable, so the consumer's queues are declared here too. Otherwise they would miss
+/// messages published before the consumer starts.
 pub async fn bind(rabbit: &Rabbit) {
     let (_connection, channel) = channel(rabbit).await;
     let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
@@ -104,12 +109,15 @@ pub async fn bind(rabbit: &Rabbit) {
     let mut arguments = FieldTable::default();
     arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
     for partition in 0..PARTITIONS {
-        let (own, key) = (format!("{}.{partition}", rabbit.exchange()), partition.to_string());
-        channel.queue_declare(own.as_str().into(), durable, arguments.clone()).await.unwrap();
-        for queue in [&own, &queue(rabbit)] {
-            let (options, none) = (QueueBindOptions::default(), FieldTable::default());
+        let (consumer_queue, key) = (format!("{}.{partition}", rabbit.exchange()), partition.to_string());
+        channel.queue_declare(consumer_queue.as_str().into(), durable, arguments.clone()).await.unwrap();
+        for queue in [&consumer_queue, &queue(rabbit)] {
+            let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
             let exchange = rabbit.exchange().into();
-            channel.queue_bind(queue.as_str().into(), exchange, key.as_str().into(), options, none).await.unwrap();
+            channel
+                .queue_bind(queue.as_str().into(), exchange, key.as_str().into(), options, no_arguments)
+                .await
+                .unwrap();
         }
     }
 }
@@ -119,7 +127,7 @@ pub async fn unbind(rabbit: &Rabbit) {
     channel.queue_delete(queue(rabbit).as_str().into(), QueueDeleteOptions::default()).await.unwrap();
 }
 
-pub async fn of_rabbit(rabbit: &Rabbit) -> Journal {
+pub async fn read_rabbit(rabbit: &Rabbit) -> Journal {
     let (_connection, channel) = channel(rabbit).await;
     let mut journal = Vec::new();
     let options = BasicGetOptions { no_ack: true };

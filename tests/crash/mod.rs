@@ -17,18 +17,22 @@ use std::env;
 use futures_util::stream::{self, StreamExt as _};
 use outbox_runtime::testing::fault::FaultPoint;
 
-use self::{case::Case, fault::Trouble, stack::Place};
+use self::{case::Case, fault::Scenario, stack::Backends};
 
 /// The cases of the default tier. They cover each database, each broker and each commit on an event's path.
 const FIXED_CASES: [Case; 8] = [
-    Case { place: Place::PostgresRabbit, trouble: Trouble::Kills, batching: true },
-    Case { place: Place::PostgresNats, trouble: Trouble::Point(FaultPoint::BeforePublish), batching: false },
-    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::AfterAcknowledgement), batching: false },
-    Case { place: Place::SqliteLocal, trouble: Trouble::Point(FaultPoint::BeforeCommit), batching: false },
-    Case { place: Place::PostgresNats, trouble: Trouble::Point(FaultPoint::AfterCommit), batching: false },
-    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::AfterInbox), batching: true },
-    Case { place: Place::PostgresKafka, trouble: Trouble::Point(FaultPoint::AfterApply), batching: true },
-    Case { place: Place::MariaRedis, trouble: Trouble::Point(FaultPoint::DuringMigration), batching: false },
+    Case { backends: Backends::PostgresRabbit, scenario: Scenario::Kills, batching: true },
+    Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::BeforePublish), batching: false },
+    Case {
+        backends: Backends::MariaRedis,
+        scenario: Scenario::Point(FaultPoint::AfterAcknowledgement),
+        batching: false,
+    },
+    Case { backends: Backends::SqliteLocal, scenario: Scenario::Point(FaultPoint::BeforeCommit), batching: false },
+    Case { backends: Backends::PostgresNats, scenario: Scenario::Point(FaultPoint::AfterCommit), batching: false },
+    Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::AfterInbox), batching: true },
+    Case { backends: Backends::PostgresKafka, scenario: Scenario::Point(FaultPoint::AfterApply), batching: true },
+    Case { backends: Backends::MariaRedis, scenario: Scenario::Point(FaultPoint::DuringMigration), batching: false },
 ];
 
 #[allow(clippy::print_stdout, reason = "the report")]
@@ -36,8 +40,8 @@ fn report(line: &str) {
     println!("{line}");
 }
 
-/// A part of the names of cases.
-fn wanted() -> String {
+/// Returns the substring that selects cases by name. An empty filter selects all of them.
+fn case_filter() -> String {
     env::var("OUTBOX_CRASH_CASE").unwrap_or_default()
 }
 
@@ -49,13 +53,13 @@ fn seed() -> u64 {
 
 /// Runs every case whose name matches the filter.
 async fn run(mut cases: Vec<Case>) {
-    let (seed, wanted) = (seed(), wanted());
-    cases.retain(|case| case.to_string().contains(&wanted));
-    assert!(!cases.is_empty(), "no case matches {wanted:?}");
+    let (seed, filter) = (seed(), case_filter());
+    cases.retain(|case| case.to_string().contains(&filter));
+    assert!(!cases.is_empty(), "no case matches {filter:?}");
     let runs = cases.iter().map(|case| async move {
-        let found = case.run(seed, None).await;
-        report(&format!("case={case} {found}"));
-        (!found.is_right()).then(|| format!("{case}: {found}"))
+        let outcome = case.run(seed, None).await;
+        report(&format!("case={case} {outcome}"));
+        (!outcome.passed()).then(|| format!("{case}: {outcome}"))
     });
     // Cases spend most of their time waiting for leases to expire.
     let results: Vec<Option<String>> = stream::iter(runs).buffer_unordered(3).collect().await;
@@ -74,11 +78,11 @@ async fn fixed_cases() {
 #[ignore = "requires a broker"]
 async fn matrix() {
     let mut cases = Vec::new();
-    for trouble in Trouble::all() {
-        for place in Place::ALL.into_iter().filter(|place| trouble.fits(*place)) {
-            cases.push(Case { place, trouble, batching: false });
-            if trouble.affects_consumers() {
-                cases.push(Case { place, trouble, batching: true });
+    for scenario in Scenario::all() {
+        for backends in Backends::ALL.into_iter().filter(|backends| scenario.supports(*backends)) {
+            cases.push(Case { backends, scenario, batching: false });
+            if scenario.affects_consumers() {
+                cases.push(Case { backends, scenario, batching: true });
             }
         }
     }

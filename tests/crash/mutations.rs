@@ -1,38 +1,38 @@
-//! The checker sees what it is there for: processes that make a known mistake are caught, and those that do not make it are not, in the
-//! same case with the same seed.
+//! Mutation tests for the checker. Each case must fail with a deliberate bug enabled and, with the same seed, pass
+//! without it.
 
 use futures_util::stream::{self, StreamExt as _};
 use outbox_runtime::testing::fault::FaultPoint;
 
-use super::{case::Case, fault::Trouble, report, seed, stack::Place, wanted};
+use super::{case::Case, case_filter, fault::Scenario, report, seed, stack::Backends};
 
-/// A mistake, and the case that catches it.
-const MISTAKES: [(&str, Place, Trouble); 6] = [
-    ("CompleteBeforePublish", Place::PostgresNats, Trouble::Broker),
-    ("NoFence", Place::MariaRedis, Trouble::Frozen),
-    ("NoPolling", Place::PostgresNats, Trouble::Point(FaultPoint::AfterCommit)),
-    ("SeparateInboxCommit", Place::PostgresNats, Trouble::Point(FaultPoint::AfterInbox)),
-    ("OrderByTime", Place::PostgresNats, Trouble::Clocks),
-    ("CleanupByAge", Place::PostgresRabbit, Trouble::Broker),
+/// Each mutation with the case that detects it.
+const MUTATIONS: [(&str, Backends, Scenario); 6] = [
+    ("CompleteBeforePublish", Backends::PostgresNats, Scenario::Broker),
+    ("NoFence", Backends::MariaRedis, Scenario::Frozen),
+    ("NoPolling", Backends::PostgresNats, Scenario::Point(FaultPoint::AfterCommit)),
+    ("SeparateInboxCommit", Backends::PostgresNats, Scenario::Point(FaultPoint::AfterInbox)),
+    ("OrderByTime", Backends::PostgresNats, Scenario::Clocks),
+    ("CleanupByAge", Backends::PostgresRabbit, Scenario::Broker),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
-async fn each_known_mistake_is_caught() {
+async fn checker_detects_every_mutation() {
     let seed = seed();
-    let wanted = wanted();
-    let mistakes = MISTAKES.into_iter().filter(|(mistake, ..)| mistake.contains(&wanted));
-    let each = mistakes.map(|(mistake, place, trouble)| async move {
-        let case = Case { place, trouble, batching: false };
-        let broken = case.run(seed, Some(mistake.to_owned())).await;
-        report(&format!("broken={mistake} case={case} {broken}"));
-        let intact = case.run(seed, None).await;
-        report(&format!("broken=nothing case={case} {intact}"));
-        (broken.is_right() || broken.missed.is_some() || !intact.is_right()).then_some(mistake)
+    let filter = case_filter();
+    let mutations = MUTATIONS.into_iter().filter(|(mutation, ..)| mutation.contains(&filter));
+    let runs = mutations.map(|(mutation, backends, scenario)| async move {
+        let case = Case { backends, scenario, batching: false };
+        let mutated = case.run(seed, Some(mutation.to_owned())).await;
+        report(&format!("mutation={mutation} case={case} {mutated}"));
+        let baseline = case.run(seed, None).await;
+        report(&format!("mutation=none case={case} {baseline}"));
+        (mutated.passed() || mutated.scenario_error.is_some() || !baseline.passed()).then_some(mutation)
     });
-    let tried: Vec<Option<&str>> = stream::iter(each).buffer_unordered(3).collect().await;
-    let missed: Vec<&str> = tried.iter().copied().flatten().collect();
-    report(&format!("caught={} of {}", tried.len() - missed.len(), tried.len()));
-    assert!(!tried.is_empty(), "no mistake matches {wanted:?}");
-    assert!(missed.is_empty(), "seed {seed}: {missed:?}");
+    let results: Vec<Option<&str>> = stream::iter(runs).buffer_unordered(3).collect().await;
+    let undetected: Vec<&str> = results.iter().copied().flatten().collect();
+    report(&format!("caught={} of {}", results.len() - undetected.len(), results.len()));
+    assert!(!results.is_empty(), "no mutation matches {filter:?}");
+    assert!(undetected.is_empty(), "seed {seed}: {undetected:?}");
 }

@@ -1,4 +1,4 @@
-//! What the processes of a line do, until they are killed.
+//! The child processes of a crash case.
 
 use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time::Duration};
 
@@ -21,45 +21,45 @@ use uuid::Uuid;
 
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
-    drill::say,
+    drill::notify_parent,
     fixtures::order::{Order, OrderEvent},
 };
 
 const AGGREGATES: u128 = 40;
-/// More than two publish time-outs.
+/// Must exceed twice the publish timeout.
 pub const REPLAY_LEASE: Duration = Duration::from_secs(13);
 
 fn setting(name: &str) -> Option<String> {
     env::var(format!("OUTBOX_CHILD_{name}")).ok()
 }
 
-fn number(name: &str) -> Option<u64> {
+fn numeric_setting(name: &str) -> Option<u64> {
     Some(setting(name)?.parse().unwrap())
 }
 
-/// Not a test: does nothing without its settings.
+/// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_ROLE` is set.
 #[test]
-#[ignore = "a program that other tests start"]
+#[ignore = "runs as a child process of other tests"]
 fn program() {
     let Some(role) = setting("ROLE") else { return };
-    let _faults = setting("FAULTS").map(faults);
-    if let Some(broken) = setting("BROKEN") {
-        enable_mutation(mutation(&broken));
+    let _faults = setting("FAULTS").map(arm_faults);
+    if let Some(name) = setting("MUTATION") {
+        enable_mutation(parse_mutation(&name));
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(run(&role));
 }
 
-/// `point@nth`, and kills there.
-fn faults(text: String) -> Vec<FaultGuard> {
-    let one = |text: &str| {
+/// Parses a comma-separated list of `point@nth` and arms each point to abort the process on its nth occurrence.
+fn arm_faults(text: String) -> Vec<FaultGuard> {
+    let arm_one = |text: &str| {
         let (point, nth) = text.split_once('@').unwrap();
         arm(point.parse().unwrap(), Fault::Kill, nth.parse().unwrap())
     };
-    text.split(',').map(one).collect()
+    text.split(',').map(arm_one).collect()
 }
 
-pub fn mutation(name: &str) -> Mutation {
+pub fn parse_mutation(name: &str) -> Mutation {
     let all = [
         Mutation::CompleteBeforePublish,
         Mutation::NoFence,
@@ -78,7 +78,7 @@ async fn connect(url: String) -> DatabaseConnection {
         options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_secs(30))
     });
     loop {
-        // The server may be away.
+        // Retry while the database is unavailable.
         if let Ok(db) = Database::connect(options.clone()).await {
             return db;
         }
@@ -91,18 +91,18 @@ async fn run(role: &str) {
         "writer" => Box::pin(write(&producer)).await,
         "relay" => relay(producer, publisher().await).await,
         "migrator" => {
-            Tables::up(&producer, None).await.unwrap();
-            say("done");
+            Migrator::up(&producer, None).await.unwrap();
+            notify_parent("done");
         }
         "replayer" => replay(producer, publisher().await).await,
         "consumer" => {
             let db = connect(setting("CONSUMER").unwrap()).await;
-            let port = number("PORT").unwrap().try_into().unwrap();
+            let port = numeric_setting("PORT").unwrap().try_into().unwrap();
             match &*setting("BROKER").unwrap() {
                 "nats" => consume(db, Nats::at(port).source("orders").await.unwrap()).await,
                 "kafka" => {
-                    let part = number("PART").unwrap().try_into().unwrap();
-                    consume(db, Kafka::at(&setting("DESTINATION").unwrap()).part(part)).await;
+                    let instance = numeric_setting("INSTANCE").unwrap().try_into().unwrap();
+                    consume(db, Kafka::at(&setting("DESTINATION").unwrap()).instance_source(instance)).await;
                 }
                 "rabbitmq" => {
                     let rabbit = Rabbit::at(port, &setting("DESTINATION").unwrap());
@@ -115,9 +115,9 @@ async fn run(role: &str) {
         "all" => {
             let bus = LocalBus::new(["orders"]).unwrap();
             let source = bus.source("orders").unwrap();
-            // The second takes half of what the first has.
+            // Start the second relay once the first owns every lane, to force a handover.
             let second = async {
-                while claimed(&producer).await < i64::from(DEFAULT_LANES) {
+                while claimed_lanes(&producer).await < i64::from(DEFAULT_LANES) {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 relay(producer.clone(), bus.clone().boxed()).await;
@@ -134,21 +134,21 @@ async fn run(role: &str) {
     }
 }
 
-async fn claimed(db: &DatabaseConnection) -> i64 {
+async fn claimed_lanes(db: &DatabaseConnection) -> i64 {
     let lanes = "SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL";
     let found = db.query_one_raw(Statement::from_string(db.get_database_backend(), lanes)).await;
     found.ok().flatten().map_or(0, |row| row.try_get_by_index(0).unwrap())
 }
 
-struct Tables;
-impl MigratorTrait for Tables {
+struct Migrator;
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
 async fn publisher() -> BoxPublisher {
-    let port = number("PORT").unwrap().try_into().unwrap();
+    let port = numeric_setting("PORT").unwrap().try_into().unwrap();
     match &*setting("BROKER").unwrap() {
         "nats" => Nats::at(port).publisher().await.unwrap().boxed(),
         "kafka" => Kafka::at(&setting("DESTINATION").unwrap()).publisher().await.unwrap().boxed(),
@@ -158,21 +158,23 @@ async fn publisher() -> BoxPublisher {
     }
 }
 
-/// Places orders and raises them. Some changes are undone on purpose. What is done is written down twice, without this library: in the
-/// transaction, and in a file when it is said to be committed.
+/// Places and updates orders, deliberately rolling back some transactions.
+///
+/// Each change is recorded twice, independently of the outbox: in `changes` within the transaction, and in the commit
+/// log after the commit returns.
 async fn write(db: &DatabaseConnection) {
-    let mut answered = File::options().append(true).create(true).open(setting("ANSWERED").unwrap()).unwrap();
-    let answered = Mutex::new(&mut answered);
-    let one = async || {
+    let mut commit_log = File::options().append(true).create(true).open(setting("COMMIT_LOG").unwrap()).unwrap();
+    let commit_log = Mutex::new(&mut commit_log);
+    let writer = async || {
         loop {
-            // The rhythm of a service; nothing is waited for.
+            // Limit the write rate.
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let (id, is_undone) = {
-                let mut chance = rand::rng();
-                (Uuid::from_u128(chance.random_range(1..=AGGREGATES)), chance.random_ratio(1, 10))
+            let (id, rolls_back) = {
+                let mut rng = rand::rng();
+                (Uuid::from_u128(rng.random_range(1..=AGGREGATES)), rng.random_ratio(1, 10))
             };
-            // Two may place it at once, a lock may be lost, the server may be away.
-            let done: Result<Uuid, outbox_runtime::BoxError> = transact(db, TxPolicy::default(), async |tx| {
+            // Errors are expected: concurrent inserts of one order, lock conflicts and database outages.
+            let result: Result<Uuid, outbox_runtime::BoxError> = transact(db, TxPolicy::default(), async |tx| {
                 let change = Uuid::new_v4();
                 tx.execute_unprepared(&format!("INSERT INTO changes (id, aggregate_id) VALUES ('{change}', '{id}')"))
                     .await?;
@@ -182,32 +184,32 @@ async fn write(db: &DatabaseConnection) {
                 } else {
                     Order::place_as(id, 0).save(tx).await?;
                 }
-                if is_undone { Err("undone".into()) } else { Ok(change) }
+                if rolls_back { Err("deliberate rollback".into()) } else { Ok(change) }
             })
             .await;
-            if let Ok(change) = done {
-                answered.lock().unwrap().write_all(format!("{change}\n").as_bytes()).unwrap();
+            if let Ok(change) = result {
+                commit_log.lock().unwrap().write_all(format!("{change}\n").as_bytes()).unwrap();
             }
         }
     };
-    tokio::join!(one(), one(), one(), one());
+    tokio::join!(writer(), writer(), writer(), writer());
 }
 
-/// Refuses some events when they come for the first time.
-struct Moody {
+/// Rejects the first attempt to publish some events.
+struct FlakyPublisher {
     publisher: BoxPublisher,
-    /// A hold that ends has the relay look, which would help one that does not poll.
-    is_well: bool,
+    /// Disables the rejections. Releasing a hold triggers a scan, which would hide the `NoPolling` mutation.
+    is_reliable: bool,
     seen: Mutex<HashSet<Uuid>>,
 }
 
-impl Publisher for Moody {
+impl Publisher for FlakyPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        if !self.is_well
+        if !self.is_reliable
             && event.context.aggregate_sequence % 7 == 3
             && self.seen.lock().unwrap().insert(event.context.event_id)
         {
-            return Err(PublishError::rejected_retryable("not in the mood"));
+            return Err(PublishError::rejected_retryable("injected rejection"));
         }
         self.publisher.publish(event).await
     }
@@ -222,27 +224,27 @@ impl Publisher for Moody {
 }
 
 async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
-    let is_well = setting("BROKEN").is_some_and(|broken| mutation(&broken) == Mutation::NoPolling);
-    let publisher = std::sync::Arc::new(Moody { publisher, is_well, seen: Mutex::default() });
-    let held = Duration::from_millis(number("HELD").unwrap_or(50));
+    let is_reliable = setting("MUTATION").is_some_and(|name| parse_mutation(&name) == Mutation::NoPolling);
+    let publisher = std::sync::Arc::new(FlakyPublisher { publisher, is_reliable, seen: Mutex::default() });
+    let max_retry_delay = Duration::from_millis(numeric_setting("MAX_RETRY_DELAY").unwrap_or(50));
     let relay = loop {
         let mut relay = Relay::builder(db.clone(), std::sync::Arc::clone(&publisher))
             .lease(Duration::from_secs(8))
             .publish_timeout(Duration::from_millis(6_200))
             .poll(Duration::from_millis(5), Duration::from_millis(200))
             .backoff(Duration::from_millis(20), Duration::from_millis(200))
-            .retries(RetryPolicy::default().max_attempts(1_000).delays(held / 10, held));
-        if let Some(millis) = number("RETENTION") {
+            .retries(RetryPolicy::default().max_attempts(1_000).delays(max_retry_delay / 10, max_retry_delay));
+        if let Some(millis) = numeric_setting("RETENTION") {
             relay = relay
                 .retention(Retention::For(Duration::from_millis(millis)))
                 .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(100)));
         }
-        // The server may be away.
+        // Retry while the database is unavailable.
         if let Ok(relay) = relay.start().await {
             break relay;
         }
     };
-    say(&format!("relay {}", relay.id()));
+    notify_parent(&format!("relay {}", relay.id()));
     std::future::pending::<()>().await;
 }
 
@@ -252,27 +254,31 @@ async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
         Some(id) => Replay::resume(db, id.parse().unwrap(), publisher),
     };
     let replay = replay.lease(REPLAY_LEASE).publish_timeout(Duration::from_millis(6_200));
-    say(&format!("replay {}", replay.id()));
+    notify_parent(&format!("replay {}", replay.id()));
     let outcome = replay.run().await.unwrap();
-    say(&format!("{outcome:?}"));
-    say("done");
+    notify_parent(&format!("{outcome:?}"));
+    notify_parent("done");
 }
 
 async fn consume(db: DatabaseConnection, source: impl Source) {
-    // Nobody keeps a journal of what goes through the process alone. There an event that comes too early is put into quarantine.
+    // The local bus has no journal to check for order. Quarantine out-of-order events, so that the checker counts them.
     let order = if setting("BROKER").unwrap() == "local" { OrderPolicy::Reject } else { OrderPolicy::Ordered };
     let retries =
         RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(5), Duration::from_millis(50));
     // With one transaction at a time, deliveries queue up and form batches.
-    let (concurrency, batch) = number("BATCH").map_or((4, 1), |batch| (1, batch.try_into().unwrap()));
-    let consumer =
-        Consumer::builder(db, "orders").concurrency(concurrency).batch(batch).retries(retries).order(order).on(effect);
-    say("consumer");
-    let ended = consumer.run(source).await;
-    panic!("{ended:?}");
+    let (concurrency, batch) = numeric_setting("BATCH").map_or((4, 1), |batch| (1, batch.try_into().unwrap()));
+    let consumer = Consumer::builder(db, "orders")
+        .concurrency(concurrency)
+        .batch(batch)
+        .retries(retries)
+        .order(order)
+        .on(record_effect);
+    notify_parent("consumer");
+    let result = consumer.run(source).await;
+    panic!("{result:?}");
 }
 
-async fn effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let (id, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
     let is_batching = setting("BATCH").is_some();
     if is_batching {
@@ -281,8 +287,12 @@ async fn effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), Handle
     // A failure rolls back its whole batch, so failures must be rarer for some batches to commit.
     let failure_interval = if is_batching { 25 } else { 5 };
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id, sequence) VALUES ('{id}', {sequence})")).await?;
-    // It is parked, and what follows it waits behind it.
-    if sequence % failure_interval == 2 && delivery.attempt() == 1 { Err("not the first time".into()) } else { Ok(()) }
+    // The failure parks this event and blocks later events of its aggregate.
+    if sequence % failure_interval == 2 && delivery.attempt() == 1 {
+        Err("injected failure on first attempt".into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Adds a row to `batches` if this transaction has written inbox rows for several events that it has yet to apply.

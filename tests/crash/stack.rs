@@ -1,21 +1,21 @@
-//! Where a case takes place: a database for each side, and a broker between them.
+//! The infrastructure of a crash case: a producer database, a consumer database and a broker.
 
 use std::fmt;
 
 use outbox_runtime::testing::{conformance::Broker as _, fault::FaultPoint};
 use tempfile::NamedTempFile;
 
-use super::{fault::Trouble, journal, journal::Journal};
+use super::{fault::Scenario, journal, journal::Journal};
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
     fixtures,
     support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
 };
 
-/// Databases and broker.
+/// A combination of database and broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
-    /// One process with a broker of its own.
+pub enum Backends {
+    /// A single process with an in-process bus.
     SqliteLocal,
     PostgresNats,
     PostgresKafka,
@@ -23,7 +23,7 @@ pub enum Place {
     MariaRedis,
 }
 
-impl Place {
+impl Backends {
     pub const ALL: [Self; 5] =
         [Self::SqliteLocal, Self::PostgresNats, Self::PostgresKafka, Self::PostgresRabbit, Self::MariaRedis];
 
@@ -36,7 +36,7 @@ impl Place {
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Backends {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::SqliteLocal => "sqlite+local",
@@ -57,7 +57,7 @@ pub enum Broker {
 }
 
 impl Broker {
-    /// Takes the server away.
+    /// Makes the broker unavailable.
     pub async fn interrupt(&self) {
         let interrupted = match self {
             Self::Local => Ok(true),
@@ -82,45 +82,46 @@ impl Broker {
 }
 
 pub struct Stack {
-    pub place: Place,
-    /// Where the aggregates are.
+    pub backends: Backends,
+    /// Stores the aggregates and the outbox.
     pub producer: TestDb,
-    /// Where the effects are; on `SQLite` the same.
+    /// Stores the inbox and the effects. On SQLite this is the producer's database.
     pub consumer: TestDb,
     pub broker: Broker,
-    /// The ways to both databases.
+    /// Proxies in front of the producer and consumer databases. Empty on SQLite.
     pub links: Vec<Link>,
-    /// A server of this case's own.
+    /// A private database server, if the scenario kills it.
     pub server: Option<DatabaseServer>,
-    /// Where writers note the changes that they were told to be committed.
-    pub answered: NamedTempFile,
+    /// Writers append the ID of a change to this file after its commit returns successfully.
+    pub commit_log: NamedTempFile,
 }
 
 impl Stack {
-    /// Creates the databases and the broker. A server that `trouble` interrupts is private to this case.
-    pub async fn start(place: Place, trouble: Trouble) -> Self {
-        let kind = place.kind();
-        let server = if trouble == Trouble::Database { Some(DatabaseServer::start(kind).await) } else { None };
+    /// Creates the databases and the broker. A server that `scenario` interrupts is private to this case.
+    pub async fn start(backends: Backends, scenario: Scenario) -> Self {
+        let kind = backends.kind();
+        let server = if scenario == Scenario::Database { Some(DatabaseServer::start(kind).await) } else { None };
         let empty = async || match &server {
             Some(server) => TestDb::empty_on(kind, server.url()).await,
             None => TestDb::empty(kind).await,
         };
         let producer = empty().await;
-        if trouble != Trouble::Point(FaultPoint::DuringMigration) {
+        if scenario != Scenario::Point(FaultPoint::DuringMigration) {
             producer.migrate().await;
         }
         fixtures::create_tables(&producer).await;
         let consumer = if kind == Kind::Sqlite {
-            producer.again()
+            producer.share()
         } else {
             let consumer = empty().await;
             consumer.migrate().await;
             consumer
         };
-        let nth = consumer.either("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
-        let text = consumer.either("text", "text", "varchar(64)");
+        let serial_key =
+            consumer.by_kind("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
+        let text = consumer.by_kind("text", "text", "varchar(64)");
         producer.run(&format!("CREATE TABLE changes (id {text} PRIMARY KEY, aggregate_id {text})")).await;
-        consumer.run(&format!("CREATE TABLE effects (nth {nth}, aggregate_id {text}, sequence bigint)")).await;
+        consumer.run(&format!("CREATE TABLE effects (nth {serial_key}, aggregate_id {text}, sequence bigint)")).await;
         consumer.run("CREATE TABLE batches (size bigint)").await;
         let mut links = Vec::new();
         if kind != Kind::Sqlite {
@@ -128,26 +129,26 @@ impl Stack {
                 links.push(Link::to(db.address().to_owned()).await);
             }
         }
-        let broker = match place {
-            Place::SqliteLocal => Broker::Local,
-            Place::PostgresNats => Broker::Nats(Nats::start().await),
-            Place::PostgresKafka if trouble == Trouble::Broker => Broker::Kafka(Kafka::private().await),
-            Place::PostgresKafka => Broker::Kafka(Kafka::start().await),
-            Place::PostgresRabbit => {
+        let broker = match backends {
+            Backends::SqliteLocal => Broker::Local,
+            Backends::PostgresNats => Broker::Nats(Nats::start().await),
+            Backends::PostgresKafka if scenario == Scenario::Broker => Broker::Kafka(Kafka::private().await),
+            Backends::PostgresKafka => Broker::Kafka(Kafka::start().await),
+            Backends::PostgresRabbit => {
                 let rabbit = Rabbit::start().await;
                 journal::bind(&rabbit).await;
                 Broker::Rabbit(rabbit)
             }
-            Place::MariaRedis => Broker::Redis(Redis::start().await),
+            Backends::MariaRedis => Broker::Redis(Redis::start().await),
         };
-        let answered = NamedTempFile::new().unwrap();
-        Self { place, producer, consumer, broker, links, server, answered }
+        let commit_log = NamedTempFile::new().unwrap();
+        Self { backends, producer, consumer, broker, links, server, commit_log }
     }
 
-    /// What a process is told of its surroundings.
+    /// Returns the settings that connect a child process to this stack.
     pub fn settings(&self) -> Vec<(&'static str, String)> {
-        let url = |db: &TestDb, nth: usize| {
-            self.links.get(nth).map_or_else(|| db.url.clone(), |link: &Link| db.url_at(link.address))
+        let url = |db: &TestDb, index: usize| {
+            self.links.get(index).map_or_else(|| db.url.clone(), |link: &Link| db.url_at(link.address))
         };
         let (broker, port, destination) = match &self.broker {
             Broker::Local => ("local", 0, String::new()),
@@ -162,22 +163,22 @@ impl Stack {
             ("BROKER", broker.to_owned()),
             ("PORT", port.to_string()),
             ("DESTINATION", destination),
-            ("ANSWERED", self.answered.path().to_str().unwrap().to_owned()),
+            ("COMMIT_LOG", self.commit_log.path().to_str().unwrap().to_owned()),
         ]
     }
 
-    /// What the broker has taken. `None`: it keeps nothing.
+    /// Returns the messages stored by the broker, or `None` for the local bus, which stores none.
     pub async fn journal(&self) -> Option<Journal> {
         match &self.broker {
             Broker::Local => None,
-            Broker::Nats(nats) => Some(journal::of_nats(nats).await),
-            Broker::Kafka(kafka) => Some(journal::of_kafka(kafka).await),
-            Broker::Rabbit(rabbit) => Some(journal::of_rabbit(rabbit).await),
-            Broker::Redis(redis) => Some(journal::of_redis(redis).await),
+            Broker::Nats(nats) => Some(journal::read_nats(nats).await),
+            Broker::Kafka(kafka) => Some(journal::read_kafka(kafka).await),
+            Broker::Rabbit(rabbit) => Some(journal::read_rabbit(rabbit).await),
+            Broker::Redis(redis) => Some(journal::read_redis(redis).await),
         }
     }
 
-    pub async fn end(self) {
+    pub async fn clean_up(self) {
         if let Broker::Rabbit(rabbit) = &self.broker {
             journal::unbind(rabbit).await;
             rabbit.clean().await;

@@ -1,13 +1,13 @@
-//! `admin::backlog`: the figures of an alarm, on every database.
+//! The statistics that `admin::backlog` provides for alerting.
 
 use std::time::Duration;
 
 use outbox_runtime::{Envelope, PublishError, admin};
 
-use super::{Filling, fill, scale};
+use super::{FillSpec, fill, scale};
 use crate::{
     fixtures,
-    relay::{orders, quick},
+    relay::{fast_relay, save_orders},
     support::{
         Kind, TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -15,40 +15,41 @@ use crate::{
 };
 
 each_database! {
-    async fn the_backlog_tells_what_waits_and_for_what(db: TestDb) {
+    async fn backlog_reports_counts_and_ages_by_state(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let nothing = admin::backlog(&db.conn).await.unwrap();
-        assert_eq!((nothing.pending, nothing.is_estimated, nothing.oldest, nothing.held), (0, false, None, 0));
-        assert_eq!(nothing.lanes, Some(std::collections::BTreeMap::new()));
+        let empty = admin::backlog(&db.conn).await.unwrap();
+        assert_eq!((empty.pending, empty.is_estimated, empty.oldest, empty.held), (0, false, None, 0));
+        assert_eq!(empty.lanes, Some(std::collections::BTreeMap::new()));
 
-        // Nine orders, one of them poison; ten scheduled; what is old is not held, then held.
-        let ids = orders(&db, 9, 3).await;
-        fill(&db, Filling { is_scheduled: true, ..Filling::new(1, 10, 1) }).await;
-        let hour = db.either("recorded_at - 3600000000", "recorded_at - interval '1 hour'", "recorded_at - INTERVAL 1 HOUR");
-        let bad = ids[0].to_string();
-        db.run(&format!("UPDATE outbox_events SET recorded_at = {hour} WHERE aggregate_id = '{bad}'")).await;
-        let hour = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
+        // Nine orders and ten scheduled events. The oldest events belong to the order that is quarantined below.
+        let ids = save_orders(&db, 9, 3).await;
+        fill(&db, FillSpec { is_scheduled: true, ..FillSpec::new(1, 10, 1) }).await;
+        let hour_ago =
+            db.by_kind("recorded_at - 3600000000", "recorded_at - interval '1 hour'", "recorded_at - INTERVAL 1 HOUR");
+        let poison_id = ids[0].to_string();
+        db.run(&format!("UPDATE outbox_events SET recorded_at = {hour_ago} WHERE aggregate_id = '{poison_id}'")).await;
+        let is_hour_old = |age: Option<Duration>| age.is_some_and(|age| (3_600..3_700).contains(&age.as_secs()));
         let before = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((before.pending, before.held, before.quarantined, before.scheduled), (37, 0, 0, 0));
-        assert!(hour(before.oldest) && !before.is_estimated, "{before:?}");
+        assert!(is_hour_old(before.oldest) && !before.is_estimated, "{before:?}");
         assert_eq!(before.lanes.unwrap().values().sum::<u64>(), 37);
 
-        let judge = move |event: &Envelope| {
-            if event.context.aggregate_id == bad { Err(PublishError::rejected("poison")) } else { Ok(()) }
+        let decide = move |event: &Envelope| {
+            if event.context.aggregate_id == poison_id { Err(PublishError::rejected("poison")) } else { Ok(()) }
         };
-        let publisher = Failing { recorder: Recorder::new(), judge };
-        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         publisher.recorder.wait_for(24).await;
         relay.status().wait_for(|status| status.quarantined == 1 && status.caught_up).await.unwrap();
         relay.stop().await.unwrap();
         let after = admin::backlog(&db.conn).await.unwrap();
         assert_eq!((after.pending, after.held, after.quarantined, after.scheduled), (13, 11, 1, 10));
-        assert!(hour(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
-        // What is scheduled is not late before its time.
+        assert!(is_hour_old(after.oldest) && after.oldest_ready.is_none(), "{after:?}");
+        // Scheduled events do not count towards the age until they are due.
         db.run("UPDATE outbox_holds SET state = 'releasing' WHERE state = 'quarantined'").await;
         assert_eq!(admin::backlog(&db.conn).await.unwrap().oldest, None);
-        // Afterwards only a relay is missing.
-        let past = db.either("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
+        // Once due, they count as ready even if no relay has released their holds.
+        let past = db.by_kind("0", "'2020-01-01T00:00:00Z'", "'2020-01-01 00:00:00'");
         db.run(&format!("UPDATE outbox_holds SET retry_at = {past} WHERE state = 'scheduled'")).await;
         db.run(&format!("UPDATE outbox_pending SET available_at = {past} WHERE available_at IS NOT NULL")).await;
         assert!(admin::backlog(&db.conn).await.unwrap().oldest_ready.is_some());
@@ -65,9 +66,9 @@ each_database! {
             Kind::MariaDb => (scale(100_000, 1_000_000), 2.5),
         };
         // Request an estimate early, so that a server which caches it fails the test.
-        fill(&db, Filling::new(1, 10_000, 3)).await;
+        fill(&db, FillSpec::new(1, 10_000, 3)).await;
         admin::backlog(&db.conn).await.unwrap();
-        fill(&db, Filling::new(20_000, 10_000, events / 10_000 - 3)).await;
+        fill(&db, FillSpec::new(20_000, 10_000, events / 10_000 - 3)).await;
         let backlog = admin::backlog(&db.conn).await.unwrap();
         #[allow(clippy::cast_precision_loss, reason = "a ratio")]
         let ratio = backlog.pending as f64 / events as f64;

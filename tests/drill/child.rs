@@ -1,4 +1,4 @@
-//! Child processes, and the signals that stop and end them.
+//! Starts, observes and signals child processes.
 
 use std::{process::Stdio, time::Duration};
 
@@ -9,31 +9,31 @@ use tokio::{
 
 use crate::support::{signal, signal::Signal};
 
-/// This binary in another process, which runs [`super::program`]. It is killed when it is dropped.
+/// The test binary running as a child process. The process is killed on drop.
 #[derive(Debug)]
 pub struct Child {
     process: Process,
     lines: Lines<BufReader<ChildStdout>>,
-    /// What it has said so far.
-    pub said: Vec<String>,
+    /// The lines read from stdout so far.
+    pub output: Vec<String>,
     pub pid: u32,
 }
 
-/// How long anything is waited for.
-const PATIENCE: Duration = Duration::from_mins(1);
+/// Maximum time to wait for a matching line.
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 impl Child {
-    /// Settings by name, as `program` knows them.
+    /// Starts [`super::program`]. Each setting is passed as the environment variable `OUTBOX_CHILD_<name>`.
     pub fn start(settings: &[(&str, &str)]) -> Self {
         Self::start_with(settings, &[])
     }
 
     pub fn start_with(settings: &[(&str, &str)], environment: &[(&str, &str)]) -> Self {
-        Self::of("drill::program::program", settings, environment)
+        Self::start_program("drill::program::program", settings, environment)
     }
 
-    /// Another program of this binary, by its path.
-    pub fn of(program: &str, settings: &[(&str, &str)], environment: &[(&str, &str)]) -> Self {
+    /// Starts the ignored test whose path is `program`.
+    pub fn start_program(program: &str, settings: &[(&str, &str)], environment: &[(&str, &str)]) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", program, "--ignored", "--nocapture"]);
         for (name, value) in settings {
@@ -43,52 +43,52 @@ impl Child {
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let pid = process.id().unwrap();
-        Self { process, lines, said: Vec::new(), pid }
+        Self { process, lines, output: Vec::new(), pid }
     }
 
-    /// Reads on until a line is right, and returns it.
-    pub async fn hear(&mut self, mut is_right: impl FnMut(&str) -> bool) -> String {
+    /// Returns the next line of stdout that satisfies `predicate`. Panics on timeout or if the child exits first.
+    pub async fn wait_for_line(&mut self, mut predicate: impl FnMut(&str) -> bool) -> String {
         let reading = async {
             loop {
                 let line = self.lines.next_line().await.unwrap();
-                let Some(line) = line else { panic!("the child ended: {:#?}", self.said) };
-                self.said.push(line.clone());
-                if is_right(&line) {
+                let Some(line) = line else { panic!("the child exited unexpectedly: {:#?}", self.output) };
+                self.output.push(line.clone());
+                if predicate(&line) {
                     return line;
                 }
             }
         };
-        let heard = tokio::time::timeout(PATIENCE, reading).await;
-        heard.unwrap_or_else(|_| panic!("nothing of the kind within {PATIENCE:?}: {:#?}", self.said))
+        let result = tokio::time::timeout(TIMEOUT, reading).await;
+        result.unwrap_or_else(|_| panic!("no matching line within {TIMEOUT:?}: {:#?}", self.output))
     }
 
-    /// Reads whatever it still says until its end.
-    pub async fn hear_all(&mut self) {
+    /// Reads the rest of stdout into `output`.
+    pub async fn read_to_end(&mut self) {
         while let Ok(Some(line)) = self.lines.next_line().await {
-            self.said.push(line);
+            self.output.push(line);
         }
     }
 
-    /// What followed this word in the lines that began with it.
-    pub fn all_that(&self, word: &str) -> Vec<String> {
-        self.said.iter().filter_map(|line| line.strip_prefix(word)?.strip_prefix(' ')).map(str::to_owned).collect()
+    /// Returns the remainder of each line in `output` that starts with `prefix` and a space.
+    pub fn lines_with_prefix(&self, prefix: &str) -> Vec<String> {
+        self.output.iter().filter_map(|line| line.strip_prefix(prefix)?.strip_prefix(' ')).map(str::to_owned).collect()
     }
 
-    /// The id of its relay, once it runs.
-    pub async fn relay(&mut self) -> String {
-        self.hear(|line| line.starts_with("relay ")).await.split_off("relay ".len())
+    /// Waits for the child's relay to start and returns its ID.
+    pub async fn wait_for_relay_id(&mut self) -> String {
+        self.wait_for_line(|line| line.starts_with("relay ")).await.split_off("relay ".len())
     }
 
     pub fn signal(&self, signal: Signal) {
         signal::send(self.pid, signal);
     }
 
-    /// How it has ended, if it has.
-    pub fn end(&mut self) -> Option<std::process::ExitStatus> {
+    /// Returns `None` while the process is running.
+    pub fn exit_status(&mut self) -> Option<std::process::ExitStatus> {
         self.process.try_wait().unwrap()
     }
 
-    /// kill -9, and waits until it is gone.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub async fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.process.wait().await.unwrap();

@@ -1,21 +1,21 @@
-//! Whatever looks again for work meets what is being worked on.
+//! Polling must not pick up events that are already being published.
 
 use std::{collections::HashSet, time::Duration};
 
 use outbox_runtime::Relay;
 
-use super::{Filling, assert_once_and_in_order, fill};
+use super::{FillSpec, assert_once_and_in_order, fill};
 use crate::{
     relay::pending,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-/// L7: reads, looks at holds and renewals as often as can be set, by two relays.
-async fn nothing_is_sent_twice(kind: Kind, events: i64) {
+/// L7: two relays drain a backlog with a 1 ms poll interval.
+async fn assert_no_duplicates(kind: Kind, events: i64) {
     let db = TestDb::new(kind).await;
-    fill(&db, Filling::new(1, 1_000, events / 1_000)).await;
+    fill(&db, FillSpec::new(1, 1_000, events / 1_000)).await;
     let recorder = Recorder::new();
-    // Where two relays write in turns, a renewal may have to wait.
+    // SQLite serializes writers, so a lease renewal may have to wait.
     let lease = Duration::from_secs(if kind == Kind::Sqlite { 15 } else { 3 });
     let mut relays = Vec::new();
     for _ in 0..2 {
@@ -31,7 +31,7 @@ async fn nothing_is_sent_twice(kind: Kind, events: i64) {
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
     }
     let log = recorder.log();
-    assert_eq!(i64::try_from(log.len()).unwrap(), events, "sent twice");
+    assert_eq!(i64::try_from(log.len()).unwrap(), events, "an event was published twice");
     assert_eq!(log.iter().map(|event| event.context.event_id).collect::<HashSet<_>>().len(), log.len());
     assert_eq!(assert_once_and_in_order(&log).len(), 1_000);
     assert_eq!(pending(&db).await, 0);
@@ -43,18 +43,18 @@ async fn nothing_is_sent_twice(kind: Kind, events: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn l7_reading_every_millisecond_sends_none_of_100_000_events_twice_on_postgres() {
-    nothing_is_sent_twice(Kind::Postgres, 100_000).await;
+async fn l7_rapid_polling_publishes_no_duplicates_on_postgres() {
+    assert_no_duplicates(Kind::Postgres, 100_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn l7_reading_every_millisecond_sends_no_event_twice_on_mariadb() {
-    nothing_is_sent_twice(Kind::MariaDb, super::scale(10_000, 100_000)).await;
+async fn rapid_polling_publishes_no_duplicates_on_mariadb() {
+    assert_no_duplicates(Kind::MariaDb, super::scale(10_000, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "load test"]
-async fn l7_reading_every_millisecond_sends_no_event_twice_on_sqlite() {
-    nothing_is_sent_twice(Kind::Sqlite, super::scale(10_000, 100_000)).await;
+async fn rapid_polling_publishes_no_duplicates_on_sqlite() {
+    assert_no_duplicates(Kind::Sqlite, super::scale(10_000, 100_000)).await;
 }

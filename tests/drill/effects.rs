@@ -1,4 +1,4 @@
-//! A consumer that is killed while it pays.
+//! A consumer is killed during or after a call to a payment gateway.
 
 use outbox_runtime::{
     ConsumeError, Consumer, DecodeError, Delivery, Effects, Envelope, EventSet, Incoming, RawEvent, Tx,
@@ -7,7 +7,7 @@ use sea_orm::DatabaseConnection;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::{child::Child, program::say};
+use super::{child::Child, program::notify_parent};
 use crate::support::{
     Kind, TestDb,
     gateway::{Client, Fault, Gateway},
@@ -35,7 +35,7 @@ fn billing(
         })
         .on(async move |_: Order, _: Delivery, _: &Tx| {
             if is_child {
-                say("applies");
+                notify_parent("applying");
                 std::future::pending::<()>().await;
             }
             Ok(())
@@ -43,51 +43,51 @@ fn billing(
         .run(source)
 }
 
-/// The child's part: it never comes to its end.
-pub async fn pay(db: DatabaseConnection, gateway: &str, event: &str) {
+/// Runs the consumer in the child process. Its handler blocks until the process is killed.
+pub async fn run_child(db: DatabaseConnection, gateway: &str, event: &str) {
     billing(db, Client::new(gateway), true, serde_json::from_str(event).unwrap()).await.unwrap();
 }
 
-async fn a_killed_consumer_has_paid_once(kind: Kind) {
+async fn assert_charged_once(kind: Kind) {
     let db = TestDb::new(kind).await;
     let gateway = Gateway::start().await;
-    for (aggregate, during_the_call, orders) in [("a", true, 2), ("b", false, 3)] {
+    for (aggregate, kill_during_call, orders) in [("a", true, 2), ("b", false, 3)] {
         let mut raw = RawEvent::new("order.placed", 1, serde_json::json!({}));
         raw.context.event_id = Uuid::now_v7();
         (raw.context.aggregate_type, raw.context.aggregate_id) = ("order".into(), aggregate.into());
         raw.context.aggregate_sequence = 1;
         let event = Envelope::from(raw);
         let text = serde_json::to_string(&event).unwrap();
-        if during_the_call {
-            gateway.next(Fault::Hangs);
+        if kill_during_call {
+            gateway.inject(Fault::Hangs);
         }
         let mut child = Child::start(&[("URL", &db.url), ("GATEWAY", &gateway.url), ("EVENT", &text)]);
-        if during_the_call {
-            gateway.wait_for_orders(1).await;
+        if kill_during_call {
+            gateway.wait_for_requests(1).await;
         } else {
-            child.hear(|line| line == "applies").await;
+            child.wait_for_line(|line| line == "applying").await;
         }
         child.kill().await;
         billing(db.conn.clone(), gateway.client(), false, event).await.unwrap();
-        assert_eq!(gateway.heard().0, orders);
+        assert_eq!(gateway.request_counts().0, orders);
     }
-    assert_eq!(gateway.total(), 2, "one charge for each event");
+    assert_eq!(gateway.total(), 2, "expected one charge per event");
     assert_eq!(db.rows("processed_events").await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_killed_consumer_has_paid_once_on_postgres() {
-    a_killed_consumer_has_paid_once(Kind::Postgres).await;
+async fn killed_consumer_charges_once_on_postgres() {
+    assert_charged_once(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn a_killed_consumer_has_paid_once_on_mariadb() {
-    a_killed_consumer_has_paid_once(Kind::MariaDb).await;
+async fn killed_consumer_charges_once_on_mariadb() {
+    assert_charged_once(Kind::MariaDb).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_consumer_has_paid_once_on_sqlite() {
-    a_killed_consumer_has_paid_once(Kind::Sqlite).await;
+async fn killed_consumer_charges_once_on_sqlite() {
+    assert_charged_once(Kind::Sqlite).await;
 }

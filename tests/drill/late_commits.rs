@@ -1,4 +1,4 @@
-//! Transactions that take their time between the number and the commit.
+//! Transactions that commit long after their events were assigned a position.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -9,42 +9,46 @@ use super::{assert_once_and_in_order, scale};
 use crate::{
     fixtures,
     fixtures::order::Order,
-    relay::{orders, patient, pending, quick},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
     support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
 };
 
 each_database! {
-    /// O4: sequences are drawn in one order and committed in another, while a relay reads all the time.
-    async fn o4_events_of_transactions_that_commit_late_are_each_published_once(db: TestDb) {
+    /// O4: positions are assigned in one order and committed in another, while a relay polls continuously.
+    async fn o4_late_commits_are_published_once(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let (writers, events, longest) = match db.kind {
-            // One writes at a time.
+        let (writers, events, max_delay_ms) = match db.kind {
+            // SQLite allows one writer at a time.
             Kind::Sqlite => (scale(8, 16), scale(10, 50), 5),
             Kind::Postgres | Kind::MariaDb => (scale(16, 64), scale(40, 500), 50),
         };
-        // Fewer connections than writers: the server is shared.
+        // Limit the pool, because other tests share the server.
         let pool = db.connect_with(scale(16, 40)).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).poll(Duration::from_millis(1), Duration::from_millis(2)).start().await.unwrap();
-        let shared = orders(&db, 4, 1).await;
-        let tasks = (0..writers).map(|nth| {
+        let relay = fast_relay(&db.conn, recorder.clone())
+            .poll(Duration::from_millis(1), Duration::from_millis(2))
+            .start()
+            .await
+            .unwrap();
+        let shared = save_orders(&db, 4, 1).await;
+        let tasks = (0..writers).map(|writer| {
             let (pool, shared) = (pool.clone(), shared.clone());
             tokio::spawn(async move {
                 let mut ids = Vec::new();
                 for event in 0..events {
-                    let wait = Duration::from_millis(rand::rng().random_range(0..=longest));
-                    // Every fifth on an aggregate of several writers, else of its own.
-                    let of = (event % 5 == 0).then(|| shared[nth % shared.len()]);
+                    let wait = Duration::from_millis(rand::rng().random_range(0..=max_delay_ms));
+                    // Every fifth event belongs to a shared aggregate. The others each create a new one.
+                    let shared_id = (event % 5 == 0).then(|| shared[writer % shared.len()]);
                     let saved = transact(&pool, TxPolicy::default(), async |tx| {
-                        let mut order = match of {
+                        let mut order = match shared_id {
                             Some(id) => Order::load(tx, id).await?,
                             None => Order::place(0),
                         };
-                        if of.is_some() {
+                        if shared_id.is_some() {
                             order.raise(1);
                         }
                         let saved = order.save(tx).await?;
-                        // The number is drawn, the commit is late.
+                        // Delay the commit now that the position is assigned.
                         tokio::time::sleep(wait).await;
                         Ok::<_, Failed>(saved.events[0].event_id)
                     })
@@ -64,7 +68,7 @@ each_database! {
         recorder.wait_for(committed.len() + 4).await;
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
         let published = recorder.ids();
-        assert_eq!(published.len(), committed.len() + 4, "each once");
+        assert_eq!(published.len(), committed.len() + 4, "each event must be published once");
         assert!(committed.is_subset(&published.into_iter().collect()));
         assert_once_and_in_order(&recorder.log());
         assert_eq!(pending(&db).await, 0);
@@ -72,22 +76,22 @@ each_database! {
     }
 }
 
-/// O5: one transaction stays open for longer than anything waits for, and nothing may give up on it.
-async fn a_transaction_open_for_long_is_published_after_its_commit(kind: Kind) {
+/// O5: the relay must not skip the events of a transaction, however long it stays open.
+async fn assert_published_after_long_transaction(kind: Kind) {
     let db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
     let tx = db.begin().await;
     let mut late = Order::place(0);
     late.raise(1);
     let late = late.save(&tx).await.unwrap().id.to_string();
-    // Those of others that come after it are published.
-    orders(&db, 20, 2).await;
+    // The open transaction does not block later events of other aggregates.
+    save_orders(&db, 20, 2).await;
     recorder.wait_for(40).await;
     let too_early = tokio::time::timeout(scale(Duration::from_secs(3), Duration::from_secs(15)), recorder.wait_for(41));
-    assert!(too_early.await.is_err(), "nothing was committed");
-    orders(&db, 1, 1).await;
+    assert!(too_early.await.is_err(), "an uncommitted event was published");
+    save_orders(&db, 1, 1).await;
     recorder.wait_for(41).await;
     tx.commit().await.unwrap();
     recorder.wait_for(43).await;
@@ -98,12 +102,12 @@ async fn a_transaction_open_for_long_is_published_after_its_commit(kind: Kind) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn o5_a_transaction_that_stays_open_is_published_after_its_commit_on_postgres() {
-    a_transaction_open_for_long_is_published_after_its_commit(Kind::Postgres).await;
+async fn o5_long_transaction_is_published_after_commit_on_postgres() {
+    assert_published_after_long_transaction(Kind::Postgres).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn o5_a_transaction_that_stays_open_is_published_after_its_commit_on_mariadb() {
-    a_transaction_open_for_long_is_published_after_its_commit(Kind::MariaDb).await;
+async fn o5_long_transaction_is_published_after_commit_on_mariadb() {
+    assert_published_after_long_transaction(Kind::MariaDb).await;
 }

@@ -1,11 +1,11 @@
-//! Several relays that disagree about who lives.
+//! Lane ownership when one of several relays crashes or stalls.
 
 use std::{sync::Arc, time::Duration};
 
 use super::assert_in_order;
 use crate::{
     fixtures,
-    relay::{orders, patient, pending, quick},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
     support::{
         Kind, TestDb,
         proxy::Wiretap,
@@ -13,13 +13,13 @@ use crate::{
     },
 };
 
-/// L4: of three relays one vanishes, and another cannot ask who lives while its lanes are taken over.
+/// L4: one of three relays crashes, and another's heartbeat is blocked while the third takes over the lanes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
+async fn l4_blocked_heartbeat_during_takeover_keeps_one_owner_per_lane() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    // Each claim is written down; a lane's fence with two owners would break the key.
+    // Record every claim. Two owners with the same lane and fence would violate the primary key.
     db.run("CREATE TABLE claims (lane smallint, fence bigint, owner text, PRIMARY KEY (lane, fence))").await;
     db.run(
         "CREATE FUNCTION claim() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
@@ -36,7 +36,7 @@ async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
     let pools = [db.connect_with(3).await, tap.pool(&db, 8).await, db.connect_with(3).await];
     let mut relays = Vec::new();
     for (pool, name) in pools.iter().zip(["dying", "frozen", "well"]) {
-        relays.push(quick(pool, recorder.clone()).relay_id(name).start().await.unwrap());
+        relays.push(fast_relay(pool, recorder.clone()).relay_id(name).start().await.unwrap());
     }
     for relay in &relays {
         relay.status().wait_for(|status| status.live_relays == 3 && (20..=22).contains(&status.lanes)).await.unwrap();
@@ -55,58 +55,59 @@ async fn l4_a_frozen_heartbeat_during_a_takeover_gives_no_lane_two_owners() {
     tap.take();
     tap.block(Some("INTO outbox_relays"));
     drop(relays.remove(0));
-    let beats = |statements: &[String]| statements.iter().filter(|sql| sql.contains("INTO outbox_relays")).count();
-    // By then its own lanes have ended, too, and are the third one's.
-    tap.wait_until(|statements| beats(statements) >= 2).await;
-    let well = relays.pop().unwrap();
-    well.status().wait_for(|status| status.lanes == 64 && status.live_relays == 1).await.unwrap();
+    let heartbeats = |statements: &[String]| statements.iter().filter(|sql| sql.contains("INTO outbox_relays")).count();
+    // By its second blocked heartbeat, the frozen relay's leases have expired too.
+    tap.wait_until(|statements| heartbeats(statements) >= 2).await;
+    let healthy = relays.pop().unwrap();
+    healthy.status().wait_for(|status| status.lanes == 64 && status.live_relays == 1).await.unwrap();
     writing.await.unwrap();
     recorder.wait_for(600).await;
     tap.block(None);
-    // Back again, it gets its half, by the other's leave.
+    // Once the frozen relay recovers, the healthy one hands over half of the lanes.
     let frozen = relays.pop().unwrap();
     frozen
         .status()
         .wait_for(|status| status.lanes == 32 && status.live_relays == 2 && status.lost_lanes > 0)
         .await
         .unwrap();
-    orders(&db, 50, 4).await;
+    save_orders(&db, 50, 4).await;
     super::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
-    let of = assert_in_order(&recorder.log());
-    assert_eq!(of.values().sum::<i64>(), 800, "nothing is lost");
+    let counts = assert_in_order(&recorder.log());
+    assert_eq!(counts.values().sum::<i64>(), 800, "events were lost");
     assert!(db.count("SELECT count(*) FROM claims WHERE owner = 'well'").await > 40);
     assert_eq!(
         db.count("SELECT count(*) FROM (SELECT lane, fence FROM claims GROUP BY 1, 2 HAVING count(*) > 1) twice").await,
         0
     );
-    for relay in [well, frozen] {
+    for relay in [healthy, frozen] {
         relay.stop().await.unwrap();
     }
 }
 
-/// C6: a send takes long.
+/// C6: a slow publish neither keeps a transaction open nor blocks a second relay.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn c6_no_transaction_is_open_during_a_slow_send_and_a_second_relay_goes_on() {
+async fn c6_slow_publish_holds_no_transaction_and_blocks_no_other_relay() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    // This one gives half of its lanes away within seconds.
+    // The short lease makes this relay hand over half of its lanes within seconds.
     let recorder = Recorder::new();
-    let other = db.connect_with(3).await;
-    let quick_one = quick(&other, recorder.clone()).lease(Duration::from_secs(6)).start().await.unwrap();
-    // This one's sends hang for longer than anything here is waited for.
+    let pool = db.connect_with(3).await;
+    let fast = fast_relay(&pool, recorder.clone()).lease(Duration::from_secs(6)).start().await.unwrap();
+    // This relay's publishes block until the gate opens, and do not time out during the test.
     let gated = Gated::new();
-    let slow = patient(&db.connect_with(4).await, gated.clone()).start().await.unwrap();
+    let slow = long_lease_relay(&db.connect_with(4).await, gated.clone()).start().await.unwrap();
     slow.status().wait_for(|status| status.lanes == 32).await.unwrap();
-    quick_one.status().wait_for(|status| status.lanes == 32).await.unwrap();
-    orders(&db, 100, 1).await;
+    fast.status().wait_for(|status| status.lanes == 32).await.unwrap();
+    save_orders(&db, 100, 1).await;
     gated.wait_for_arrivals(20).await;
-    let hangs = u64::try_from(pending(&db).await).unwrap() - 20;
-    // All others are out while the slow one hangs.
+    let remaining = u64::try_from(pending(&db).await).unwrap() - 20;
+    // The fast relay drains its lanes while the slow one is blocked.
     recorder.wait_for(30).await;
-    quick_one.status().wait_for(|status| status.caught_up).await.unwrap();
-    assert!(hangs > 0 && gated.recorder.log().is_empty());
-    // A renewal may be under way, and ends by itself. A transaction around a send stays, or ends with its session.
+    fast.status().wait_for(|status| status.caught_up).await.unwrap();
+    assert!(remaining > 0 && gated.recorder.log().is_empty());
+    // A lease renewal may be in progress, but it finishes promptly. A transaction around a publish would stay open
+    // until the server ended its session.
     db.run(
         "CREATE TABLE begun AS SELECT pid, xact_start FROM pg_stat_activity WHERE datname = current_database() \
          AND pid <> pg_backend_pid() AND backend_type = 'client backend' AND xact_start IS NOT NULL",
@@ -120,5 +121,5 @@ async fn c6_no_transaction_is_open_during_a_slow_send_and_a_second_relay_goes_on
     super::until(&db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 0).await;
     assert_eq!(recorder.log().len() + gated.recorder.log().len(), 100);
     slow.stop().await.unwrap();
-    quick_one.stop().await.unwrap();
+    fast.stop().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! What a relay must stand: processes that are stopped and killed, clocks that are wrong, backlogs, outages, crowds.
+//! Resilience and load tests: frozen and killed processes, clock skew, large backlogs and outages.
 //!
 //! `tests/run drills` runs them at full scale by setting `OUTBOX_TEST_FULL`.
 
@@ -24,8 +24,8 @@ use std::{collections::HashMap, time::Duration};
 
 use outbox_runtime::{Envelope, PublishError, Publisher};
 
-pub use clock_skew::faked;
-pub use program::say;
+pub use clock_skew::faketime_env;
+pub use program::notify_parent;
 
 use crate::support::{Kind, TestDb, mysql_series, publisher::Recorder};
 
@@ -34,47 +34,48 @@ pub fn scale<T>(quick: T, full: T) -> T {
     if std::env::var_os("OUTBOX_TEST_FULL").is_some() { full } else { quick }
 }
 
-/// Some figures of a run, to be read with `--no-capture`.
-#[allow(clippy::print_stderr, reason = "it is what a long run is for")]
-pub fn tell(figures: &str) {
-    eprintln!("{figures}");
+/// Prints a progress message or measurement. Run with `--no-capture` to see it.
+#[allow(clippy::print_stderr, reason = "reports measurements")]
+pub fn report(message: &str) {
+    eprintln!("{message}");
 }
 
-/// Where the rows of [`fill`] stand.
+/// Describes the events that [`fill`] inserts.
 #[derive(Clone, Copy, Debug)]
-pub struct Filling {
-    /// The aggregates are called by the numbers from here on.
+pub struct FillSpec {
+    /// ID of the first aggregate. The others are numbered consecutively.
     pub first_id: i64,
     pub aggregates: i64,
-    /// Of each aggregate; they alternate in the order of positions.
+    /// Events per aggregate. The aggregates are interleaved in `outbox_pending`.
     pub events: i64,
-    /// All in this lane, or spread over all lanes by number.
+    /// The lane of every event. `None` assigns aggregates to lanes round-robin.
     pub lane: Option<i16>,
-    /// Not to be published for an hour.
+    /// Whether the events are scheduled an hour ahead.
     pub is_scheduled: bool,
 }
 
-impl Filling {
+impl FillSpec {
     pub fn new(first_id: i64, aggregates: i64, events: i64) -> Self {
         Self { first_id, aggregates, events, lane: None, is_scheduled: false }
     }
 }
 
-/// Stores committed events of tallies by plain SQL, a million within seconds.
-pub async fn fill(db: &TestDb, filling: Filling) {
-    let Filling { first_id, aggregates, events, lane, is_scheduled } = filling;
+/// Bulk-inserts pending `tally` events with plain SQL, which is much faster than saving aggregates.
+pub async fn fill(db: &TestDb, spec: FillSpec) {
+    let FillSpec { first_id, aggregates, events, lane, is_scheduled } = spec;
     let rows = aggregates * events;
     let numbers = match db.kind {
         Kind::Postgres => format!("SELECT generate_series(0, {}) AS n", rows - 1),
         Kind::Sqlite => format!(
-            "WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < {}) SELECT n FROM numbers",
+            "WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers WHERE n < {}) \
+             SELECT n FROM numbers",
             rows - 1
         ),
         Kind::MariaDb => mysql_series(rows),
     };
-    let div = db.either("/", "/", "DIV");
-    // Ids of their own for each filling, in the order of positions.
-    let hex = db.either("printf('%08x', n)", "lpad(to_hex(n), 8, '0')", "lower(lpad(hex(n), 8, '0'))");
+    let div = db.by_kind("/", "/", "DIV");
+    // Event IDs increase with position. They include `first_id` to keep them distinct across calls.
+    let hex = db.by_kind("printf('%08x', n)", "lpad(to_hex(n), 8, '0')", "lower(lpad(hex(n), 8, '0'))");
     let text = format!("'00000000-0000-7000-8000-{:04x}' || {hex}", first_id % 0xffff);
     let (id, name) = match db.kind {
         Kind::Postgres => (format!("CAST({text} AS uuid)"), format!("CAST({first_id} + n % {aggregates} AS text)")),
@@ -84,7 +85,7 @@ pub async fn fill(db: &TestDb, filling: Filling) {
             format!("CAST({first_id} + n % {aggregates} AS char)"),
         ),
     };
-    let micros = db.either("1000000000000000", "clock_timestamp()", "UTC_TIMESTAMP(6)");
+    let occurred_at = db.by_kind("1000000000000000", "clock_timestamp()", "UTC_TIMESTAMP(6)");
     let lane =
         lane.map_or_else(|| format!("(n % {aggregates}) % (SELECT lanes FROM outbox_meta)"), |lane| lane.to_string());
     let later = match db.kind {
@@ -94,14 +95,16 @@ pub async fn fill(db: &TestDb, filling: Filling) {
     };
     let available = if is_scheduled { later } else { "NULL" };
     db.run(&format!(
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, \
-           payload, headers, occurred_at) \
-         SELECT {id}, 'tally', {name}, n {div} {aggregates} + 1, 'tally.opened', 1, '{{\"total\": 0}}', '{{}}', {micros} \
+        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+           schema_version, payload, headers, occurred_at) \
+         SELECT {id}, 'tally', {name}, n {div} {aggregates} + 1, 'tally.opened', 1, \
+           '{{\"total\": 0}}', '{{}}', {occurred_at} \
          FROM ({numbers}) numbers ORDER BY n"
     ))
     .await;
     db.run(&format!(
-        "INSERT INTO outbox_pending (lane, event_id, available_at) SELECT {lane}, {id}, {available} FROM ({numbers}) numbers ORDER BY n"
+        "INSERT INTO outbox_pending (lane, event_id, available_at) \
+         SELECT {lane}, {id}, {available} FROM ({numbers}) numbers ORDER BY n"
     ))
     .await;
     let first = match db.kind {
@@ -119,7 +122,8 @@ pub async fn fill(db: &TestDb, filling: Filling) {
     }
 }
 
-/// Every aggregate's events arrived in sequence from 1 on, none twice. Returns how many there were of each.
+/// Asserts that each aggregate's sequences start at 1 and have no gaps or duplicates. Returns the number of events per
+/// aggregate.
 pub fn assert_once_and_in_order(log: &[Envelope]) -> HashMap<String, i64> {
     let mut last: HashMap<String, i64> = HashMap::new();
     for event in log {
@@ -131,7 +135,7 @@ pub fn assert_once_and_in_order(log: &[Envelope]) -> HashMap<String, i64> {
     last
 }
 
-/// As [`assert_once_and_in_order`], where an event may arrive again, with its id.
+/// Like [`assert_once_and_in_order`], but allows duplicates that have the same event ID.
 pub fn assert_in_order(log: &[Envelope]) -> HashMap<String, i64> {
     let mut last: HashMap<String, i64> = HashMap::new();
     let mut ids = HashMap::new();
@@ -146,24 +150,24 @@ pub fn assert_in_order(log: &[Envelope]) -> HashMap<String, i64> {
         );
         *last = context.aggregate_sequence.max(*last);
         let id = ids.entry((context.aggregate_id.clone(), context.aggregate_sequence)).or_insert(context.event_id);
-        assert_eq!(*id, context.event_id, "a second copy has the id of the first");
+        assert_eq!(*id, context.event_id, "a duplicate must keep the original event ID");
     }
     last
 }
 
-/// A broker that takes its time over the events of some aggregates.
+/// A publisher that waits for the duration returned by `delay` before recording an event.
 #[derive(Clone, Debug)]
-pub struct Slow<F> {
+pub struct SlowPublisher<F> {
     pub recorder: Recorder,
-    pub takes: F,
+    pub delay: F,
 }
 
-impl<F> Publisher for Slow<F>
+impl<F> Publisher for SlowPublisher<F>
 where
     F: Fn(&Envelope) -> Option<Duration> + Send + Sync + 'static,
 {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        if let Some(time) = (self.takes)(event) {
+        if let Some(time) = (self.delay)(event) {
             tokio::time::sleep(time).await;
         }
         self.recorder.record(event);
@@ -171,16 +175,16 @@ where
     }
 }
 
-/// Returns when the query's number is right: looked at whenever the database has answered, for at most `limit`.
-pub async fn until(db: &TestDb, limit: Duration, sql: &str, is_right: impl Fn(i64) -> bool) {
+/// Polls until the count returned by `sql` satisfies `predicate`. Panics after `limit`.
+pub async fn until(db: &TestDb, limit: Duration, sql: &str, predicate: impl Fn(i64) -> bool) {
     let started = std::time::Instant::now();
-    let mut looks = tokio::time::interval(Duration::from_millis(20));
+    let mut interval = tokio::time::interval(Duration::from_millis(20));
     loop {
-        looks.tick().await;
-        let found = db.count(sql).await;
-        if is_right(found) {
+        interval.tick().await;
+        let count = db.count(sql).await;
+        if predicate(count) {
             return;
         }
-        assert!(started.elapsed() < limit, "{sql}: {found} after {limit:?}");
+        assert!(started.elapsed() < limit, "{sql}: {count} after {limit:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Ten relays without a broker, and one with nothing to do.
+//! Database load of relays during a broker outage and while idle.
 
 use std::{
     sync::{
@@ -10,10 +10,10 @@ use std::{
 
 use outbox_runtime::{Envelope, PublishError, Relay};
 
-use super::{assert_once_and_in_order, child::Child, scale, tell};
+use super::{assert_once_and_in_order, child::Child, report, scale};
 use crate::{
     fixtures,
-    relay::{orders, pending},
+    relay::{pending, save_orders},
     support::{
         Kind, TestDb,
         proxy::Wiretap,
@@ -25,19 +25,19 @@ const RELAYS: usize = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements() {
+async fn broker_outage_uses_no_attempts_and_few_statements() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let is_down = Arc::new(AtomicBool::new(true));
     let down = Arc::clone(&is_down);
-    let judge = move |_: &Envelope| {
+    let decide = move |_: &Envelope| {
         if down.load(Ordering::SeqCst) { Err(PublishError::unavailable("connection refused")) } else { Ok(()) }
     };
-    let publisher = Failing { recorder: Recorder::new(), judge };
+    let publisher = Failing { recorder: Recorder::new(), decide };
     let tap = Wiretap::start(db.address().to_owned()).await;
     let mut relays = Vec::new();
     for _ in 0..RELAYS {
-        // The lease and all waits but the longest pause are the defaults.
+        // All settings except the maximum backoff are the defaults.
         let relay = Relay::builder(tap.pool(&db, 2).await, publisher.clone())
             .backoff(Duration::from_millis(100), Duration::from_secs(4));
         relays.push(relay.start().await.unwrap());
@@ -45,37 +45,38 @@ async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements
     for relay in &relays {
         relay.status().wait_for(|status| (1..=7).contains(&status.lanes)).await.unwrap();
     }
-    orders(&db, 1_000, 3).await;
+    save_orders(&db, 1_000, 3).await;
     for relay in &relays {
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
     }
     tap.take();
-    let (started, length) = (Instant::now(), scale(Duration::from_secs(6), Duration::from_mins(1)));
-    // More is committed meanwhile.
+    let (started, outage_duration) = (Instant::now(), scale(Duration::from_secs(6), Duration::from_mins(1)));
+    // Keep committing events during the outage.
     let mut commits = tokio::time::interval(Duration::from_millis(500));
     let mut late = 0;
-    while started.elapsed() < length {
+    while started.elapsed() < outage_duration {
         commits.tick().await;
-        orders(&db, 10, 3).await;
+        save_orders(&db, 10, 3).await;
         late += 30;
     }
     let (elapsed, statements) = (started.elapsed(), tap.take());
-    assert_eq!(db.rows("outbox_holds").await, 0, "an attempt was counted");
+    assert_eq!(db.rows("outbox_holds").await, 0, "the outage counted as a failed attempt");
     assert_eq!(db.count("SELECT count(*) FROM outbox_pending WHERE held").await, 0);
-    let all = 3_000 + late;
-    assert_eq!(pending(&db).await, i64::try_from(all).unwrap());
+    let total = 3_000 + late;
+    assert_eq!(pending(&db).await, i64::try_from(total).unwrap());
     let restored = Instant::now();
     is_down.store(false, Ordering::SeqCst);
-    publisher.recorder.wait_for(all).await;
-    #[allow(clippy::cast_precision_loss, reason = "a figure to be read")]
+    publisher.recorder.wait_for(total).await;
+    #[allow(clippy::cast_precision_loss, reason = "an approximate rate")]
     let per_relay = statements.len() as f64 / elapsed.as_secs_f64() / RELAYS as f64;
-    tell(&format!(
-        "{per_relay:.2} statements a second of each relay during an outage of {elapsed:?}; {all} events {:?} after its end",
+    report(&format!(
+        "{per_relay:.2} statements/s per relay during an outage of {elapsed:?}; \
+         published {total} events within {:?} of recovery",
         restored.elapsed()
     ));
-    assert!(per_relay < 4.0, "{per_relay} statements a second of each relay");
-    let of = assert_once_and_in_order(&publisher.recorder.log());
-    assert!(of.values().all(|n| *n == 3));
+    assert!(per_relay < 4.0, "{per_relay} statements/s per relay");
+    let counts = assert_once_and_in_order(&publisher.recorder.log());
+    assert!(counts.values().all(|n| *n == 3));
     for relay in &relays {
         relay.status().wait_for(|status| status.in_memory == 0).await.unwrap();
     }
@@ -85,24 +86,24 @@ async fn ten_relays_outlast_an_outage_without_an_attempt_and_with_few_statements
     }
 }
 
-/// The library in a process of its own, with the defaults and nothing to do, from one renewal to another.
+/// Measures a relay with default settings in a separate process, over whole lease renewal intervals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn an_idle_process_sends_at_most_two_statements_a_second() {
+async fn idle_process_runs_at_most_two_statements_per_second() {
     let db = TestDb::new(Kind::Postgres).await;
     let tap = Wiretap::start(db.address().to_owned()).await;
     let mut child = Child::start(&[("URL", &db.url_at(tap.address)), ("CONNECTIONS", "2")]);
-    child.relay().await;
-    let beats = |n| {
+    child.wait_for_relay_id().await;
+    let heartbeats = |n| {
         move |statements: &[String]| statements.iter().filter(|sql| sql.contains("INTO outbox_relays")).count() >= n
     };
-    tap.wait_until(beats(2)).await;
+    tap.wait_until(heartbeats(2)).await;
     tap.take();
     let started = Instant::now();
-    let statements = tap.wait_until(beats(scale(2, 12))).await.len();
+    let statements = tap.wait_until(heartbeats(scale(2, 12))).await.len();
     let elapsed = started.elapsed().as_secs_f64();
     child.kill().await;
-    #[allow(clippy::cast_precision_loss, reason = "figures")]
+    #[allow(clippy::cast_precision_loss, reason = "an approximate rate")]
     let per_second = statements as f64 / elapsed;
-    assert!(per_second <= 2.0, "{per_second} statements a second");
+    assert!(per_second <= 2.0, "{per_second} statements/s");
 }

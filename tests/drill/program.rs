@@ -1,4 +1,4 @@
-//! What a child process does: this test binary, started again by a test with [`super::child::Child`].
+//! The program that [`super::child::Child`] runs by default.
 
 use std::{env, future::poll_fn, path::PathBuf, task::Poll, time::Duration};
 
@@ -7,27 +7,28 @@ use sea_orm::{ConnectOptions, Database, sqlx::sqlite::SqliteJournalMode};
 
 use crate::fixtures::order::Order;
 
-/// Says what it sends and what was taken, one line each.
-struct Aloud {
-    /// Nothing is acknowledged until this file is there.
+/// Prints one line when a publish starts and another when it is acknowledged.
+struct PrintingPublisher {
+    /// Acknowledgements are withheld until this file exists.
     gate: Option<PathBuf>,
 }
 
-#[allow(clippy::print_stdout, reason = "it is how a child speaks")]
-pub fn say(line: &str) {
+#[allow(clippy::print_stdout, reason = "the parent process reads stdout")]
+pub fn notify_parent(line: &str) {
     println!("{line}");
 }
 
-impl Publisher for Aloud {
+impl Publisher for PrintingPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         let context = &event.context;
         let name = format!("{} {} {}", context.event_id, context.aggregate_id, context.aggregate_sequence);
-        say(&format!("sends {name}"));
+        notify_parent(&format!("sending {name}"));
         if let Some(gate) = &self.gate {
-            // Looked at whenever something wakes the send, its time-out included.
+            // No waker is registered, so the file is checked only when something else, such as the publish timeout,
+            // wakes the task.
             poll_fn(|_| if gate.exists() { Poll::Ready(()) } else { Poll::Pending }).await;
         }
-        say(&format!("sent {name}"));
+        notify_parent(&format!("sent {name}"));
         Ok(())
     }
 }
@@ -36,9 +37,9 @@ fn setting(name: &str) -> Option<String> {
     env::var(format!("OUTBOX_CHILD_{name}")).ok()
 }
 
-/// Not a test: does nothing without its settings.
+/// Entry point of the child process. Does nothing unless `OUTBOX_CHILD_URL` is set.
 #[test]
-#[ignore = "a program that other tests start"]
+#[ignore = "runs as a child process of other tests"]
 fn program() {
     let Some(url) = setting("URL") else { return };
     tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing_subscriber::filter::LevelFilter::INFO).init();
@@ -54,9 +55,9 @@ async fn run(url: String) {
     });
     let db = Database::connect(options).await.unwrap();
     if let (Some(gateway), Some(event)) = (setting("GATEWAY"), setting("EVENT")) {
-        return super::effects::pay(db, &gateway, &event).await;
+        return super::effects::run_child(db, &gateway, &event).await;
     }
-    let mut relay = Relay::builder(db.clone(), Aloud { gate: setting("GATE").map(PathBuf::from) });
+    let mut relay = Relay::builder(db.clone(), PrintingPublisher { gate: setting("GATE").map(PathBuf::from) });
     if let Some(lease) = setting("LEASE") {
         let lease = Duration::from_millis(lease.parse().unwrap());
         relay = relay
@@ -65,8 +66,8 @@ async fn run(url: String) {
             .poll(Duration::from_millis(5), Duration::from_millis(100));
     }
     let relay = relay.start().await.unwrap();
-    say(&format!("clock {}", chrono::Utc::now().timestamp()));
-    say(&format!("relay {}", relay.id()));
+    notify_parent(&format!("clock {}", chrono::Utc::now().timestamp()));
+    notify_parent(&format!("relay {}", relay.id()));
     if let Some(orders) = setting("EMIT") {
         let orders: usize = orders.parse().unwrap();
         for _ in 0..orders {
@@ -74,8 +75,8 @@ async fn run(url: String) {
             order.raise(1);
             order.save(&db).await.unwrap();
         }
-        say("emitted");
+        notify_parent("emitted");
     }
-    // Until it is killed.
+    // Run until killed.
     std::future::pending::<()>().await;
 }

@@ -1,5 +1,5 @@
-//! INV-1 to INV-5 at once: many write, roll back and are cut off, while relays and consumers run, are dropped and
-//! started again, and deliver twice.
+//! Randomized test of INV-1 to INV-5. Concurrent writers commit, roll back and are cancelled, while relays and
+//! consumers restart and events are delivered twice.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -23,34 +23,34 @@ use uuid::Uuid;
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    relay::{orders, pending, quick},
+    relay::{fast_relay, pending, save_orders},
     support::{Failed, Kind, TestDb, drop_after, each_database},
 };
 
 const AGGREGATES: usize = 10;
 const WRITERS: usize = 32;
-/// How often everything but the writers is dropped and started again, plus one.
+/// Relays and consumers restart between phases.
 const PHASES: usize = 4;
 
-/// Every third event is sent twice, every fifth is acknowledged by the consumers and refused to the relay.
-struct Twice {
+/// Duplicates every third publish, and reports every fifth as failed after delivering it.
+struct DuplicatingPublisher {
     bus: LocalBus,
     count: AtomicU64,
 }
 
-impl Publisher for Twice {
+impl Publisher for DuplicatingPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.bus.publish(event).await?;
         let nth = self.count.fetch_add(1, Ordering::SeqCst);
         if nth.is_multiple_of(3) {
             self.bus.publish(event).await?;
         }
-        if nth % 5 == 4 { Err(PublishError::unavailable("the answer was lost")) } else { Ok(()) }
+        if nth % 5 == 4 { Err(PublishError::unavailable("acknowledgement lost")) } else { Ok(()) }
     }
 }
 
-/// Writes down each effect; a second one of the same event would be a second row.
-async fn effect(consumer: &str, delivery: &Delivery, tx: &Tx) -> Result<(), DbErr> {
+/// Inserts one row per call, so that an event applied twice shows up as two rows.
+async fn record_effect(consumer: &str, delivery: &Delivery, tx: &Tx) -> Result<(), DbErr> {
     let backend = tx.get_database_backend();
     let sql = match backend {
         sea_orm::DbBackend::Postgres => "INSERT INTO effects (consumer, aggregate_id, sequence) VALUES ($1, $2, $3)",
@@ -61,25 +61,25 @@ async fn effect(consumer: &str, delivery: &Delivery, tx: &Tx) -> Result<(), DbEr
     Ok(())
 }
 
-struct Running {
+struct RunningConsumer {
     task: JoinHandle<()>,
     status: watch::Receiver<ConsumerStatus>,
 }
 
-fn consumers(db: &DatabaseConnection, bus: &LocalBus) -> [Running; 2] {
+fn start_consumers(db: &DatabaseConnection, bus: &LocalBus) -> [RunningConsumer; 2] {
     ["billing", "loyalty"].map(|name| {
         let consumer = Consumer::builder(db.clone(), name)
             .retries(
                 RetryPolicy::default().max_attempts(50).delays(Duration::from_millis(5), Duration::from_millis(50)),
             )
             .concurrency(4)
-            // An event that comes before its time is not put right in silence.
+            // Reordering in the consumer would hide ordering bugs in the relay.
             .order(OrderPolicy::Reject)
             .on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
-                effect(name, &delivery, tx).await?;
-                // Every seventh event fails at its first attempt, after its effect was written.
+                record_effect(name, &delivery, tx).await?;
+                // Every seventh event fails its first attempt after writing its effect.
                 if delivery.aggregate_sequence() % 7 == 3 && delivery.attempt() == 1 {
-                    return Err("not the first time".into());
+                    return Err("first attempt fails".into());
                 }
                 Ok(())
             });
@@ -87,24 +87,24 @@ fn consumers(db: &DatabaseConnection, bus: &LocalBus) -> [Running; 2] {
         let task = tokio::spawn(async move {
             consumer.run(source).await.unwrap();
         });
-        Running { task, status }
+        RunningConsumer { task, status }
     })
 }
 
-async fn drop_consumers(running: [Running; 2]) {
-    for Running { task, .. } in running {
+async fn drop_consumers(consumers: [RunningConsumer; 2]) {
+    for RunningConsumer { task, .. } in consumers {
         task.abort();
-        // The bus counts a consumer as gone when its source is dropped.
+        // Wait for the task to drop its source, which detaches the consumer from the bus.
         assert!(task.await.unwrap_err().is_cancelled());
     }
 }
 
-async fn relays(pool: &DatabaseConnection, bus: &LocalBus) -> [Relay; 2] {
-    let publisher = || Twice { bus: bus.clone(), count: AtomicU64::new(0) };
-    [quick(pool, publisher()).start().await.unwrap(), quick(pool, publisher()).start().await.unwrap()]
+async fn start_relays(pool: &DatabaseConnection, bus: &LocalBus) -> [Relay; 2] {
+    let publisher = || DuplicatingPublisher { bus: bus.clone(), count: AtomicU64::new(0) };
+    [fast_relay(pool, publisher()).start().await.unwrap(), fast_relay(pool, publisher()).start().await.unwrap()]
 }
 
-/// What a writer knows of the events that it emitted.
+/// A writer's events, grouped by transaction outcome.
 #[derive(Default)]
 struct Ledger {
     committed: HashSet<Uuid>,
@@ -113,27 +113,27 @@ struct Ledger {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Plan {
+struct WritePlan {
     aggregate: usize,
     by: i64,
-    /// A third of the transactions: on purpose, or by a statement that fails.
+    /// Rolls back by returning an error (`true`) or by running an invalid statement (`false`).
     roll_back: Option<bool>,
-    /// A tenth: dropped after so many polls, at once or when asked for the next.
-    cut_off: Option<(usize, bool)>,
+    /// Cancels the transaction with these arguments to `drop_after`.
+    cancel: Option<(usize, bool)>,
 }
 
-impl Plan {
-    fn draw(rng: &mut StdRng) -> Self {
+impl WritePlan {
+    fn random(rng: &mut StdRng) -> Self {
         Self {
             aggregate: rng.random_range(0..AGGREGATES),
             by: rng.random_range(1..100),
             roll_back: rng.random_ratio(1, 3).then(|| rng.random()),
-            cut_off: rng.random_ratio(1, 10).then(|| (rng.random_range(1..40), rng.random())),
+            cancel: rng.random_ratio(1, 10).then(|| (rng.random_range(1..40), rng.random())),
         }
     }
 
     async fn run(self, db: &DatabaseConnection, ids: &[Uuid], ledger: &Mutex<Ledger>) {
-        // The event of the attempt that runs now; those of earlier attempts were rolled back.
+        // The event of the current attempt. Earlier attempts were rolled back.
         let current = Mutex::new(None);
         let work = transact(db, TxPolicy::default().max_attempts(30), async |tx| {
             let mut order = Order::load(tx, ids[self.aggregate]).await?;
@@ -147,9 +147,9 @@ impl Plan {
                 None => Ok(()),
             }
         });
-        // See `can_be_cut_off`.
-        let cut_off = self.cut_off.filter(|_| db.get_database_backend() != DbBackend::MySql);
-        let outcome = match cut_off {
+        // See `is_cancel_safe`.
+        let cancel = self.cancel.filter(|_| db.get_database_backend() != DbBackend::MySql);
+        let outcome = match cancel {
             Some((polls, linger)) => drop_after(polls, linger, work).await,
             None => Some(work.await),
         };
@@ -169,7 +169,7 @@ impl Plan {
     }
 }
 
-/// How far the test is: writers go on into a phase when it has begun, so that they write in each.
+/// Paces the writers so that every phase has writes.
 #[derive(Clone)]
 struct Progress {
     phase: watch::Sender<usize>,
@@ -191,7 +191,7 @@ impl Progress {
                 let mut phase = progress.phase.subscribe();
                 for round in 0..rounds {
                     phase.wait_for(|phase| *phase >= round * PHASES / rounds).await.unwrap();
-                    Plan::draw(&mut rng).run(&db, &ids, &ledger).await;
+                    WritePlan::random(&mut rng).run(&db, &ids, &ledger).await;
                     progress.done.send_modify(|done| *done += 1);
                 }
                 ledger.into_inner().unwrap()
@@ -201,8 +201,8 @@ impl Progress {
     }
 }
 
-async fn make_effects_table(db: &TestDb) {
-    let key = db.either(
+async fn create_effects_table(db: &TestDb) {
+    let key = db.by_kind(
         "INTEGER PRIMARY KEY AUTOINCREMENT",
         "bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
         "bigint AUTO_INCREMENT PRIMARY KEY",
@@ -211,51 +211,53 @@ async fn make_effects_table(db: &TestDb) {
 }
 
 each_database! {
-    async fn rows_events_and_effects_match_whatever_is_cut_off_dropped_and_delivered_twice(db: TestDb) {
+    async fn invariants_hold_under_cancellation_restarts_and_duplicates(db: TestDb) {
         let seed = env::var("OUTBOX_TEST_SEED").map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());
-        #[allow(clippy::print_stderr, reason = "it is what a failure is repeated with")]
-        { eprintln!("OUTBOX_TEST_SEED={seed}"); }
-        run_all(&db, seed).await;
+        #[allow(clippy::print_stderr, reason = "the seed is needed to reproduce a failure")]
+        {
+            eprintln!("OUTBOX_TEST_SEED={seed}");
+        }
+        run_scenario(&db, seed).await;
     }
 }
 
-/// The seed decides who does what; who comes first is for the machine to say.
-async fn run_all(db: &TestDb, seed: u64) {
+/// Runs the scenario. The seed determines the workload, but not the task interleaving.
+async fn run_scenario(db: &TestDb, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     fixtures::create_tables(db).await;
-    make_effects_table(db).await;
-    let ids = orders(db, AGGREGATES, 1).await;
+    create_effects_table(db).await;
+    let ids = save_orders(db, AGGREGATES, 1).await;
     let rounds = if db.kind == Kind::Sqlite { 12 } else { 40 };
     let progress = Progress { phase: watch::Sender::new(0), done: watch::Sender::new(0) };
     let writers = progress.writers(&db.connect_with(24).await, &ids, rounds, &mut rng);
 
     let bus = LocalBus::new(["billing", "loyalty"]).unwrap();
-    // Programs that are dropped: what they had in hand goes with them, their connections included where it must.
+    // Relays and consumers use a separate pool, which is replaced if cancellation can corrupt its connections.
     let mut pool = db.connect().await;
-    let mut running = consumers(&pool, &bus);
-    let mut relaying = relays(&pool, &bus).await;
+    let mut consumers = start_consumers(&pool, &bus);
+    let mut relays = start_relays(&pool, &bus).await;
     for phase in 1..PHASES {
-        // In the middle of what the writers may do by now.
+        // Restart halfway through the writes of the current phase.
         let middle = WRITERS * rounds * (2 * phase - 1) / (2 * PHASES);
         progress.done.subscribe().wait_for(|done| *done >= middle).await.unwrap();
-        let [mut one, mut other] = relaying.each_ref().map(Relay::status);
+        let [mut one, mut other] = relays.each_ref().map(Relay::status);
         tokio::select! {
             published = one.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
             published = other.wait_for(|status| status.published >= 10) => drop(published.unwrap()),
         }
         let consumers_first = rng.random();
         if consumers_first {
-            drop_consumers(running).await;
-            drop(relaying);
+            drop_consumers(consumers).await;
+            drop(relays);
         } else {
-            drop(relaying);
-            drop_consumers(running).await;
+            drop(relays);
+            drop_consumers(consumers).await;
         }
-        if !db.can_be_cut_off() {
+        if !db.is_cancel_safe() {
             pool = db.connect().await;
         }
-        running = consumers(&pool, &bus);
-        relaying = relays(&pool, &bus).await;
+        consumers = start_consumers(&pool, &bus);
+        relays = start_relays(&pool, &bus).await;
         progress.phase.send_replace(phase);
     }
     let mut all = Ledger::default();
@@ -266,28 +268,28 @@ async fn run_all(db: &TestDb, seed: u64) {
         all.rolled_back.extend(ledger.rolled_back);
     }
     assert!(all.committed.len() > WRITERS * rounds / 3 && all.rolled_back.len() > WRITERS * rounds / 10);
-    applied(db, &mut running).await;
-    for relay in &relaying {
+    wait_until_applied(db, &mut consumers).await;
+    for relay in &relays {
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
     }
     assert_eq!(pending(db).await, 0);
-    for relay in relaying {
+    for relay in relays {
         relay.stop().await.unwrap();
     }
     verify_log(db, &ids, &all).await;
     verify_effects(db, &ids).await;
-    drop_consumers(running).await;
+    drop_consumers(consumers).await;
 }
 
-/// Returns when each consumer has applied every event; looks whenever one of them has done something.
-async fn applied(db: &TestDb, running: &mut [Running; 2]) {
-    let [Running { status: one, .. }, Running { status: other, .. }] = running;
+/// Waits until both consumers have applied every event.
+async fn wait_until_applied(db: &TestDb, consumers: &mut [RunningConsumer; 2]) {
+    let [RunningConsumer { status: one, .. }, RunningConsumer { status: other, .. }] = consumers;
     loop {
         for status in [&mut *one, &mut *other] {
             let status = *status.borrow_and_update();
             assert_eq!((status.quarantined, status.conflicts, status.write_errors), (0, 0, 0), "{status:?}");
         }
-        // Of an effect that is not seen here its consumer tells after this look.
+        // An effect that this query misses changes the status afterwards, so no wakeup is lost.
         if db.rows("effects").await >= 2 * db.rows("outbox_events").await && db.rows("consumer_parked").await == 0 {
             return;
         }
@@ -298,7 +300,7 @@ async fn applied(db: &TestDb, running: &mut [Running; 2]) {
     }
 }
 
-/// What was committed is in the log, what was rolled back is not, and the rows are what their events add up to.
+/// Checks that the log has all committed and no rolled-back events, and that each row matches the sum of its events.
 async fn verify_log(db: &TestDb, ids: &[Uuid], all: &Ledger) {
     let log = db.log().await;
     let stored: HashSet<Uuid> = log.iter().map(|event| event.event_id.parse().unwrap()).collect();
@@ -330,7 +332,7 @@ async fn verify_log(db: &TestDb, ids: &[Uuid], all: &Ledger) {
     }
 }
 
-/// Each consumer saw every event of every aggregate once and in sequence.
+/// Checks that each consumer applied every event exactly once and in order.
 async fn verify_effects(db: &TestDb, ids: &[Uuid]) {
     let rows = db
         .texts("SELECT consumer || '/' || aggregate_id || '/' || CAST(sequence AS text) FROM effects ORDER BY nth")

@@ -1,4 +1,4 @@
-//! The whole line: writers, relays, consumers, with everything that may happen between them.
+//! Tests of the whole pipeline: writers, relays and consumers.
 
 mod chain;
 mod invariants;

@@ -1,4 +1,4 @@
-//! Through a pgbouncer in transaction mode, where a connection is another one from transaction to transaction.
+//! Tests through pgbouncer in transaction mode, where each transaction may use a different server connection.
 
 use std::time::Duration;
 
@@ -11,88 +11,91 @@ use crate::{
         order::{Order, OrderEvent},
         payload::{Everything, Parcel, ParcelEvent},
     },
-    relay::{patient, pending, quick, store_in_silence},
+    relay::{fast_relay, insert_without_notification, long_lease_relay, pending},
     support::{Failed, Kind, TestDb, pooler::Pooler, publisher::Recorder},
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn behind_a_pooler(servers: u32) -> (TestDb, Pooler) {
+async fn setup(servers: u32) -> (TestDb, Pooler) {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let pooler = Pooler::in_transaction_mode(&db, servers);
     (db, pooler)
 }
 
-/// N4: it is said by name that notifications do not arrive, and polling delivers.
+/// N4: the status names the pooler as the reason for missing notifications, and polling still delivers events.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n4_a_listener_that_hears_nothing_says_so_and_polling_delivers() {
-    let (db, pooler) = behind_a_pooler(4).await;
+async fn n4_listener_reports_pooler_and_falls_back_to_polling() {
+    let (db, pooler) = setup(4).await;
     let pool = pooler.connect(&db, 4).await;
     let recorder = Recorder::new();
-    let relay = quick(&pool, recorder.clone()).listen(true).start().await.unwrap();
+    let relay = fast_relay(&pool, recorder.clone()).listen(true).start().await.unwrap();
     let mut status = relay.status();
     let reached = status.wait_for(|status| matches!(status.notifications, Notifications::NotArriving(_)));
-    let silent = tokio::time::timeout(PATIENCE, reached).await.unwrap().unwrap().notifications.clone();
+    let notifications = tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap().notifications.clone();
     assert!(
-        matches!(&silent, Notifications::NotArriving(why) if why.contains("pgbouncer") && why.contains("listen_on")),
-        "{silent:?}"
+        matches!(&notifications, Notifications::NotArriving(reason)
+            if reason.contains("pgbouncer") && reason.contains("listen_on")),
+        "{notifications:?}"
     );
-    store_in_silence(&db, 1).await;
-    tokio::time::timeout(PATIENCE, recorder.wait_for(1)).await.unwrap();
+    insert_without_notification(&db, 1).await;
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(1)).await.unwrap();
     relay.stop().await.unwrap();
 
-    // A direct connection for listening alone mends it, and a notifier works through the pooler.
+    // A direct connection for the listener restores notifications. The notifier works through the pooler.
     let never = Duration::from_hours(1);
-    let builder = quick(&pool, recorder.clone()).lease(never).poll(never, never).listen_on(db.conn.clone());
+    let builder = fast_relay(&pool, recorder.clone()).lease(never).poll(never, never).listen_on(db.conn.clone());
     let relay = builder.start().await.unwrap();
     let mut status = relay.status();
     let reached = status.wait_for(|status| status.notifications == Notifications::Working && status.caught_up);
-    drop(tokio::time::timeout(PATIENCE, reached).await.unwrap().unwrap());
+    drop(tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap());
     let notifier = Notifier::start(&pool).unwrap();
-    store_in_silence(&db, 2).await;
+    insert_without_notification(&db, 2).await;
     Order::place(1).save(&pool).await.unwrap();
-    tokio::time::timeout(PATIENCE, recorder.wait_for(3)).await.unwrap();
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(3)).await.unwrap();
     notifier.status().wait_for(|status| status.sent == 1).await.unwrap();
     notifier.stop().await.unwrap();
     relay.stop().await.unwrap();
 }
 
-/// Whichever processes the pooler has, and gives out in turn: with two, connections that take turns met the same for ever.
+/// N4: detection must not depend on the pool size. With round-robin over two server connections, two alternating
+/// clients each keep getting the same one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n4_a_pooler_of_any_size_is_seen() {
+async fn pooler_of_any_size_is_detected() {
     for servers in [1, 2, 3, 5] {
-        let (db, pooler) = behind_a_pooler(servers).await;
-        // One is made when all others are taken.
+        let (db, pooler) = setup(servers).await;
+        // The pooler only opens a server connection when all others are busy.
         let pool = pooler.connect(&db, servers).await;
-        let mut taken = Vec::new();
+        let mut transactions = Vec::new();
         for _ in 0..servers {
-            taken.push(pool.begin().await.unwrap());
+            transactions.push(pool.begin().await.unwrap());
         }
-        for tx in taken {
+        for tx in transactions {
             tx.rollback().await.unwrap();
         }
-        // The relay itself asks nothing of the pooler meanwhile.
-        let relay = quick(&db.conn, Recorder::new()).listen_on(pooler.connect(&db, 4).await).start().await.unwrap();
+        // Only the listener uses the pooler, so other queries do not affect the rotation.
+        let relay =
+            fast_relay(&db.conn, Recorder::new()).listen_on(pooler.connect(&db, 4).await).start().await.unwrap();
         let mut status = relay.status();
         let reached = status.wait_for(|status| matches!(status.notifications, Notifications::NotArriving(_)));
-        let silent = tokio::time::timeout(PATIENCE, reached).await.unwrap().unwrap().notifications.clone();
+        let notifications = tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap().notifications.clone();
         assert!(
-            matches!(&silent, Notifications::NotArriving(why) if why.contains("pgbouncer")),
-            "{servers} server processes: {silent:?}"
+            matches!(&notifications, Notifications::NotArriving(reason) if reason.contains("pgbouncer")),
+            "{servers} server processes: {notifications:?}"
         );
         relay.stop().await.unwrap();
     }
 }
 
-/// N8: saves, two relays and two consumers at once, each with more connections than the pooler has.
+/// N8: writers, two relays and two consumers together use more connections than the pooler has.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n8_the_whole_line_runs_through_a_pooler() {
+async fn n8_pipeline_works_through_pooler() {
     const ORDERS: usize = 60;
-    let (db, pooler) = behind_a_pooler(5).await;
+    let (db, pooler) = setup(5).await;
     db.run("CREATE TABLE effects (consumer text, event_id uuid, cents bigint, PRIMARY KEY (consumer, event_id))").await;
     let bus = LocalBus::new(["billing", "loyalty"]).unwrap();
     let mut consumers = Vec::new();
@@ -112,8 +115,8 @@ async fn n8_the_whole_line_runs_through_a_pooler() {
         consumers.push((tokio::spawn(consumer.run(bus.source(name).unwrap())), status));
     }
     let relays = [
-        patient(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
-        patient(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
+        long_lease_relay(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
+        long_lease_relay(&pooler.connect(&db, 3).await, bus.clone()).start().await.unwrap(),
     ];
     let pool = pooler.connect(&db, 8).await;
     let write = |nth: usize| {
@@ -131,14 +134,14 @@ async fn n8_the_whole_line_runs_through_a_pooler() {
         }
     };
     for nth in 0..ORDERS / 6 {
-        futures_util::future::join_all((0..6).map(|of| tokio::spawn(write(nth * 6 + of))))
+        futures_util::future::join_all((0..6).map(|offset| tokio::spawn(write(nth * 6 + offset))))
             .await
             .into_iter()
             .for_each(Result::unwrap);
     }
     for (_, status) in &mut consumers {
         let applied =
-            tokio::time::timeout(PATIENCE, status.wait_for(|status| status.applied == 2 * ORDERS as u64)).await;
+            tokio::time::timeout(TIMEOUT, status.wait_for(|status| status.applied == 2 * ORDERS as u64)).await;
         drop(applied.unwrap().unwrap());
     }
     for relay in relays {
@@ -156,16 +159,16 @@ async fn n8_the_whole_line_runs_through_a_pooler() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n8_payloads_are_the_same_behind_a_pooler() {
-    let (db, pooler) = behind_a_pooler(2).await;
+async fn n8_payloads_round_trip_through_pooler() {
+    let (db, pooler) = setup(2).await;
     let pool = pooler.connect(&db, 2).await;
     let event = Everything { text: "{\"a\": 'b'}".into(), signed: i64::MIN, double: 0.1, ..Default::default() };
-    let mut parcel = Parcel::of(event.clone());
+    let mut parcel = Parcel::offset(event.clone());
     parcel.emit(event.clone());
     parcel.save(&pool).await.unwrap();
     let recorder = Recorder::new();
     let relay = Relay::builder(pool, recorder.clone()).start().await.unwrap();
-    tokio::time::timeout(PATIENCE, recorder.wait_for(2)).await.unwrap();
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(2)).await.unwrap();
     relay.stop().await.unwrap();
     for row in db.log().await {
         assert!(matches!(&row.decode()[..], [ParcelEvent::Everything(read)] if *read == event));

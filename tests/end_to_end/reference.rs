@@ -1,36 +1,36 @@
-//! What a line should have done after any program of commands, without a database, a relay or a broker.
+//! An in-memory reference model of the pipeline, for the state machine test.
 
 use proptest::prelude::*;
 use proptest_state_machine::ReferenceStateMachine;
 
 pub const ORDERS: usize = 3;
 
-/// How a change ends.
+/// How a writer's transaction ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum TxOutcome {
     Commit,
-    /// Its transaction fails after the save.
-    Undo,
-    /// Its future is dropped after the save.
-    Cut,
+    /// The transaction fails after the save.
+    Rollback,
+    /// The future is dropped after the save.
+    Cancel,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Events of one order, from one transaction: the first of all places it, the others raise it.
+    /// Emits events in one transaction. An order's first event places it, and later events raise its total.
     Change {
         order: usize,
         events: i64,
-        end: End,
+        outcome: TxOutcome,
     },
-    /// The broker takes, or does not take, events of this order from now on.
-    Mood {
+    /// Sets whether the broker rejects this order's events.
+    SetRejecting {
         order: usize,
-        refuses: bool,
+        rejects: bool,
     },
-    /// A relay runs until it has nothing to do.
+    /// Runs a relay until it has caught up.
     Relay,
-    /// A relay runs until it finds that the broker is away.
+    /// Runs a relay until it detects that the broker is unavailable.
     Outage,
     Retry {
         order: usize,
@@ -45,40 +45,40 @@ pub enum Step {
     Replay,
 }
 
-/// What the broker is told of an event.
+/// The payload that the broker receives for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum Payload {
     Cents(i64),
-    /// It was skipped.
-    Marker,
+    /// Replaces a skipped event.
+    SkipMarker,
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Line {
-    /// Of committed events.
-    pub events: Vec<Told>,
+pub struct OrderState {
+    /// The committed events.
+    pub events: Vec<Payload>,
     pub published: usize,
-    /// The first ones that the log does not have any more.
+    /// The number of leading events that cleanup has deleted.
     pub cleaned: usize,
-    pub refuses: bool,
-    /// The next waits for a repair.
+    pub rejects: bool,
+    /// Whether the next event awaits a repair.
     pub is_quarantined: bool,
 }
 
-impl Line {
+impl OrderState {
     pub fn total(&self) -> i64 {
         i64::try_from(self.events.len()).unwrap()
     }
 
-    /// A relay would send something of it.
+    /// Returns whether a relay would try to publish an event of this order.
     pub fn is_ready(&self) -> bool {
         !self.is_quarantined && self.published < self.events.len()
     }
 
-    fn send(&mut self) {
+    fn publish(&mut self) {
         while self.is_ready() {
-            // A marker is taken by every broker here.
-            if self.refuses && self.events[self.published] != Told::Marker {
+            // The test broker never rejects skip markers.
+            if self.rejects && self.events[self.published] != Payload::SkipMarker {
                 self.is_quarantined = true;
             } else {
                 self.published += 1;
@@ -89,26 +89,27 @@ impl Line {
 
 #[derive(Clone, Debug, Default)]
 pub struct Reference {
-    pub orders: [Line; ORDERS],
-    /// Events that were sent once more.
-    pub copies: usize,
-    /// The step changes these by so much.
+    pub orders: [OrderState; ORDERS],
+    /// The number of events delivered again by replays.
+    pub duplicates: usize,
+    /// The number of events that the last step published.
     pub sent: usize,
+    /// The number of events that the last step quarantined.
     pub quarantined: usize,
 }
 
 impl Reference {
     fn published(&self) -> usize {
-        self.orders.iter().map(|line| line.published).sum()
+        self.orders.iter().map(|expected| expected.published).sum()
     }
 
     fn held(&self) -> usize {
-        self.orders.iter().filter(|line| line.is_quarantined).count()
+        self.orders.iter().filter(|expected| expected.is_quarantined).count()
     }
 }
 
-/// What a replaced payload says.
-pub const REPLACED: i64 = 1_000;
+/// The amount in a replaced payload.
+pub const REPLACED_CENTS: i64 = 1_000;
 
 impl ReferenceStateMachine for Reference {
     type State = Self;
@@ -120,10 +121,12 @@ impl ReferenceStateMachine for Reference {
 
     fn transitions(_: &Self) -> BoxedStrategy<Step> {
         let order = 0..ORDERS;
-        let end = prop_oneof![4 => Just(End::Commit), 1 => Just(End::Undo), 1 => Just(End::Cut)];
+        let outcome =
+            prop_oneof![4 => Just(TxOutcome::Commit), 1 => Just(TxOutcome::Rollback), 1 => Just(TxOutcome::Cancel)];
         prop_oneof![
-            8 => (order.clone(), 1..4_i64, end).prop_map(|(order, events, end)| Step::Change { order, events, end }),
-            2 => (order.clone(), any::<bool>()).prop_map(|(order, refuses)| Step::Mood { order, refuses }),
+            8 => (order.clone(), 1..4_i64, outcome)
+                .prop_map(|(order, events, outcome)| Step::Change { order, events, outcome }),
+            2 => (order.clone(), any::<bool>()).prop_map(|(order, rejects)| Step::SetRejecting { order, rejects }),
             6 => Just(Step::Relay),
             1 => Just(Step::Outage),
             2 => order.clone().prop_map(|order| Step::Retry { order }),
@@ -140,29 +143,30 @@ impl ReferenceStateMachine for Reference {
             Step::Retry { order } | Step::Replace { order } | Step::Skip { order } => {
                 state.orders[order].is_quarantined
             }
-            Step::Outage => state.orders.iter().any(Line::is_ready),
-            // It would wait for the relay.
-            Step::Replay => !state.orders.iter().any(Line::is_ready),
-            Step::Change { .. } | Step::Mood { .. } | Step::Relay | Step::Cleanup => true,
+            Step::Outage => state.orders.iter().any(OrderState::is_ready),
+            // The replay would wait for a relay to publish the pending events.
+            Step::Replay => !state.orders.iter().any(OrderState::is_ready),
+            Step::Change { .. } | Step::SetRejecting { .. } | Step::Relay | Step::Cleanup => true,
         }
     }
 
     fn apply(mut state: Self, step: &Step) -> Self {
         let (published, held) = (state.published(), state.held());
         match *step {
-            Step::Change { order, events, end: End::Commit } => {
-                let line = &mut state.orders[order];
-                line.events.extend((0..events).map(|_| Told::Cents(1)));
+            Step::Change { order, events, outcome: TxOutcome::Commit } => {
+                let expected = &mut state.orders[order];
+                expected.events.extend((0..events).map(|_| Payload::Cents(1)));
             }
             Step::Change { .. } | Step::Outage => {}
-            Step::Mood { order, refuses } => state.orders[order].refuses = refuses,
-            Step::Relay => state.orders.iter_mut().for_each(Line::send),
+            Step::SetRejecting { order, rejects } => state.orders[order].rejects = rejects,
+            Step::Relay => state.orders.iter_mut().for_each(OrderState::publish),
             Step::Retry { order } => state.orders[order].is_quarantined = false,
-            Step::Replace { order } => state.repaired(order, Told::Cents(REPLACED)),
-            Step::Skip { order } => state.repaired(order, Told::Marker),
-            Step::Cleanup => state.orders.iter_mut().for_each(|line| line.cleaned = line.published),
+            Step::Replace { order } => state.repair(order, Payload::Cents(REPLACED_CENTS)),
+            Step::Skip { order } => state.repair(order, Payload::SkipMarker),
+            Step::Cleanup => state.orders.iter_mut().for_each(|expected| expected.cleaned = expected.published),
             Step::Replay => {
-                state.copies += state.orders.iter().map(|line| line.published - line.cleaned).sum::<usize>();
+                state.duplicates +=
+                    state.orders.iter().map(|expected| expected.published - expected.cleaned).sum::<usize>();
             }
         }
         state.sent = state.published() - published;
@@ -172,9 +176,9 @@ impl ReferenceStateMachine for Reference {
 }
 
 impl Reference {
-    fn repaired(&mut self, order: usize, told: Told) {
-        let line = &mut self.orders[order];
-        line.events[line.published] = told;
-        line.is_quarantined = false;
+    fn repair(&mut self, order: usize, payload: Payload) {
+        let expected = &mut self.orders[order];
+        expected.events[expected.published] = payload;
+        expected.is_quarantined = false;
     }
 }

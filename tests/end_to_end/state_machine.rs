@@ -1,5 +1,5 @@
-//! Random programs of everything that a line can be asked for, each step compared with a reference in memory. proptest shortens a program
-//! that fails to the steps that matter.
+//! Runs random sequences of pipeline operations and compares each step with the reference model. Proptest shrinks a
+//! failing sequence.
 
 use std::{
     future::pending,
@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio::{runtime::Runtime, sync::Notify, time::timeout};
 use uuid::Uuid;
 
-use super::reference::{End, ORDERS, REPLACED, Reference, Step, Told};
+use super::reference::{ORDERS, Payload, REPLACED_CENTS, Reference, Step, TxOutcome};
 use crate::{
     drill::scale,
     fixtures,
@@ -34,30 +34,30 @@ use crate::{
         order,
         order::{Order, OrderEvent},
     },
-    relay::patient,
+    relay::long_lease_relay,
     support::{Failed, Kind, TestDb, publisher::Recorder},
 };
 
-const PATIENCE: Duration = Duration::from_secs(30);
-const AUDIT: Audit<'_> = Audit { actor: "ada", reason: "it is known" };
+const TIMEOUT: Duration = Duration::from_secs(30);
+const AUDIT: Audit<'_> = Audit { actor: "ada", reason: "test repair" };
 
-/// A broker with moods.
+/// A broker that can be unavailable or reject the events of selected orders.
 #[derive(Clone)]
-struct Moody {
+struct FaultyBroker {
     bus: LocalBus,
     recorder: Recorder,
-    refuses: Arc<[AtomicBool; ORDERS]>,
+    rejects: Arc<[AtomicBool; ORDERS]>,
     is_down: Arc<AtomicBool>,
 }
 
-impl Publisher for Moody {
+impl Publisher for FaultyBroker {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         if self.is_down.load(Ordering::SeqCst) {
-            return Err(PublishError::unavailable("away"));
+            return Err(PublishError::unavailable("broker is down"));
         }
         let order = (0..ORDERS).find(|order| id(*order).to_string() == event.context.aggregate_id).unwrap();
-        if self.refuses[order].load(Ordering::SeqCst) && event.event_type != SKIPPED_EVENT {
-            return Err(PublishError::rejected("not this one"));
+        if self.rejects[order].load(Ordering::SeqCst) && event.event_type != SKIPPED_EVENT {
+            return Err(PublishError::rejected("order is rejected"));
         }
         self.bus.publish(event).await?;
         self.recorder.record(event);
@@ -69,27 +69,28 @@ fn id(order: usize) -> Uuid {
     Uuid::from_u128(1 + order as u128)
 }
 
-pub struct Machine {
+pub struct Pipeline {
     runtime: Runtime,
     db: TestDb,
-    broker: Moody,
+    broker: FaultyBroker,
     consumer: tokio::sync::watch::Receiver<outbox_runtime::ConsumerStatus>,
 }
 
-impl Machine {
+impl Pipeline {
     fn start(kind: Kind) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let (db, broker, consumer) = runtime.block_on(async {
             let db = TestDb::new(kind).await;
             fixtures::create_tables(&db).await;
-            let nth = db.either("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
+            let nth = db.by_kind("INTEGER PRIMARY KEY", "bigserial PRIMARY KEY", "bigint PRIMARY KEY AUTO_INCREMENT");
             db.run(&format!("CREATE TABLE effects (nth {nth}, aggregate_id text, sequence bigint, cents bigint)"))
                 .await;
             let bus = LocalBus::new(["orders"]).unwrap();
             let consumer = Consumer::builder(db.conn.clone(), "orders").on(effect);
             let (status, source) = (consumer.status(), bus.source("orders").unwrap());
             tokio::spawn(consumer.run(source));
-            let broker = Moody { bus, recorder: Recorder::new(), refuses: Arc::default(), is_down: Arc::default() };
+            let broker =
+                FaultyBroker { bus, recorder: Recorder::new(), rejects: Arc::default(), is_down: Arc::default() };
             (db, broker, status)
         });
         Self { runtime, db, broker, consumer }
@@ -97,39 +98,42 @@ impl Machine {
 
     async fn step(&mut self, reference: &Reference, step: Step) {
         match step {
-            Step::Change { order, events, end } => self.change(id(order), events, end).await,
-            Step::Mood { order, refuses } => self.broker.refuses[order].store(refuses, Ordering::SeqCst),
+            Step::Change { order, events, outcome } => self.change(id(order), events, outcome).await,
+            Step::SetRejecting { order, rejects } => self.broker.rejects[order].store(rejects, Ordering::SeqCst),
             Step::Relay => {
-                let relay = patient(&self.db.conn, self.broker.clone()).start().await.unwrap();
+                let relay = long_lease_relay(&self.db.conn, self.broker.clone()).start().await.unwrap();
                 let (sent, quarantined) = (reference.sent as u64, reference.quarantined as u64);
                 let mut status = relay.status();
                 let done = status.wait_for(|status| {
                     status.caught_up && status.published == sent && status.quarantined == quarantined
                 });
-                let done = timeout(PATIENCE, done).await.is_ok();
-                assert!(done, "{sent} sent and {quarantined} quarantined, not {:?}", *relay.status().borrow());
+                let done = timeout(TIMEOUT, done).await.is_ok();
+                assert!(done, "expected {sent} sent, {quarantined} quarantined; got {:?}", *relay.status().borrow());
                 relay.stop().await.unwrap();
             }
             Step::Outage => {
                 self.broker.is_down.store(true, Ordering::SeqCst);
-                let relay = patient(&self.db.conn, self.broker.clone()).start().await.unwrap();
-                timeout(PATIENCE, relay.status().wait_for(|status| status.paused_routes == 1)).await.unwrap().unwrap();
+                let relay = long_lease_relay(&self.db.conn, self.broker.clone()).start().await.unwrap();
+                timeout(TIMEOUT, relay.status().wait_for(|status| status.paused_routes == 1)).await.unwrap().unwrap();
                 relay.stop().await.unwrap();
                 self.broker.is_down.store(false, Ordering::SeqCst);
             }
             Step::Retry { order } => {
-                repair::retry(&self.db.conn, Target::Outbox, self.held(order).await).await.unwrap();
+                repair::retry(&self.db.conn, Target::Outbox, self.quarantined_event(order).await).await.unwrap();
             }
             Step::Replace { order } => {
-                // An order is placed by its first event, and raised by all others.
+                // The first event is `OrderPlaced`, and all others are `OrderRaised`.
                 let is_first = reference.orders[order].published == 0;
-                let payload =
-                    if is_first { json!({ "total_cents": REPLACED }) } else { json!({ "by_cents": REPLACED }) };
-                let event_id = self.held(order).await;
+                let payload = if is_first {
+                    json!({ "total_cents": REPLACED_CENTS })
+                } else {
+                    json!({ "by_cents": REPLACED_CENTS })
+                };
+                let event_id = self.quarantined_event(order).await;
                 repair::replace_json(&self.db.conn, Target::Outbox, event_id, payload, AUDIT).await.unwrap();
             }
             Step::Skip { order } => {
-                repair::skip(&self.db.conn, Target::Outbox, self.held(order).await, AUDIT).await.unwrap();
+                repair::skip(&self.db.conn, Target::Outbox, self.quarantined_event(order).await, AUDIT).await.unwrap();
             }
             Step::Cleanup => drop(Cleanup::older_than(Duration::ZERO).run(&self.db.conn).await.unwrap()),
             Step::Replay => {
@@ -139,12 +143,12 @@ impl Machine {
         }
     }
 
-    async fn held(&self, order: usize) -> Uuid {
-        let held = repair::list(&self.db.conn, Target::Outbox, None, 100).await.unwrap();
-        held.into_iter().find(|event| event.aggregate_id == id(order).to_string()).unwrap().event_id
+    async fn quarantined_event(&self, order: usize) -> Uuid {
+        let quarantined = repair::list(&self.db.conn, Target::Outbox, None, 100).await.unwrap();
+        quarantined.into_iter().find(|event| event.aggregate_id == id(order).to_string()).unwrap().event_id
     }
 
-    async fn change(&self, id: Uuid, events: i64, end: End) {
+    async fn change(&self, id: Uuid, events: i64, outcome: TxOutcome) {
         let saved = Notify::new();
         let change = transact(&self.db.conn, TxPolicy::default(), async |tx: &Tx| {
             let (mut order, rest) = match Order::find(tx, id).await? {
@@ -155,61 +159,64 @@ impl Machine {
                 order.raise(1);
             }
             order.save(tx).await?;
-            match end {
-                End::Commit => Ok(()),
-                End::Undo => Err(Failed::OnPurpose),
-                End::Cut => {
+            match outcome {
+                TxOutcome::Commit => Ok(()),
+                TxOutcome::Rollback => Err(Failed::OnPurpose),
+                TxOutcome::Cancel => {
                     saved.notify_one();
                     pending().await
                 }
             }
         });
         tokio::select! {
-            changed = change => assert_eq!(changed.is_ok(), end == End::Commit, "{changed:?}"),
+            changed = change => assert_eq!(changed.is_ok(), outcome == TxOutcome::Commit, "{changed:?}"),
             () = saved.notified() => {}
         }
     }
 
     async fn check(&self, reference: &Reference) {
-        let numbers = |line: &[Told]| (1..=i64::try_from(line.len()).unwrap()).collect::<Vec<_>>();
+        let sequences = |events: &[Payload]| (1..=i64::try_from(events.len()).unwrap()).collect::<Vec<_>>();
         let (mut effects, mut markers) = (0, 0);
-        for line in &reference.orders {
-            let taken = &line.events[..line.published];
-            effects += taken.iter().filter(|told| **told != Told::Marker).count() as u64;
-            markers += taken.iter().filter(|told| **told == Told::Marker).count() as u64;
+        for expected in &reference.orders {
+            let published = &expected.events[..expected.published];
+            effects += published.iter().filter(|payload| **payload != Payload::SkipMarker).count() as u64;
+            markers += published.iter().filter(|payload| **payload == Payload::SkipMarker).count() as u64;
         }
-        let copies = reference.copies as u64;
+        let duplicates = reference.duplicates as u64;
         let is_consumed = |status: &outbox_runtime::ConsumerStatus| {
-            (status.applied, status.ignored, status.duplicates) == (effects, markers, copies)
+            (status.applied, status.ignored, status.duplicates) == (effects, markers, duplicates)
         };
-        let consumed = timeout(PATIENCE, self.consumer.clone().wait_for(is_consumed)).await.is_ok();
+        let consumed = timeout(TIMEOUT, self.consumer.clone().wait_for(is_consumed)).await.is_ok();
         let status = *self.consumer.borrow();
-        assert!(consumed, "{effects} effects, {markers} markers and {copies} copies, not {status:?}");
-        for (order, line) in reference.orders.iter().enumerate() {
+        assert!(consumed, "expected {effects} effects, {markers} markers and {duplicates} duplicates, got {status:?}");
+        for (order, expected) in reference.orders.iter().enumerate() {
             let id = id(order);
             assert_eq!(
                 self.broker.recorder.sequences(&id.to_string()),
-                numbers(&line.events[..line.published]),
-                "sent"
+                sequences(&expected.events[..expected.published]),
+                "published events"
             );
             let logged = format!(
-                "SELECT CAST(aggregate_sequence AS text) FROM outbox_events WHERE aggregate_id = '{id}' ORDER BY outbox_events.aggregate_sequence"
+                "SELECT CAST(aggregate_sequence AS text) FROM outbox_events WHERE aggregate_id = '{id}' \
+                 ORDER BY outbox_events.aggregate_sequence"
             );
-            let all: Vec<String> = numbers(&line.events).iter().map(i64::to_string).collect();
-            assert_eq!(self.db.texts(&logged).await, all[line.cleaned..], "logged");
+            let all: Vec<String> = sequences(&expected.events).iter().map(i64::to_string).collect();
+            assert_eq!(self.db.texts(&logged).await, all[expected.cleaned..], "logged events");
             let row = order::Entity::find_by_id(id).one(&self.db.conn).await.unwrap();
-            assert_eq!(row.map_or(0, |row| row.total_cents), line.total(), "the row");
+            assert_eq!(row.map_or(0, |row| row.total_cents), expected.total(), "order total");
             let seen = format!(
-                "SELECT CAST(sequence AS text) || ' ' || CAST(cents AS text) FROM effects WHERE aggregate_id = '{id}' ORDER BY nth"
+                "SELECT CAST(sequence AS text) || ' ' || CAST(cents AS text) FROM effects WHERE aggregate_id = '{id}' \
+                 ORDER BY nth"
             );
-            let told = (1..).zip(&line.events[..line.published]).filter_map(|(sequence, told)| match told {
-                Told::Cents(cents) => Some(format!("{sequence} {cents}")),
-                Told::Marker => None,
-            });
-            assert_eq!(self.db.texts(&seen).await, told.collect::<Vec<_>>(), "in effect");
+            let applied =
+                (1..).zip(&expected.events[..expected.published]).filter_map(|(sequence, payload)| match payload {
+                    Payload::Cents(cents) => Some(format!("{sequence} {cents}")),
+                    Payload::SkipMarker => None,
+                });
+            assert_eq!(self.db.texts(&seen).await, applied.collect::<Vec<_>>(), "applied events");
         }
-        let waiting: usize = reference.orders.iter().map(|line| line.events.len() - line.published).sum();
-        assert_eq!(self.db.rows("outbox_pending").await, i64::try_from(waiting).unwrap(), "pending");
+        let waiting: usize = reference.orders.iter().map(|expected| expected.events.len() - expected.published).sum();
+        assert_eq!(self.db.rows("outbox_pending").await, i64::try_from(waiting).unwrap(), "pending events");
     }
 }
 
@@ -225,42 +232,42 @@ async fn effect(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), ou
     Ok(())
 }
 
-/// The machine on one kind of database.
-struct On<const POSTGRES: bool>;
+/// Runs the test on PostgreSQL or SQLite.
+struct PipelineTest<const POSTGRES: bool>;
 
-impl<const POSTGRES: bool> StateMachineTest for On<POSTGRES> {
-    type SystemUnderTest = Machine;
+impl<const POSTGRES: bool> StateMachineTest for PipelineTest<POSTGRES> {
+    type SystemUnderTest = Pipeline;
     type Reference = Reference;
 
-    fn init_test(_: &Reference) -> Machine {
-        Machine::start(if POSTGRES { Kind::Postgres } else { Kind::Sqlite })
+    fn init_test(_: &Reference) -> Pipeline {
+        Pipeline::start(if POSTGRES { Kind::Postgres } else { Kind::Sqlite })
     }
 
-    fn apply(mut machine: Machine, reference: &Reference, step: Step) -> Machine {
-        let runtime = machine.runtime.handle().clone();
+    fn apply(mut pipeline: Pipeline, reference: &Reference, step: Step) -> Pipeline {
+        let runtime = pipeline.runtime.handle().clone();
         runtime.block_on(async {
-            machine.step(reference, step).await;
-            machine.check(reference).await;
+            pipeline.step(reference, step).await;
+            pipeline.check(reference).await;
         });
-        machine
+        pipeline
     }
 }
 
-fn programs(cases: u32) -> Config {
+fn config_with_cases(cases: u32) -> Config {
     Config { cases, failure_persistence: None, max_shrink_time: 120_000, ..Config::default() }
 }
 
 prop_state_machine! {
-    #![proptest_config(programs(scale(24, 500)))]
+    #![proptest_config(config_with_cases(scale(24, 500)))]
 
     #[test]
-    fn a_program_does_what_its_reference_says(sequential 1..40 => On<false>);
+    fn pipeline_matches_reference_model(sequential 1..40 => PipelineTest<false>);
 }
 
 prop_state_machine! {
-    #![proptest_config(programs(scale(6, 500)))]
+    #![proptest_config(config_with_cases(scale(6, 500)))]
 
     #[test]
     #[ignore = "requires PostgreSQL"]
-    fn a_program_does_what_its_reference_says_on_postgres(sequential 1..40 => On<true>);
+    fn pipeline_matches_reference_model_on_postgres(sequential 1..40 => PipelineTest<true>);
 }

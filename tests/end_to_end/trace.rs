@@ -1,4 +1,4 @@
-//! One trace from a request to the consumer's handler, through a retry, and what has caused an event.
+//! Propagation of trace context, correlation IDs and causation IDs from a request to a handler.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -21,13 +21,13 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-/// Refuses the first attempt.
-struct Stubborn(LocalBus, AtomicBool);
+/// Rejects the first publish.
+struct RejectOnce(LocalBus, AtomicBool);
 
-impl Publisher for Stubborn {
+impl Publisher for RejectOnce {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         if self.1.swap(false, Ordering::SeqCst) {
-            return Err(PublishError::rejected_retryable("once more, please"));
+            return Err(PublishError::rejected_retryable("first attempt fails"));
         }
         self.0.publish(event).await
     }
@@ -39,11 +39,12 @@ fn spans<'s>(all: &'s [SpanData], name: &str) -> Vec<&'s SpanData> {
 
 #[tokio::test]
 #[ignore = "installs a tracing subscriber; requires nextest"]
-async fn a_request_and_what_follows_from_it_are_one_trace() {
+async fn one_trace_covers_request_retry_and_handler() {
     let exporter = InMemorySpanExporter::default();
     let provider = SdkTracerProvider::builder().with_simple_exporter(exporter.clone()).build();
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
-    // For all threads: a span that ends on the driver's own ends those around it by the subscriber of that thread.
+    // The subscriber must be global: a span that closes on a driver thread closes its parents through that thread's
+    // subscriber.
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer)).unwrap();
 
     let db = TestDb::new(Kind::Sqlite).await;
@@ -52,7 +53,7 @@ async fn a_request_and_what_follows_from_it_are_one_trace() {
     let conn = db.conn.clone();
     let billing =
         Consumer::builder(db.conn.clone(), "billing").on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
-            // What a handler emits has a cause.
+            // Only the original event lacks a causation ID, so the handler emits once.
             if delivery.headers().get(CAUSATION_HEADER).is_none() {
                 Order::place(1).save(tx).await?;
             }
@@ -60,21 +61,21 @@ async fn a_request_and_what_follows_from_it_are_one_trace() {
         });
     let mut status = billing.status();
     tokio::spawn(billing.run(bus.source("billing").unwrap()));
-    let relay = Relay::builder(conn, Stubborn(bus, AtomicBool::new(true)));
-    let quickly = RetryPolicy::default().delays(Duration::from_millis(10), Duration::from_millis(10));
-    let relay = relay.retries(quickly).start().await.unwrap();
+    let relay = Relay::builder(conn, RejectOnce(bus, AtomicBool::new(true)));
+    let retries = RetryPolicy::default().delays(Duration::from_millis(10), Duration::from_millis(10));
+    let relay = relay.retries(retries).start().await.unwrap();
 
     let request = async { Order::place(4_200).save(&db.conn).await.unwrap() };
     let span = info_span!("POST /orders");
-    // The driver's thread for SQLite may keep it open, and with it the span of the save.
+    // Read the context now, because the SQLite driver thread may keep this span and the save's span open.
     let context = span.context().span().span_context().clone();
     let saved = correlated("request-17", request).instrument(span).await;
     status.wait_for(|status| status.applied == 2).await.unwrap();
     relay.stop().await.unwrap();
 
-    // The second event says what it has come from.
-    let causes = "SELECT count(*) FROM outbox_events";
-    assert_eq!(db.count(causes).await, 2);
+    // Both events have the correlation ID, and any causation ID refers to the first event.
+    let events = "SELECT count(*) FROM outbox_events";
+    assert_eq!(db.count(events).await, 2);
     let headers = format!(
         "SELECT count(*) FROM outbox_events WHERE json_extract(headers, '$.{CORRELATION_HEADER}') = 'request-17' \
          AND (json_extract(headers, '$.{CAUSATION_HEADER}') IS NULL \
@@ -83,12 +84,12 @@ async fn a_request_and_what_follows_from_it_are_one_trace() {
     );
     assert_eq!(db.count(&headers).await, 2);
 
-    // The threads of the driver end, and with them the last spans that they keep open.
+    // Closing the pool stops the driver threads, which closes their remaining spans.
     db.conn.clone().close().await.unwrap();
     let all = exporter.get_finished_spans().unwrap();
     let trace = context.trace_id();
     assert!(spans(&all, "outbox.save").iter().all(|span| span.span_context.trace_id() == trace));
-    // The event, its second attempt, and the event that the handler has emitted.
+    // Two attempts for the original event, and one for the handler's event.
     let published = spans(&all, "outbox.publish");
     assert_eq!(published.len(), 3, "{published:?}");
     assert!(published.iter().all(|span| span.span_context.trace_id() == trace && span.span_kind == SpanKind::Producer));

@@ -1,4 +1,4 @@
-//! What comes from outside may be anything: it is read, or refused by a typed error, and never ends the program.
+//! Decoding untrusted input either succeeds or returns an error. It never panics.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +26,8 @@ fn json() -> impl Strategy<Value = Value> {
     })
 }
 
-fn instant() -> impl Strategy<Value = DateTime<Utc>> {
-    // From the year 0 to 9999, which RFC 3339 can say.
+fn timestamp() -> impl Strategy<Value = DateTime<Utc>> {
+    // Years 0 to 9999, the range of RFC 3339.
     (-62_167_219_200_000_000..253_402_300_800_000_000_i64)
         .prop_map(|micros| DateTime::from_timestamp_micros(micros).unwrap())
 }
@@ -38,8 +38,12 @@ prop_compose! {
         names in (".{1,12}", ".{1,12}", ".{1,12}"),
         aggregate_sequence in any::<i64>(),
         schema_version in any::<u16>(),
-        occurred_at in instant(),
-        headers in btree_map("[a-zA-Z0-9-]{0,20}|.{0,6}|id|type|data|headers|datacontenttype|dataschema", ".{0,20}", 0..8),
+        occurred_at in timestamp(),
+        headers in btree_map(
+            "[a-zA-Z0-9-]{0,20}|.{0,6}|id|type|data|headers|datacontenttype|dataschema",
+            ".{0,20}",
+            0..8,
+        ),
         payload in json(),
     ) -> Envelope {
         let (aggregate_type, aggregate_id, event_type) = names;
@@ -57,25 +61,25 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_envelope_comes_back_from_a_broker(event in envelope(), structured in any::<bool>()) {
-        let form = if structured { CloudEvents::default().structured() } else { CloudEvents::default() };
-        let message = form.encode(&event);
+    fn envelope_round_trips_through_cloudevents(event in envelope(), structured in any::<bool>()) {
+        let encoder = if structured { CloudEvents::default().structured() } else { CloudEvents::default() };
+        let message = encoder.encode(&event);
         let names: Vec<&str> = message.attributes.iter().map(|(name, _)| &**name).collect();
-        let once: BTreeSet<&str> = names.iter().copied().collect();
-        prop_assert_eq!(names.len(), once.len(), "an attribute is there twice");
+        let unique: BTreeSet<&str> = names.iter().copied().collect();
+        prop_assert_eq!(names.len(), unique.len(), "duplicate attribute");
         let decoded = CloudEvents::decode(message.attributes, &message.content_type, &message.body).unwrap();
         prop_assert_eq!(decoded, event);
     }
 
     #[test]
-    fn a_damaged_message_is_read_or_refused(
+    fn decoding_corrupted_message_does_not_panic(
         event in envelope(),
         structured in any::<bool>(),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
-        (lost, changed, value) in (any::<prop::sample::Index>(), any::<prop::sample::Index>(), ".{0,30}"),
+        (removed, changed, value) in (any::<prop::sample::Index>(), any::<prop::sample::Index>(), ".{0,30}"),
     ) {
-        let form = if structured { CloudEvents::default().structured() } else { CloudEvents::default() };
-        let mut message = form.encode(&event);
+        let encoder = if structured { CloudEvents::default().structured() } else { CloudEvents::default() };
+        let mut message = encoder.encode(&event);
         for (at, byte) in damage {
             let at = at.index(message.body.len());
             message.body[at] = byte;
@@ -83,7 +87,7 @@ proptest! {
         if !message.attributes.is_empty() {
             let changed = changed.index(message.attributes.len());
             message.attributes[changed].1 = value;
-            message.attributes.remove(lost.index(message.attributes.len()));
+            message.attributes.remove(removed.index(message.attributes.len()));
         }
         if let Err(error) = CloudEvents::decode(message.attributes, &message.content_type, &message.body) {
             prop_assert!(!error.to_string().is_empty());
@@ -91,7 +95,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(
+    fn decoding_arbitrary_bytes_does_not_panic(
         attributes in prop::collection::vec((".{0,15}", ".{0,30}"), 0..12),
         content_type in "application/cloudevents\\+json.{0,5}|application/json|.{0,20}",
         body in prop::collection::vec(any::<u8>(), 0..200),
@@ -100,12 +104,12 @@ proptest! {
     }
 
     #[test]
-    fn any_payload_of_a_known_type_is_read_or_refused(
+    fn decoding_arbitrary_payload_does_not_panic(
         event in select(EventDescriptor::all().collect::<Vec<_>>()),
         version in prop_oneof![0..8_u16, any::<u16>()],
         payload in json(),
     ) {
-        let read = (event.check)(&RawEvent::new(event.event_type, version, payload));
-        prop_assert!(version <= event.latest_version || read.is_err());
+        let result = (event.check)(&RawEvent::new(event.event_type, version, payload));
+        prop_assert!(version <= event.latest_version || result.is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What an event may hold, and that it comes back.
+//! Tests of payload validation, encoding and redaction.
 
 mod floats;
 mod invalid_payloads;

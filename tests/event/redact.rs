@@ -1,4 +1,4 @@
-//! A redacted field is for handlers and tables: no `Debug`, error or log line shows it.
+//! Redacted fields are stored and passed to handlers, but never appear in `Debug` output, errors or logs.
 
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
@@ -20,14 +20,14 @@ use crate::{
 };
 
 #[path = "../ui/pass/redact.rs"]
-#[allow(clippy::unnecessary_wraps, reason = "a conversion may fail")]
+#[allow(clippy::unnecessary_wraps, reason = "upcast functions return `Result`")]
 mod shapes;
 
-/// Parts of every secret text, key and number.
+/// Every secret string, key and number contains one of these markers.
 const SECRETS: [&str; 2] = ["s3cr3t", "987654"];
 
-/// A type and version, the names in its JSON that are secret, and those that are not.
-const KNOWN: [(&str, u16, &[&str], &[&str]); 10] = [
+/// Event type, version, redacted JSON fields and visible JSON fields.
+const CASES: [(&str, u16, &[&str], &[&str]); 10] = [
     ("passport.shown", 1, &["number", "kind", "stamp"], &["country"]),
     ("passport.shown", 2, &["number", "sort"], &["country"]),
     ("passport.shown", 3, &["documentNumber", "kind"], &["country"]),
@@ -35,10 +35,10 @@ const KNOWN: [(&str, u16, &[&str], &[&str]); 10] = [
     ("passport.shown", 5, &["documentNumber", "kind", "country"], &[]),
     ("passport.shown", 0, &["country"], &[]),
     ("passport.lost", 2, &["name", "born", "s3cr3t"], &["lostIn"]),
-    // The struct of this version does not name it, but the newest does.
+    // Only the latest version marks this field as redacted.
     ("passport.lost", 1, &["name"], &[]),
     ("passport.found", 1, &["name", "born", "s3cr3t"], &[]),
-    ("passport.of_somebody_else", 1, &["name"], &[]),
+    ("passport.unregistered", 1, &["name"], &[]),
 ];
 
 fn secret() -> impl Strategy<Value = Value> {
@@ -58,12 +58,12 @@ fn secret() -> impl Strategy<Value = Value> {
     })
 }
 
-fn with_causes(error: &dyn Error) -> String {
-    let cause = error.source().map(with_causes).unwrap_or_default();
+fn error_chain(error: &dyn Error) -> String {
+    let cause = error.source().map(error_chain).unwrap_or_default();
     format!("{error:?} {error}: {cause}")
 }
 
-fn assert_discreet(texts: &[String]) {
+fn assert_no_secrets(texts: &[String]) {
     for text in texts {
         assert!(!SECRETS.iter().any(|secret| text.contains(secret)), "{text}");
     }
@@ -71,35 +71,35 @@ fn assert_discreet(texts: &[String]) {
 
 proptest! {
     #[test]
-    fn no_value_of_a_redacted_field_is_shown(
-        (ty, version, secret_names, open_names) in proptest::sample::select(&KNOWN),
+    fn redacted_values_never_appear_in_output(
+        (ty, version, secret_names, visible_names) in proptest::sample::select(&CASES),
         secrets in proptest::collection::vec(secret(), 3),
-        is_a_list in proptest::bool::weighted(0.2),
+        is_array in proptest::bool::weighted(0.2),
     ) {
-        let open = open_names.iter().map(|name| (*name, json!("open to all")));
-        let fields = secret_names.iter().copied().zip(secrets.iter().cloned()).chain(open);
-        // Serde reads a struct from a list too.
-        let payload = if is_a_list { secrets.clone().into() } else { fields.collect() };
+        let visible = visible_names.iter().map(|name| (*name, json!("not secret")));
+        let fields = secret_names.iter().copied().zip(secrets.iter().cloned()).chain(visible);
+        // Serde can also deserialize a struct from an array.
+        let payload = if is_array { secrets.clone().into() } else { fields.collect() };
         let raw = RawEvent::new(ty, version, payload);
         let shown = redacted(ty, version, &raw.payload);
-        if !is_a_list {
-            assert!(open_names.iter().all(|name| shown[name] == "open to all"), "{shown}");
+        if !is_array {
+            assert!(visible_names.iter().all(|name| shown[name] == "not secret"), "{shown}");
         }
         let read = EventDescriptor::find(ty).map_or(Ok(()), |known| (known.check)(&raw));
-        let told = read.err().map_or_else(String::new, |error| with_causes(&error));
-        assert_discreet(&[shown.to_string(), format!("{raw:?}"), told, format!("{:#?}", Envelope::from(raw))]);
+        let message = read.err().map_or_else(String::new, |error| error_chain(&error));
+        assert_no_secrets(&[shown.to_string(), format!("{raw:?}"), message, format!("{:#?}", Envelope::from(raw))]);
     }
 }
 
 #[test]
-fn what_is_wrong_elsewhere_is_told_as_ever() {
+fn decode_errors_keep_non_secret_details() {
     let load = |payload| PassportShown::load(&RawEvent::new("passport.shown", 4, payload)).unwrap_err();
     let error = load(json!({ "documentNumber": "s3cr3t", "sort": "P", "country": 5 }));
-    assert!(with_causes(&error).contains("invalid type: integer `5`"), "{error:?}");
+    assert!(error_chain(&error).contains("invalid type: integer `5`"), "{error:?}");
     let error = load(json!({ "documentNumber": 987_654, "sort": "P", "country": "IN" }));
     assert!(matches!(&error, DecodeError::Payload { path, .. } if path == "documentNumber"), "{error:?}");
     let error = load(json!({ "documentNumber": "s3cr3t", "country": "IN" }));
-    assert!(with_causes(&error).contains("missing field `sort`"), "{error:?}");
+    assert!(error_chain(&error).contains("missing field `sort`"), "{error:?}");
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -119,24 +119,24 @@ pub struct Model {
 }
 impl ActiveModelBehavior for ActiveModel {}
 
-fn asked(answer: &str, minutes: f64) -> Traveller {
+fn traveller_with_answer(answer: &str, minutes: f64) -> Traveller {
     let mut traveller = Traveller::new(ActiveModel { id: Set(1) });
     traveller.emit(TravellerAsked { answers: [("s3cr3t".to_owned(), answer.to_owned())].into(), minutes });
     traveller
 }
 
 #[tokio::test]
-async fn what_cannot_be_emitted_is_told_without_it_and_the_table_has_all() {
-    for (answer, minutes, place) in [("\0", 1.0, "`answers`"), ("s3cr3t", f64::NAN, "`minutes`")] {
-        let traveller = asked(answer, minutes);
-        let told = with_causes(traveller.pending()[0].payload_error().unwrap());
-        assert!(told.contains(place), "{told}");
-        assert_discreet(&[told]);
+async fn payload_errors_are_redacted_but_stored_payload_is_not() {
+    for (answer, minutes, path) in [("\0", 1.0, "`answers`"), ("s3cr3t", f64::NAN, "`minutes`")] {
+        let traveller = traveller_with_answer(answer, minutes);
+        let message = error_chain(traveller.pending()[0].payload_error().unwrap());
+        assert!(message.contains(path), "{message}");
+        assert_no_secrets(&[message]);
         traveller.discard();
     }
     let db = TestDb::new(Kind::Sqlite).await;
     db.create_table(Entity).await;
-    asked("s3cr3t", 1.0).save(&db.conn).await.unwrap();
+    traveller_with_answer("s3cr3t", 1.0).save(&db.conn).await.unwrap();
     let log: Vec<Logged> = db.log().await;
     assert_eq!(log[0].payload, json!({ "answers": { "s3cr3t": "s3cr3t" }, "minutes": 1.0 }));
 }
@@ -146,22 +146,22 @@ enum Border {
     Shown(PassportShown),
 }
 
-/// One thread: the subscriber is this thread's.
+/// Uses a current-thread runtime because the subscriber is thread-local.
 #[tokio::test]
 #[ignore = "installs a tracing subscriber; requires nextest"]
-async fn a_handler_sees_it_and_no_log_line_and_no_error_in_a_table_does() {
-    let lines = tempfile::NamedTempFile::new().unwrap();
+async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
+    let log_file = tempfile::NamedTempFile::new().unwrap();
     let subscriber = tracing_subscriber::fmt()
         .with_max_level(tracing_subscriber::filter::LevelFilter::TRACE)
-        .with_writer(Arc::new(lines.reopen().unwrap()))
+        .with_writer(Arc::new(log_file.reopen().unwrap()))
         .finish();
     let _guard = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
 
     let db = TestDb::new(Kind::Sqlite).await;
-    let (seen, mut heard) = mpsc::unbounded_channel();
+    let (sender, mut received) = mpsc::unbounded_channel();
     let consumer = Consumer::builder(db.conn.clone(), "border").on(async move |event: Border, _: Delivery, _: &Tx| {
         let Border::Shown(passport) = event;
-        Ok(seen.send(passport.document_number)?)
+        Ok(sender.send(passport.document_number)?)
     });
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
@@ -170,24 +170,24 @@ async fn a_handler_sees_it_and_no_log_line_and_no_error_in_a_table_does() {
     let mut event = event_of("passport.shown", 3, "a", 1);
     event.payload = json!({ "documentNumber": "s3cr3t", "sort": 1, "country": "IN" });
     broker.settle(&event).await;
-    assert_eq!(within(heard.recv()).await.unwrap(), "s3cr3t");
+    assert_eq!(within(received.recv()).await.unwrap(), "s3cr3t");
 
     let mut event = event_of("passport.shown", 3, "a", 2);
     event.payload = json!({ "documentNumber": 987_654, "sort": 1, "country": "IN" });
     broker.settle(&event).await;
     until(&mut status, |status| status.quarantined == 1).await;
     let found = repair::list(&db.conn, Target::Consumer("border"), None, 9).await.unwrap();
-    let written = fs::read_to_string(lines.path()).unwrap();
-    assert!(written.contains("ERROR") && written.contains("documentNumber"), "{written}");
-    assert_discreet(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?}"), written]);
+    let logs = fs::read_to_string(log_file.path()).unwrap();
+    assert!(logs.contains("ERROR") && logs.contains("documentNumber"), "{logs}");
+    assert_no_secrets(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?}"), logs]);
 
-    // What was copied from a screen is not written back.
-    let audit = Audit { actor: "ada", reason: "it was no text" };
+    // A payload copied from redacted output must not overwrite the real values.
+    let audit = Audit { actor: "ada", reason: "wrong field type" };
     let id = event.context.event_id;
-    let mut mended = redacted("passport.shown", 3, &event.payload);
-    let refused = repair::replace_json(&db.conn, Target::Consumer("border"), id, mended.clone(), audit).await;
-    assert!(matches!(&refused, Err(RepairError::Redacted(name)) if name == "documentNumber"), "{refused:?}");
-    mended = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
-    repair::replace_json(&db.conn, Target::Consumer("border"), id, mended, audit).await.unwrap();
-    assert_eq!(within(heard.recv()).await.unwrap(), "s3cr3t too");
+    let mut replacement = redacted("passport.shown", 3, &event.payload);
+    let result = repair::replace_json(&db.conn, Target::Consumer("border"), id, replacement.clone(), audit).await;
+    assert!(matches!(&result, Err(RepairError::Redacted(name)) if name == "documentNumber"), "{result:?}");
+    replacement = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
+    repair::replace_json(&db.conn, Target::Consumer("border"), id, replacement, audit).await.unwrap();
+    assert_eq!(within(received.recv()).await.unwrap(), "s3cr3t too");
 }

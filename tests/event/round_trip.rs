@@ -1,4 +1,4 @@
-//! What a consumer decodes is what was emitted, through both databases.
+//! Decoded payloads equal the emitted ones on every database.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Saves the event and reads it back from its row.
-async fn through<E: DomainEvent + EventOf<Parcel>>(db: &TestDb, event: E) -> ParcelEvent {
+async fn round_trip<E: DomainEvent + EventOf<Parcel>>(db: &TestDb, event: E) -> ParcelEvent {
     let mut parcel = Parcel::of(event);
     let saved = parcel.save(&db.conn).await.unwrap();
     let log = db.log().await;
@@ -23,8 +23,8 @@ async fn through<E: DomainEvent + EventOf<Parcel>>(db: &TestDb, event: E) -> Par
     row.decode().remove(0)
 }
 
-async fn assert_comes_back(db: &TestDb, event: Everything) {
-    match through(db, event.clone()).await {
+async fn assert_round_trips(db: &TestDb, event: Everything) {
+    match round_trip(db, event.clone()).await {
         ParcelEvent::Everything(read) => assert_eq!(*Box::new(read), event),
         other => panic!("{other:?}"),
     }
@@ -70,26 +70,26 @@ pub fn samples() -> Vec<Everything> {
 }
 
 each_database! {
-    async fn every_value_comes_back_as_it_was_emitted(db: TestDb) {
+    async fn payloads_round_trip_through_database(db: TestDb) {
         fixtures::create_tables(&db).await;
         for sample in samples() {
-            assert_comes_back(&db, sample).await;
+            assert_round_trips(&db, sample).await;
         }
-        assert!(matches!(through(&db, Empty {}).await, ParcelEvent::Empty(Empty {})));
+        assert!(matches!(round_trip(&db, Empty {}).await, ParcelEvent::Empty(Empty {})));
     }
 }
 
 each_database! {
-    async fn d6_an_offset_is_kept_and_its_text_is_the_same(db: TestDb) {
+    async fn d6_timestamp_offset_is_preserved(db: TestDb) {
         fixtures::create_tables(&db).await;
         let local = Some("2023-01-01T00:00:00+07:00".parse().unwrap());
-        through(&db, Everything { local, ..Default::default() }).await;
+        round_trip(&db, Everything { local, ..Default::default() }).await;
         assert_eq!(db.log().await[0].payload["local"], "2023-01-01T00:00:00+07:00");
     }
 }
 
 each_database! {
-    async fn a_relay_reads_the_same_values(db: TestDb) {
+    async fn payloads_round_trip_through_relay(db: TestDb) {
         fixtures::create_tables(&db).await;
         let samples = samples();
         let mut parcel = Parcel::with_id("p");
@@ -103,8 +103,8 @@ each_database! {
         recorder.wait_for(samples.len()).await;
         relay.stop().await.unwrap();
         for ((envelope, sample), instant) in recorder.log().into_iter().zip(samples).zip(instants) {
-            assert_eq!(envelope.context.occurred_at, instant, "fixed at emit, in whole microseconds");
-            // Once more through the envelope's own JSON, as publishers send it.
+            assert_eq!(envelope.context.occurred_at, instant, "the timestamp set by `emit` must be preserved");
+            // Also round-trip the envelope through JSON, as publishers send it.
             let sent = serde_json::to_string(&envelope).unwrap();
             let received: Envelope = serde_json::from_str(&sent).unwrap();
             match ParcelEvent::decode(&received.into_raw()).unwrap().remove(0) {
@@ -115,17 +115,17 @@ each_database! {
     }
 }
 
-/// `depth` objects and arrays inside each other, the payload itself and `json` not counted.
+/// Builds `depth` levels of alternately nested arrays and objects.
 pub fn nest(depth: usize) -> Value {
     (0..depth).fold(json!(1), |inner, nth| if nth % 2 == 0 { json!([inner]) } else { json!({ "in": inner }) })
 }
 
 each_database! {
-    async fn nesting_at_the_limit_comes_back_through_envelope_and_relay(db: TestDb) {
+    async fn payload_at_depth_limit_round_trips(db: TestDb) {
         fixtures::create_tables(&db).await;
         // The payload itself is the first level.
         let deepest = Everything { json: Some(nest(MAX_PAYLOAD_DEPTH - 1)), ..Default::default() };
-        assert_comes_back(&db, deepest.clone()).await;
+        assert_round_trips(&db, deepest.clone()).await;
         let recorder = Recorder::new();
         let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
         recorder.wait_for(1).await;
@@ -133,6 +133,9 @@ each_database! {
         let sent = serde_json::to_string(&recorder.log()[0]).unwrap();
         let received: Envelope = serde_json::from_str(&sent).unwrap();
         assert_eq!(received, recorder.log()[0]);
-        assert!(matches!(&ParcelEvent::decode(&received.into_raw()).unwrap()[..], [ParcelEvent::Everything(read)] if *read == deepest));
+        assert!(matches!(
+            &ParcelEvent::decode(&received.into_raw()).unwrap()[..],
+            [ParcelEvent::Everything(read)] if *read == deepest
+        ));
     }
 }

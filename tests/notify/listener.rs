@@ -1,4 +1,4 @@
-//! Waking a relay from another program: `NOTIFY` on one side, `LISTEN` on the other, and polling behind both.
+//! Waking a relay from another process with `LISTEN` and `NOTIFY`, with polling as the fallback.
 
 use std::{
     env,
@@ -12,22 +12,22 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as 
 use crate::{
     fixtures,
     fixtures::order::Order,
-    relay::quick,
+    relay::fast_relay,
     support::{Kind, TestDb, proxy::Wiretap, publisher::Recorder},
 };
 
 const NEVER: Duration = Duration::from_hours(1);
-/// Long enough for a loaded machine; reached only by a test that fails.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Long enough for a busy machine. Only a failing test reaches it.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn until(relay: &Relay, reached: impl FnMut(&RelayStatus) -> bool) {
+async fn wait_for_status(relay: &Relay, condition: impl FnMut(&RelayStatus) -> bool) {
     let mut status = relay.status();
-    let waiting = tokio::time::timeout(PATIENCE, status.wait_for(reached)).await;
+    let waiting = tokio::time::timeout(TIMEOUT, status.wait_for(condition)).await;
     waiting.unwrap_or_else(|_| panic!("{:?}", relay.status().borrow())).unwrap();
 }
 
-async fn until_it_listens(relay: &Relay) {
-    until(relay, |status| status.notifications == Notifications::Working && status.caught_up).await;
+async fn wait_until_listening(relay: &Relay) {
+    wait_for_status(relay, |status| status.notifications == Notifications::Working && status.caught_up).await;
 }
 
 async fn postgres() -> TestDb {
@@ -36,11 +36,12 @@ async fn postgres() -> TestDb {
     db
 }
 
-/// By plain SQL: no signal is given in this process, and nobody is notified.
-pub async fn store_in_silence(db: &TestDb, nth: u32) {
+/// Inserts a pending event with plain SQL, bypassing both the in-process signal and `NOTIFY`.
+pub async fn insert_without_notification(db: &TestDb, nth: u32) {
     let id = format!("00000000-0000-7000-8000-{nth:012}");
     db.run(&format!(
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
+        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+         schema_version, payload, occurred_at)
          VALUES ('{id}', 'order', '{id}', 1, 'order.raised', 1, '{{\"by_cents\": 1}}', now())"
     ))
     .await;
@@ -58,26 +59,29 @@ async fn listener(db: &TestDb, channel: &str) -> PgListener {
     listener
 }
 
-async fn hear(listener: &mut PgListener) -> String {
-    let heard = tokio::time::timeout(PATIENCE, listener.recv()).await;
-    heard.expect("it is told").unwrap().payload().to_owned()
+async fn next_payload(listener: &mut PgListener) -> String {
+    let received = tokio::time::timeout(TIMEOUT, listener.recv()).await;
+    received.expect("no notification arrived").unwrap().payload().to_owned()
 }
 
-const NAMED: &str = "FROM pg_stat_activity WHERE datname = current_database() AND application_name =";
+const FROM_BACKENDS_NAMED: &str = "FROM pg_stat_activity WHERE datname = current_database() AND application_name =";
 
-async fn cut(db: &TestDb, name: &str) {
-    assert!(db.count(&format!("SELECT count(pg_terminate_backend(pid)) {NAMED} '{name}'")).await > 0, "{name}");
+async fn terminate_backends(db: &TestDb, name: &str) {
+    assert!(
+        db.count(&format!("SELECT count(pg_terminate_backend(pid)) {FROM_BACKENDS_NAMED} '{name}'")).await > 0,
+        "{name}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn commits_of_another_program_wake_a_relay_that_hardly_polls() {
+async fn commit_in_another_process_wakes_relay() {
     let db = postgres().await;
     let recorder = Recorder::new();
     let poll = (Duration::from_millis(5), NEVER);
-    let builder = quick(&db.conn, recorder.clone()).lease(NEVER).poll(poll.0, poll.1).listen(true);
+    let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(poll.0, poll.1).listen(true);
     let relay = builder.start().await.unwrap();
-    until_it_listens(&relay).await;
+    wait_until_listening(&relay).await;
     for round in 1..=2 {
         let program = tokio::process::Command::new(env::current_exe().unwrap())
             .args(["--exact", "notify::listener::another_program", "--ignored", "--test-threads=1"])
@@ -85,13 +89,13 @@ async fn commits_of_another_program_wake_a_relay_that_hardly_polls() {
             .stdout(Stdio::null())
             .status();
         assert!(program.await.unwrap().success());
-        tokio::time::timeout(PATIENCE, recorder.wait_for(6 * round)).await.unwrap();
+        tokio::time::timeout(TIMEOUT, recorder.wait_for(6 * round)).await.unwrap();
     }
     relay.stop().await.unwrap();
 }
 
 #[tokio::test]
-#[ignore = "is started by the test above, in a process of its own"]
+#[ignore = "child process of commit_in_another_process_wakes_relay"]
 async fn another_program() {
     let Ok(url) = env::var("OUTBOX_TEST_OTHER") else { return };
     let conn = Database::connect(url).await.unwrap();
@@ -104,7 +108,7 @@ async fn another_program() {
         Order::place(1).save(&tx).await.unwrap();
         tx.commit().await.unwrap();
     }
-    // Of the last commits it tells before it ends.
+    // Stopping flushes the notification for the last commits.
     let status = notifier.status();
     notifier.stop().await.unwrap();
     assert!(status.borrow().sent >= 1 && !status.borrow().running);
@@ -112,75 +116,76 @@ async fn another_program() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n2_neither_connection_is_ever_inside_a_transaction() {
+async fn n2_listener_and_notifier_hold_no_open_transaction() {
     let db = postgres().await;
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).listen(true).start().await.unwrap();
-    until_it_listens(&relay).await;
+    let relay = fast_relay(&db.conn, recorder.clone()).listen(true).start().await.unwrap();
+    wait_until_listening(&relay).await;
     let notifier = Notifier::start(&db.conn).unwrap();
     for nth in 1..=30_u64 {
         Order::place(1).save(&db.conn).await.unwrap();
         notifier.status().wait_for(|status| status.sent >= nth).await.unwrap();
     }
-    // The server itself opens one for a moment when it hands a notification over; a transaction of ours would stay.
+    // The server briefly opens a transaction to deliver a notification, so poll until none is open.
     let open = format!(
-        "SELECT count(*) {NAMED} ANY ('{{outbox listener, outbox notifier}}') AND (xact_start, backend_xmin) IS DISTINCT FROM (NULL, NULL)"
+        "SELECT count(*) {FROM_BACKENDS_NAMED} ANY ('{{outbox listener, outbox notifier}}') \
+         AND (xact_start, backend_xmin) IS DISTINCT FROM (NULL, NULL)"
     );
     let closed = async { while db.count(&open).await != 0 {} };
-    tokio::time::timeout(PATIENCE, closed).await.unwrap();
+    tokio::time::timeout(TIMEOUT, closed).await.unwrap();
     assert_eq!(db.count("SELECT CAST(floor(pg_notification_queue_usage() * 1000) AS bigint)").await, 0);
     notifier.stop().await.unwrap();
     relay.stop().await.unwrap();
 }
 
-/// N6, and what sqlx's listener loses when it connects again: only a look after that finds it.
+/// N6: notifications sent while the listener reconnects are lost, so the relay must read after reconnecting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n6_what_is_committed_while_the_listener_is_cut_off_is_found_when_it_is_back() {
+async fn n6_missed_commit_is_published_after_listener_reconnects() {
     let db = postgres().await;
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
+    let relay =
+        fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
     for round in 1..=3 {
-        until_it_listens(&relay).await;
-        store_in_silence(&db, round).await;
-        assert_eq!(recorder.ids().len(), round as usize - 1, "nobody told the relay");
-        cut(&db, "outbox listener").await;
-        tokio::time::timeout(PATIENCE, recorder.wait_for(round as usize)).await.unwrap();
+        wait_until_listening(&relay).await;
+        insert_without_notification(&db, round).await;
+        assert_eq!(recorder.ids().len(), round as usize - 1, "the relay woke without a notification");
+        terminate_backends(&db, "outbox listener").await;
+        tokio::time::timeout(TIMEOUT, recorder.wait_for(round as usize)).await.unwrap();
     }
     relay.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n7_a_listening_connection_that_died_in_silence_is_replaced() {
+async fn n7_unresponsive_listener_connection_is_replaced() {
     let db = postgres().await;
     let recorder = Recorder::new();
     let (tap, direct) = Wiretap::on(&db).await;
-    let relay = quick(&db.conn, recorder.clone()).poll(NEVER, NEVER).listen_on(direct).start().await.unwrap();
-    until_it_listens(&relay).await;
+    let relay = fast_relay(&db.conn, recorder.clone()).poll(NEVER, NEVER).listen_on(direct).start().await.unwrap();
+    wait_until_listening(&relay).await;
     tap.freeze();
-    store_in_silence(&db, 1).await;
-    // It hardly polls: only another connection, and the read that follows it, can have found the event.
-    tokio::time::timeout(PATIENCE, recorder.wait_for(1)).await.unwrap();
-    until_it_listens(&relay).await;
+    insert_without_notification(&db, 1).await;
+    // Polling is effectively disabled, so only the read after a reconnect can find the event.
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(1)).await.unwrap();
+    wait_until_listening(&relay).await;
     relay.stop().await.unwrap();
 }
 
-/// The relay's stop ends the listener too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn the_listener_ends_with_its_relay() {
+async fn listener_stops_with_relay() {
     let db = postgres().await;
     let (tap, direct) = Wiretap::on(&db).await;
-    let relay = quick(&db.conn, Recorder::new()).listen_on(direct).start().await.unwrap();
-    until_it_listens(&relay).await;
+    let relay = fast_relay(&db.conn, Recorder::new()).listen_on(direct).start().await.unwrap();
+    wait_until_listening(&relay).await;
     relay.stop().await.unwrap();
     tap.wait_until(|statements| statements.iter().any(|sql| sql == "UNLISTEN *")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn two_outboxes_in_one_database_are_not_mixed_up() {
+async fn each_schema_has_its_own_channel() {
     let db = postgres().await;
     let others = [db.schema("first", 4).await, db.schema("\"Second one\"", 4).await];
     let mut all = vec![&db];
@@ -188,15 +193,15 @@ async fn two_outboxes_in_one_database_are_not_mixed_up() {
     let mut relays = Vec::new();
     for db in &all {
         let recorder = Recorder::new();
-        let builder = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER);
+        let builder = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER);
         let relay = builder.listen(true).start().await.unwrap();
-        until_it_listens(&relay).await;
-        store_in_silence(db, 1).await;
+        wait_until_listening(&relay).await;
+        insert_without_notification(db, 1).await;
         relays.push((relay, recorder));
     }
     for (nth, db) in all.iter().enumerate() {
         db.run(&format!("NOTIFY {}, 'committed'", channel(db).await)).await;
-        tokio::time::timeout(PATIENCE, relays[nth].1.wait_for(1)).await.unwrap();
+        tokio::time::timeout(TIMEOUT, relays[nth].1.wait_for(1)).await.unwrap();
         let published: Vec<usize> = relays.iter().map(|(_, recorder)| recorder.ids().len()).collect();
         assert_eq!(published.iter().sum::<usize>(), nth + 1, "{published:?}");
     }
@@ -205,30 +210,30 @@ async fn two_outboxes_in_one_database_are_not_mixed_up() {
     }
 }
 
-/// SeaORM sets this `search_path` by a statement on each connection of the pool, and on no other.
+/// SeaORM sets `search_path` with a statement on each pooled connection, so other connections do not inherit it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn the_channel_follows_a_search_path_that_only_the_pool_knows() {
+async fn channel_follows_search_path_of_pool() {
     let db = postgres().await;
     let other = db.schema("other", 2).await;
     let mut options = ConnectOptions::new(db.url.clone());
     options.set_schema_search_path("other,public").sqlx_logging(false);
     let pool = Database::connect(options).await.unwrap();
-    let mut heard = listener(&db, &channel(&other).await).await;
+    let mut notifications = listener(&db, &channel(&other).await).await;
     let notifier = Notifier::start(&pool).unwrap();
     Order::place(1).save(&pool).await.unwrap();
-    assert_eq!(hear(&mut heard).await, "committed");
+    assert_eq!(next_payload(&mut notifications).await, "committed");
     notifier.stop().await.unwrap();
-    let relay = quick(&pool, Recorder::new()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
-    until_it_listens(&relay).await;
+    let relay = fast_relay(&pool, Recorder::new()).lease(NEVER).poll(NEVER, NEVER).listen(true).start().await.unwrap();
+    wait_until_listening(&relay).await;
     relay.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "requires PostgreSQL"]
-async fn commits_that_follow_each_other_share_a_notification() {
+async fn rapid_commits_share_notifications() {
     let db = postgres().await;
-    let mut heard = listener(&db, &channel(&db).await).await;
+    let mut notifications = listener(&db, &channel(&db).await).await;
     let notifier = Notifier::start(&db.conn).unwrap();
     let started = Instant::now();
     let save = |conn: DatabaseConnection| async move {
@@ -242,30 +247,30 @@ async fn commits_that_follow_each_other_share_a_notification() {
     let sent = u128::from(status.borrow().sent);
     assert!(sent >= 1 && sent <= started.elapsed().as_millis() / 10 + 2, "{sent} in {:?}", started.elapsed());
     for _ in 0..sent {
-        assert_eq!(hear(&mut heard).await, "committed");
+        assert_eq!(next_payload(&mut notifications).await, "committed");
     }
-    assert!(heard.next_buffered().is_none());
+    assert!(notifications.next_buffered().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_notifier_without_a_database_harms_no_save_and_mends() {
+async fn notifier_reconnects_and_its_failures_do_not_affect_saves() {
     let db = postgres().await;
-    let nowhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let mut options = ConnectOptions::new(db.url_at(nowhere));
+    let unused_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let mut options = ConnectOptions::new(db.url_at(unused_address));
     options.connect_lazy(true).acquire_timeout(Duration::from_millis(200));
-    let mute = Notifier::start(&Database::connect(options).await.unwrap()).unwrap();
+    let disconnected = Notifier::start(&Database::connect(options).await.unwrap()).unwrap();
     let notifier = Notifier::start(&db.conn).unwrap();
-    let mut heard = listener(&db, &channel(&db).await).await;
+    let mut notifications = listener(&db, &channel(&db).await).await;
     for round in 1..=3_u64 {
         Order::place(1).save(&db.conn).await.unwrap();
-        assert_eq!(hear(&mut heard).await, "committed");
+        assert_eq!(next_payload(&mut notifications).await, "committed");
         notifier.status().wait_for(|status| status.sent == round).await.unwrap();
-        cut(&db, "outbox notifier").await;
+        terminate_backends(&db, "outbox notifier").await;
     }
-    mute.status().wait_for(|status| status.failures > 1 && status.last_error.is_some()).await.unwrap();
-    assert_eq!(mute.status().borrow().sent, 0);
-    mute.stop().await.unwrap();
+    disconnected.status().wait_for(|status| status.failures > 1 && status.last_error.is_some()).await.unwrap();
+    assert_eq!(disconnected.status().borrow().sent, 0);
+    disconnected.stop().await.unwrap();
     notifier.stop().await.unwrap();
 }
 
@@ -289,30 +294,33 @@ async fn commit_before_notifier_is_first_polled_is_notified() {
 
     let status = status.borrow().clone();
     assert!(status.sent >= 1, "{status:?}");
-    assert_eq!(hear(&mut notifications).await, "committed");
+    assert_eq!(next_payload(&mut notifications).await, "committed");
 }
 
-/// N4: nothing arrives, whatever the reason.
+/// N4: listening on another database simulates a pooler that drops notifications.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn n4_a_relay_that_does_not_hear_itself_says_so_and_polls() {
-    let (db, elsewhere) = (postgres().await, postgres().await);
+async fn n4_relay_reports_missing_notifications_and_polls() {
+    let (db, other_db) = (postgres().await, postgres().await);
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).listen_on(elsewhere.conn.clone()).start().await.unwrap();
-    until(&relay, |status| matches!(&status.notifications, Notifications::NotArriving(why) if why.contains("hear")))
-        .await;
-    store_in_silence(&db, 1).await;
-    tokio::time::timeout(PATIENCE, recorder.wait_for(1)).await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).listen_on(other_db.conn.clone()).start().await.unwrap();
+    wait_for_status(
+        &relay,
+        |status| matches!(&status.notifications, Notifications::NotArriving(reason) if reason.contains("hear")),
+    )
+    .await;
+    insert_without_notification(&db, 1).await;
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(1)).await.unwrap();
     relay.stop().await.unwrap();
 }
 
 #[tokio::test]
-async fn only_postgresql_notifies() {
+async fn notifications_require_postgres() {
     let db = TestDb::new(Kind::Sqlite).await;
     assert!(matches!(Notifier::start(&db.conn), Err(NotifierError::NotPostgres)));
-    let refused = quick(&db.conn, Recorder::new()).listen(true).start().await;
-    assert!(matches!(refused, Err(RelayError::Setting(text)) if text.contains("PostgreSQL")));
-    let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+    let result = fast_relay(&db.conn, Recorder::new()).listen(true).start().await;
+    assert!(matches!(result, Err(RelayError::Setting(text)) if text.contains("PostgreSQL")));
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(relay.status().borrow().notifications, Notifications::Off);
     relay.stop().await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! Notifications of commits.
+//! Commit notifications.
 
 pub mod listener;
 pub mod signal;

@@ -1,4 +1,4 @@
-//! How soon a commit is seen. A signal may be lost; polling finds everything.
+//! The in-process commit signal, with polling as the fallback.
 
 use std::time::{Duration, Instant};
 
@@ -8,17 +8,17 @@ use sea_orm::TransactionTrait as _;
 use crate::{
     fixtures,
     fixtures::order::Order,
-    relay::quick,
+    relay::fast_relay,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
 const NEVER: Duration = Duration::from_hours(1);
 
 each_database! {
-    async fn commits_of_this_process_wake_a_relay_that_hardly_polls(db: TestDb) {
+    async fn commit_in_same_process_wakes_relay(db: TestDb) {
         fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).lease(NEVER).poll(NEVER, NEVER).start().await.unwrap();
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
         let started = Instant::now();
         for round in 1..=10 {
@@ -38,10 +38,10 @@ each_database! {
 }
 
 each_database! {
-    async fn a_joined_save_arms_quick_polls(db: TestDb) {
+    async fn save_in_caller_transaction_triggers_fast_polling(db: TestDb) {
         fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone())
+        let relay = fast_relay(&db.conn, recorder.clone())
             .lease(NEVER)
             .poll(Duration::from_millis(5), NEVER)
             .start()
@@ -59,16 +59,17 @@ each_database! {
 }
 
 each_database! {
-    async fn what_another_program_commits_is_found_by_polling(kind: Kind) {
+    async fn polling_finds_commit_without_signal(kind: Kind) {
         let db = TestDb::new(kind).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
-        // Plain SQL: no signal is given in this process.
+        // Plain SQL bypasses the in-process signal.
         let (id, json) = ("00000000-0000-7000-8000-0000000000aa", "'{\"by_cents\": 1}'");
         let now = if kind == Kind::Sqlite { "0" } else { "now()" };
         db.run(&format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
+            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+             schema_version, payload, occurred_at)
              VALUES ('{id}', 'order', 'x', 1, 'order.raised', 1, {json}, {now})"
         ))
         .await;

@@ -1,5 +1,5 @@
-//! A service after its event changed. Started by `schema::upgrade`.
-#![allow(missing_docs, reason = "nobody reads them")]
+//! The service with version 2 of its event. Started by `schema::upgrade`.
+#![allow(missing_docs, reason = "test binary")]
 
 mod service;
 
@@ -24,7 +24,7 @@ pub struct Model {
 }
 impl ActiveModelBehavior for ActiveModel {}
 
-fn take(id: i64) -> Parcel {
+fn new_parcel(id: i64) -> Parcel {
     let mut parcel = Parcel::new(ActiveModel { id: Set(id) });
     parcel.emit(ParcelTaken { weight: 1_500, express: true });
     parcel.emit(ParcelTaken { weight: 2_500, express: false });

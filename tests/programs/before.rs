@@ -1,5 +1,5 @@
-//! A service as it was before its event changed. Started by `schema::upgrade`.
-#![allow(missing_docs, reason = "nobody reads them")]
+//! The service with version 1 of its event. Started by `schema::upgrade`.
+#![allow(missing_docs, reason = "test binary")]
 
 mod service;
 
@@ -22,7 +22,7 @@ pub struct Model {
 }
 impl ActiveModelBehavior for ActiveModel {}
 
-fn take(id: i64) -> Parcel {
+fn new_parcel(id: i64) -> Parcel {
     let mut parcel = Parcel::new(ActiveModel { id: Set(id) });
     parcel.emit(ParcelTaken { grams: 1_500 });
     parcel.emit(ParcelTaken { grams: 2_500 });

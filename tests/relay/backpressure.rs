@@ -1,4 +1,4 @@
-//! What the relay does to the database and to memory when much is due, away or slow at once.
+//! Memory use and database load stay bounded under bursts, outages and slow publishers.
 
 use std::{
     sync::atomic::Ordering,
@@ -8,7 +8,7 @@ use std::{
 use chrono::Utc;
 use outbox_runtime::{Envelope, PublishError, Publisher, Router, save_all, testing::advance_clock};
 
-use super::{orders, outage::Outage, patient, pending, quick};
+use super::{fast_relay, long_lease_relay, outage::Outage, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderRaised},
@@ -19,65 +19,70 @@ use crate::{
     },
 };
 
-/// Orders of which the second event is due at an instant.
-async fn scheduled(db: &TestDb, many: usize, at: chrono::DateTime<Utc>) {
-    let mut late: Vec<Order> = (0..many).map(|_| Order::place(0)).collect();
-    for order in &mut late {
+/// Saves `count` orders whose second event is scheduled for `at`.
+async fn save_scheduled_orders(db: &TestDb, count: usize, at: chrono::DateTime<Utc>) {
+    let mut roots: Vec<Order> = (0..count).map(|_| Order::place(0)).collect();
+    for order in &mut roots {
         order.emit_at(at, OrderRaised { by_cents: 2 });
     }
-    save_all(&mut late, &db.conn).await.unwrap();
+    save_all(&mut roots, &db.conn).await.unwrap();
 }
 
 each_database! {
-    async fn what_is_due_at_one_instant_is_not_loaded_at_once(db: TestDb) {
+    async fn scheduled_burst_does_not_overfill_buffer(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let (many, hour) = (1_500, Duration::from_hours(1));
-        scheduled(&db, many, Utc::now() + hour).await;
+        let (count, hour) = (1_500, Duration::from_hours(1));
+        save_scheduled_orders(&db, count, Utc::now() + hour).await;
         let gated = Gated::new();
-        gated.let_through(many);
-        let relay = patient(&db.conn, gated.clone()).batch(50).max_in_flight(10).start().await.unwrap();
-        gated.recorder.wait_for(many).await;
+        gated.let_through(count);
+        let relay = long_lease_relay(&db.conn, gated.clone()).batch(50).max_in_flight(10).start().await.unwrap();
+        gated.recorder.wait_for(count).await;
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
         advance_clock(&db.conn, hour).await.unwrap();
-        gated.wait_for_arrivals(many + 10).await;
+        gated.wait_for_arrivals(count + 10).await;
         let mut status = relay.status();
         let is_full = status.wait_for(|status| status.in_memory > 400);
-        assert!(tokio::time::timeout(Duration::from_secs(2), is_full).await.is_err(), "all of them are in memory");
-        gated.let_through(many);
-        status.wait_for(|status| status.published == 2 * many as u64).await.unwrap();
+        assert!(
+            tokio::time::timeout(Duration::from_secs(2), is_full).await.is_err(),
+            "too many due events were buffered"
+        );
+        gated.let_through(count);
+        status.wait_for(|status| status.published == 2 * count as u64).await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
     }
 }
 
-/// Each look found the same heads, which were all on their way, and so began the next.
+/// Polling for due holds returns events that are already in flight, which must not trigger another poll.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn heads_on_their_way_are_not_looked_for_in_a_hot_loop() {
+async fn in_flight_holds_are_not_polled_in_busy_loop() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    scheduled(&db, 300, Utc::now() + Duration::from_secs(1)).await;
+    save_scheduled_orders(&db, 300, Utc::now() + Duration::from_secs(1)).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let gated = Gated::new();
     gated.let_through(300);
-    let relay =
-        quick(&pool, gated.clone()).lease(Duration::from_secs(30)).publish_timeout(Duration::from_secs(20)).start();
+    let relay = fast_relay(&pool, gated.clone())
+        .lease(Duration::from_secs(30))
+        .publish_timeout(Duration::from_secs(20))
+        .start();
     let relay = relay.await.unwrap();
     gated.wait_for_arrivals(300 + 256).await;
     tap.take();
-    // At least two seconds of heartbeats and polls.
-    let began = Instant::now();
-    while began.elapsed() < Duration::from_secs(2) {
-        tap.wait_until(|statements| statements.len() > 20 || began.elapsed() > Duration::from_secs(2)).await;
-        let looks = tap.take().iter().filter(|sql| sql.contains("hold_name")).count();
-        assert!(looks <= 5, "heads are looked for again and again");
+    // Observe at least two seconds of heartbeats and polls.
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(2) {
+        tap.wait_until(|statements| statements.len() > 20 || started.elapsed() > Duration::from_secs(2)).await;
+        let polls = tap.take().iter().filter(|sql| sql.contains("hold_name")).count();
+        assert!(polls <= 5, "due holds were polled too often");
     }
     gated.let_through(300);
     gated.recorder.wait_for(600).await;
     relay.stop().await.unwrap();
 }
 
-/// Never answers.
+/// A publisher that never returns.
 struct Hanging;
 impl Publisher for Hanging {
     async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
@@ -86,12 +91,12 @@ impl Publisher for Hanging {
 }
 
 each_database! {
-    async fn a_way_that_hangs_leaves_slots_to_the_others(db: TestDb) {
+    async fn hanging_route_leaves_capacity_for_other_routes(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 300, 1).await;
+        save_orders(&db, 300, 1).await;
         let up = Recorder::new();
         let router = Router::new(Hanging).when(|event| event.event_type == "order.raised", up.clone());
-        let relay = quick(&db.conn, router)
+        let relay = fast_relay(&db.conn, router)
             .lease(Duration::from_mins(2))
             .publish_timeout(Duration::from_mins(1))
             .start()
@@ -103,23 +108,22 @@ each_database! {
         order.retract(placed);
         order.raise(5);
         order.save(&db.conn).await.unwrap();
-        let soon = tokio::time::timeout(Duration::from_secs(30), up.wait_for(1)).await;
-        assert!(soon.is_ok(), "every slot is taken by the way that hangs");
+        let published = tokio::time::timeout(Duration::from_secs(30), up.wait_for(1)).await;
+        assert!(published.is_ok(), "the hanging route took every in-flight slot");
         drop(relay);
     }
 }
 
-/// Each commit began another walk through all that waits for the broker that is away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn the_backlog_of_a_way_that_is_away_is_not_read_for_each_commit() {
+async fn backlog_of_unavailable_route_is_not_rescanned_on_each_commit() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    orders(&db, 4_000, 1).await;
+    save_orders(&db, 4_000, 1).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let (up, down) = (Recorder::new(), Outage::new());
     let router = Router::new(down.clone()).when(|event| event.event_type == "order.raised", up.clone());
-    let relay = patient(&pool, router).batch(100).start().await.unwrap();
+    let relay = long_lease_relay(&pool, router).batch(100).start().await.unwrap();
     relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
     let mut reads = 0;
     for nth in 1..=100 {

@@ -1,4 +1,4 @@
-//! Repairs that are made while the event is on its way: what was promised is published.
+//! Repairs that race with a publish: a repair that succeeds always takes effect.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, watch};
 use uuid::Uuid;
 
-use super::{patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -20,25 +20,25 @@ use crate::{
 
 const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
 
-type Answer = Result<(), PublishError>;
+type Response = Result<(), PublishError>;
 
-/// Raises by 13 cents wait for an answer of the test; all else is taken.
+/// Lets the test supply the result for each event with `by_cents == 13`. Accepts all other events.
 #[derive(Clone)]
-struct Asking {
+struct ScriptedPublisher {
     recorder: Recorder,
-    asked: watch::Sender<usize>,
-    answers: Arc<Mutex<mpsc::UnboundedReceiver<Answer>>>,
+    attempts: watch::Sender<usize>,
+    responses: Arc<Mutex<mpsc::UnboundedReceiver<Response>>>,
 }
 
-impl Asking {
-    fn new() -> (Self, mpsc::UnboundedSender<Answer>) {
-        let (answer, answers) = mpsc::unbounded_channel();
-        let answers = Arc::new(Mutex::new(answers));
-        (Self { recorder: Recorder::new(), asked: watch::Sender::new(0), answers }, answer)
+impl ScriptedPublisher {
+    fn new() -> (Self, mpsc::UnboundedSender<Response>) {
+        let (responder, responses) = mpsc::unbounded_channel();
+        let responses = Arc::new(Mutex::new(responses));
+        (Self { recorder: Recorder::new(), attempts: watch::Sender::new(0), responses }, responder)
     }
 
-    async fn is_asked(&self, times: usize) {
-        self.asked.subscribe().wait_for(|asked| *asked >= times).await.unwrap();
+    async fn wait_for_attempts(&self, count: usize) {
+        self.attempts.subscribe().wait_for(|attempts| *attempts >= count).await.unwrap();
     }
 
     fn payloads(&self) -> Vec<(i64, Value)> {
@@ -47,21 +47,21 @@ impl Asking {
     }
 }
 
-impl Publisher for Asking {
-    async fn publish(&self, event: &Envelope) -> Answer {
+impl Publisher for ScriptedPublisher {
+    async fn publish(&self, event: &Envelope) -> Response {
         if event.payload["by_cents"] == 13 {
-            self.asked.send_modify(|asked| *asked += 1);
-            // Without a test that answers, it is away.
-            let answer = self.answers.lock().await.recv().await;
-            answer.unwrap_or_else(|| Err(PublishError::unavailable("down")))?;
+            self.attempts.send_modify(|attempts| *attempts += 1);
+            // Simulate an outage once the test has dropped the sender.
+            let response = self.responses.lock().await.recv().await;
+            response.unwrap_or_else(|| Err(PublishError::unavailable("down")))?;
         }
         self.recorder.record(event);
         Ok(())
     }
 }
 
-/// An order of which the second event is in question; that event.
-async fn unlucky(db: &TestDb) -> Uuid {
+/// Saves an order with three events and returns the ID of the second, which `ScriptedPublisher` intercepts.
+async fn save_poison_event(db: &TestDb) -> Uuid {
     fixtures::create_tables(db).await;
     let mut order = Order::place(0);
     order.raise(13);
@@ -71,21 +71,21 @@ async fn unlucky(db: &TestDb) -> Uuid {
     event_id
 }
 
-fn rejected() -> Answer {
-    Err(PublishError::rejected("unlucky"))
+fn rejected() -> Response {
+    Err(PublishError::rejected("poison"))
 }
 
 each_database! {
-    async fn a_replacement_goes_after_the_old_payload_was_taken(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answer) = Asking::new();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
-        answer.send(rejected()).unwrap();
+    async fn replacement_is_published_after_original_is_acknowledged(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
-        publisher.is_asked(2).await;
+        publisher.wait_for_attempts(2).await;
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-        answer.send(Ok(())).unwrap();
+        responder.send(Ok(())).unwrap();
         publisher.recorder.wait_for(4).await;
         let raised = |by: i64| json!({ "by_cents": by });
         assert_eq!(publisher.payloads()[1..], [(2, raised(13)), (2, raised(14)), (3, raised(1))]);
@@ -95,16 +95,16 @@ each_database! {
 }
 
 each_database! {
-    async fn a_replacement_is_tried_after_the_old_payload_was_refused(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answer) = Asking::new();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
-        answer.send(rejected()).unwrap();
+    async fn replacement_is_published_after_original_is_rejected(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
-        publisher.is_asked(2).await;
+        publisher.wait_for_attempts(2).await;
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-        answer.send(rejected()).unwrap();
+        responder.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
         assert_eq!(relay.status().borrow().quarantined, 1);
@@ -114,15 +114,20 @@ each_database! {
 }
 
 each_database! {
-    async fn the_relay_skips_nothing_that_was_replaced_meanwhile(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answer) = Asking::new();
+    async fn skip_policy_does_not_override_concurrent_replacement(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
         let retries = RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(5));
-        let relay = patient(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).retries(retries).start().await.unwrap();
-        answer.send(Err(PublishError::rejected_retryable("later"))).unwrap();
-        publisher.is_asked(2).await;
+        let relay = long_lease_relay(&db.conn, publisher.clone())
+            .poison(PoisonPolicy::Skip)
+            .retries(retries)
+            .start()
+            .await
+            .unwrap();
+        responder.send(Err(PublishError::rejected_retryable("later"))).unwrap();
+        publisher.wait_for_attempts(2).await;
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-        answer.send(rejected()).unwrap();
+        responder.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
         relay.stop().await.unwrap();
@@ -131,19 +136,19 @@ each_database! {
 }
 
 each_database! {
-    async fn a_replacement_made_during_an_outage_goes_when_it_ends(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answer) = Asking::new();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
-        answer.send(rejected()).unwrap();
+    async fn replacement_during_outage_is_published_after_recovery(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
-        publisher.is_asked(2).await;
-        answer.send(Err(PublishError::unavailable("down"))).unwrap();
+        publisher.wait_for_attempts(2).await;
+        responder.send(Err(PublishError::unavailable("down"))).unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-        // It may be on its way again, more than once.
-        drop(answer);
+        // The relay may retry the original payload any number of times. Fail all of those attempts.
+        drop(responder);
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
         relay.stop().await.unwrap();
@@ -152,7 +157,7 @@ each_database! {
 }
 
 each_database! {
-    async fn whoever_reads_an_event_reads_it_repaired(db: TestDb) {
+    async fn scan_and_prefetch_apply_repairs(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(0);
         (1..40).for_each(|by| order.raise(by));
@@ -160,27 +165,34 @@ each_database! {
         let insert =
             "INSERT INTO outbox_repairs (event_id, kind, payload, schema_version, actor, reason) SELECT event_id,";
         for sequence in [2, 33] {
-            let sql = format!("{insert} 'replace', '{{\"by_cents\": 0}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = {sequence}");
+            let sql = format!(
+                "{insert} 'replace', '{{\"by_cents\": 0}}', 1, 'ada', 'x' FROM outbox_events \
+                 WHERE aggregate_sequence = {sequence}"
+            );
             db.run(&sql).await;
         }
-        db.run(&format!("{insert} 'skip', '{{}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = 40")).await;
+        db.run(&format!("{insert} 'skip', '{{}}', 1, 'ada', 'x' FROM outbox_events WHERE aggregate_sequence = 40"))
+            .await;
         let recorder = Recorder::new();
-        // Lines of five events: most of them are fetched by number.
-        let relay = quick(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
+        // This batch size limits an aggregate queue to five events, so most events are prefetched by sequence.
+        let relay = fast_relay(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
         recorder.wait_for(40).await;
         relay.stop().await.unwrap();
         let log = recorder.log();
         assert_eq!([1, 32].map(|nth| log[nth].payload["by_cents"].clone()), [0, 0]);
-        assert_eq!((log[2].payload["by_cents"].clone(), &*log[39].event_type), (json!(2), outbox_runtime::SKIPPED_EVENT));
+        assert_eq!(
+            (log[2].payload["by_cents"].clone(), &*log[39].event_type),
+            (json!(2), outbox_runtime::SKIPPED_EVENT)
+        );
     }
 }
 
 each_database! {
-    async fn what_was_published_cannot_be_replaced_any_more(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answer) = Asking::new();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
-        answer.send(rejected()).unwrap();
+    async fn published_event_cannot_be_replaced_or_skipped(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         relay.stop().await.unwrap();
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
@@ -189,9 +201,9 @@ each_database! {
         let skipped = repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await;
         assert!(matches!(skipped, Err(RepairError::NotHeld(_))), "{skipped:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
-        // What waits behind it can be let go all the same.
+        // A retry still releases the blocked event.
         repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         publisher.recorder.wait_for(2).await;
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
@@ -200,18 +212,20 @@ each_database! {
 
 each_database! {
     ignore = "arms a process-wide fault; requires nextest";
-    /// The answer to a hold is lost, so the relay writes it once more.
-    async fn a_hold_that_is_written_twice_takes_back_no_repair(db: TestDb) {
-        let event_id = unlucky(&db).await;
-        let (publisher, answers) = Asking::new();
-        // For longer than the relay waits.
-        let mut lost = arm(FaultPoint::AfterHold, Fault::Delay(Duration::from_secs(5)), 1);
-        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
-        answers.send(Err(PublishError::rejected("no"))).unwrap();
-        lost.reached().await;
+    /// The hold commits but the operation times out, so the relay writes it again.
+    async fn repeated_hold_write_does_not_undo_repair(db: TestDb) {
+        let event_id = save_poison_event(&db).await;
+        let (publisher, responder) = ScriptedPublisher::new();
+        // The delay exceeds the relay's database timeout.
+        let mut delay = arm(FaultPoint::AfterHold, Fault::Delay(Duration::from_secs(5)), 1);
+        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
+        responder.send(Err(PublishError::rejected("no"))).unwrap();
+        delay.reached().await;
         repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
-        tokio::time::timeout(Duration::from_secs(30), publisher.is_asked(2)).await.expect("it is tried again");
-        answers.send(Ok(())).unwrap();
+        tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
+            .await
+            .expect("the event was not retried");
+        responder.send(Ok(())).unwrap();
         publisher.recorder.wait_for(3).await;
         relay.stop().await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! A relay that would break a promise does not start.
+//! Configuration checks at relay startup.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use outbox_runtime::{Envelope, PublishError, Publisher, Relay, RelayError, Store
 
 use crate::support::{TestDb, each_database, publisher::Recorder};
 
-struct Patient;
+struct WithClientTimeout;
 
-impl Publisher for Patient {
+impl Publisher for WithClientTimeout {
     async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
         Ok(())
     }
@@ -18,26 +18,32 @@ impl Publisher for Patient {
 }
 
 each_database! {
-    async fn time_outs_that_do_not_fit_are_refused_by_name(db: TestDb) {
-        let refused = |error: RelayError| match error {
+    async fn invalid_settings_are_rejected(db: TestDb) {
+        let setting_error = |error: RelayError| match error {
             RelayError::Setting(text) => text,
             other => panic!("{other:?}"),
         };
-        let builder = || Relay::builder(db.conn.clone(), Patient).lease(Duration::from_secs(10));
-        let text = refused(builder().publish_timeout(Duration::from_secs(8)).start().await.unwrap_err());
+        let builder = || Relay::builder(db.conn.clone(), WithClientTimeout).lease(Duration::from_secs(10));
+        let text = setting_error(builder().publish_timeout(Duration::from_secs(8)).start().await.unwrap_err());
         assert!(text.contains("5s") && text.contains("8s") && text.contains("10s"), "{text}");
-        let text = refused(builder().publish_timeout(Duration::from_secs(5)).start().await.unwrap_err());
+        let text = setting_error(builder().publish_timeout(Duration::from_secs(5)).start().await.unwrap_err());
         assert!(text.contains("client"), "{text}");
         builder().publish_timeout(Duration::from_millis(7_999)).start().await.unwrap().stop().await.unwrap();
-        refused(Relay::builder(db.conn.clone(), Patient).lease(Duration::from_millis(99)).start().await.unwrap_err());
+        setting_error(
+            Relay::builder(db.conn.clone(), WithClientTimeout)
+                .lease(Duration::from_millis(99))
+                .start()
+                .await
+                .unwrap_err(),
+        );
         let too_long = Relay::builder(db.conn.clone(), Recorder::new()).lease(Duration::MAX).start().await.unwrap_err();
-        assert!(refused(too_long).contains("maximum of one day"));
-        refused(Relay::builder(db.conn.clone(), Patient).relay_id("").start().await.unwrap_err());
+        assert!(setting_error(too_long).contains("maximum of one day"));
+        setting_error(Relay::builder(db.conn.clone(), WithClientTimeout).relay_id("").start().await.unwrap_err());
     }
 }
 
 each_database! {
-    async fn another_number_of_lanes_is_refused(db: TestDb) {
+    async fn lane_count_mismatch_is_rejected(db: TestDb) {
         let relay = Relay::builder(db.conn.clone(), Recorder::new());
         let error = relay.clone().expect_lanes(16).start().await.unwrap_err().to_string();
         assert!(error.contains("expected 16 lanes, but the outbox was created with 64"), "{error}");
@@ -46,7 +52,7 @@ each_database! {
 }
 
 each_database! {
-    async fn missing_tables_are_named(kind: Kind) {
+    async fn start_fails_without_migrations(kind: Kind) {
         let db = TestDb::empty(kind).await;
         let error = Relay::builder(db.conn.clone(), Recorder::new()).start().await.unwrap_err();
         assert!(matches!(error, RelayError::Store(StoreError::NotMigrated)), "{error:?}");

@@ -1,4 +1,4 @@
-//! Which connections a relay works with, and how many.
+//! The relay's use of dedicated and shared database connections.
 
 use std::time::Duration;
 
@@ -6,26 +6,26 @@ use outbox_runtime::RelayError;
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use tokio::time::timeout;
 
-use super::{orders, patient, quick};
+use super::{fast_relay, long_lease_relay, save_orders};
 use crate::{
     fixtures,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-const OF_RELAYS: &str =
+const RELAY_CONNECTIONS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
 
-async fn a_program_at_the_end_of_its_pool_does_not_stop_its_relay(db: TestDb) {
+async fn exhausted_application_pool_does_not_block_relay(db: TestDb) {
     fixtures::create_tables(&db).await;
     let pool = db.connect_with(4).await;
     let recorder = Recorder::new();
-    let relay = quick(&pool, recorder.clone()).start().await.unwrap();
+    let relay = fast_relay(&pool, recorder.clone()).start().await.unwrap();
     let mut busy = Vec::new();
     for _ in 0..4 {
         busy.push(pool.begin().await.unwrap());
     }
-    orders(&db, 3, 2).await;
-    timeout(Duration::from_secs(20), recorder.wait_for(6)).await.expect("the relay waits for the program");
+    save_orders(&db, 3, 2).await;
+    timeout(Duration::from_secs(20), recorder.wait_for(6)).await.expect("the exhausted pool blocked the relay");
     assert_eq!(relay.status().borrow().lost_lanes, 0);
     for transaction in busy {
         transaction.rollback().await.unwrap();
@@ -33,15 +33,18 @@ async fn a_program_at_the_end_of_its_pool_does_not_stop_its_relay(db: TestDb) {
     relay.stop().await.unwrap();
 }
 
-async fn a_relay_ends_with_the_pool_that_it_was_given(db: TestDb) {
+async fn relay_stops_when_application_pool_closes(db: TestDb) {
     let pool = db.connect_with(4).await;
-    let relay = quick(&pool, Recorder::new()).start().await.unwrap();
+    let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();
     let mut status = relay.status();
     status.wait_for(|status| status.running).await.unwrap();
     pool.close().await.unwrap();
-    timeout(Duration::from_secs(20), status.wait_for(|status| !status.running)).await.expect("it goes on").unwrap();
-    let ended = relay.stop().await;
-    assert!(matches!(ended, Err(RelayError::Closed(_))), "{ended:?}");
+    timeout(Duration::from_secs(20), status.wait_for(|status| !status.running))
+        .await
+        .expect("the relay kept running")
+        .unwrap();
+    let result = relay.stop().await;
+    assert!(matches!(result, Err(RelayError::Closed(_))), "{result:?}");
 }
 
 macro_rules! on_servers {
@@ -63,43 +66,43 @@ macro_rules! on_servers {
         }
     )*};
 }
-on_servers!(a_program_at_the_end_of_its_pool_does_not_stop_its_relay, a_relay_ends_with_the_pool_that_it_was_given);
+on_servers!(exhausted_application_pool_does_not_block_relay, relay_stops_when_application_pool_closes);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_relay_opens_at_most_three_and_closes_them() {
+async fn relay_opens_at_most_three_connections_and_closes_them() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
-    orders(&db, 200, 5).await;
+    let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    save_orders(&db, 200, 5).await;
     recorder.wait_for(1_000).await;
-    let opened = db.count(OF_RELAYS).await;
+    let opened = db.count(RELAY_CONNECTIONS).await;
     assert!((1..=3).contains(&opened), "{opened}");
     relay.stop().await.unwrap();
-    db.until(OF_RELAYS, 0).await;
+    db.until(RELAY_CONNECTIONS, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_relay_works_with_a_pool_of_three_itself() {
+async fn relay_shares_pool_of_three_connections() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = quick(&db.connect_with(3).await, recorder.clone()).start().await.unwrap();
-    orders(&db, 20, 5).await;
+    let relay = fast_relay(&db.connect_with(3).await, recorder.clone()).start().await.unwrap();
+    save_orders(&db, 20, 5).await;
     recorder.wait_for(100).await;
-    assert_eq!(db.count(OF_RELAYS).await, 0);
+    assert_eq!(db.count(RELAY_CONNECTIONS).await, 0);
     relay.stop().await.unwrap();
 }
 
-/// On `MariaDB` a connection whose statement was cut off goes back to its pool out of step (sqlx issue 563).
+/// On MariaDB, cancelling a statement returns a desynchronized connection to the pool (sqlx issue 563).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn a_relay_that_is_stopped_lets_a_read_end() {
+async fn stop_waits_for_running_read() {
     let db = TestDb::new(Kind::Postgres).await;
-    let relay = patient(&db.connect_with(3).await, Recorder::new()).start().await.unwrap();
-    // It has looked at holds, which take the queue as well.
+    let relay = long_lease_relay(&db.connect_with(3).await, Recorder::new()).start().await.unwrap();
+    // Let the initial hold queries finish first, since they also access `outbox_pending`.
     relay.status().wait_for(|status| status.caught_up).await.unwrap();
     let lock = db.begin().await;
     lock.execute_unprepared("LOCK TABLE outbox_pending IN ACCESS EXCLUSIVE MODE").await.unwrap();
@@ -107,7 +110,7 @@ async fn a_relay_that_is_stopped_lets_a_read_end() {
         AND wait_event_type = 'Lock' AND query LIKE 'SELECT h.lane%'";
     db.until(reading, 1).await;
     let mut stopping = tokio::spawn(relay.stop());
-    timeout(Duration::from_millis(500), &mut stopping).await.expect_err("it ended before its read");
+    timeout(Duration::from_millis(500), &mut stopping).await.expect_err("the relay stopped before its read finished");
     lock.rollback().await.unwrap();
     stopping.await.unwrap().unwrap();
 }

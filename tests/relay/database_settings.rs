@@ -1,23 +1,23 @@
-//! Databases and pools that are not set up the usual way.
+//! Databases and pools with non-default settings.
 
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, Delivery, LocalBus, Tx, TxPolicy, transact};
 use sea_orm::ConnectionTrait as _;
 
-use super::{patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
     support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
 };
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Four relays, consumers and writers; serializable by default, messages in another language where the server has one.
+/// Runs four relays, a consumer and concurrent writers, with localized server errors if available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
+async fn c3_serializable_default_isolation_causes_no_errors() {
     const WRITERS: i64 = 6;
     const ROUNDS: i64 = 25;
     let db = TestDb::new(Kind::Postgres).await;
@@ -25,7 +25,7 @@ async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
     db.run("CREATE TABLE effects (event_id uuid PRIMARY KEY)").await;
     let name = db.texts("SELECT current_database()::text").await.remove(0);
     db.run(&format!("ALTER DATABASE {name} SET default_transaction_isolation = 'serializable'")).await;
-    // Refused where the language is not installed.
+    // Fails if the locale is not installed.
     let _ = db.conn.execute_unprepared(&format!("ALTER DATABASE {name} SET lc_messages = 'de_DE.utf8'")).await;
 
     let bus = LocalBus::new(["billing"]).unwrap();
@@ -38,7 +38,7 @@ async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
     let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
     let mut relays = Vec::new();
     for _ in 0..4 {
-        let relay = quick(&db.connect_with(3).await, bus.clone());
+        let relay = fast_relay(&db.connect_with(3).await, bus.clone());
         let relay = relay.lease(Duration::from_secs(6)).publish_timeout(Duration::from_secs(4));
         relays.push(relay.start().await.unwrap());
     }
@@ -57,19 +57,19 @@ async fn c3_a_database_that_is_serializable_by_default_changes_nothing() {
     };
     let writers = (0..WRITERS).map(|_| tokio::spawn(write(pool.clone())));
     futures_util::future::join_all(writers).await.into_iter().for_each(Result::unwrap);
-    let all = u64::try_from(WRITERS * ROUNDS * 2).unwrap();
-    let reached = tokio::time::timeout(PATIENCE, applied.wait_for(|status| status.applied == all)).await;
+    let total = u64::try_from(WRITERS * ROUNDS * 2).unwrap();
+    let reached = tokio::time::timeout(TIMEOUT, applied.wait_for(|status| status.applied == total)).await;
     drop(reached.unwrap().unwrap());
     for relay in &relays {
         let mut status = relay.status();
-        // Their leases were renewed again and again by then.
+        // Reaching an even share takes several lease renewals.
         let reached = status.wait_for(|status| status.caught_up && status.lanes == 16 && status.live_relays == 4);
-        let status = tokio::time::timeout(PATIENCE, reached).await.unwrap().unwrap().clone();
-        // A busy consumer may keep the broker waiting; that is no error of the database.
+        let status = tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap().clone();
+        // A busy consumer can cause a publish timeout, which is not a database error.
         let error = status.last_error.filter(|error| !error.contains("the broker is unavailable"));
-        assert_eq!((error, status.lost_lanes), (None, 0), "not one error in its log");
+        assert_eq!((error, status.lost_lanes), (None, 0), "the relay reported an error or lost a lane");
     }
-    // Each of them has seen the four by now.
+    // Stop the relays only after all of them have observed four live relays.
     for relay in relays {
         relay.stop().await.unwrap();
     }
@@ -84,21 +84,21 @@ async fn isolation(db: &sea_orm::DatabaseConnection) -> String {
 }
 
 each_database! {
-    /// Nothing holds a connection while it waits for a second one.
-    async fn a_pool_of_one_connection_for_each_part_is_enough(db: TestDb) {
+    /// No component holds a connection while acquiring another.
+    async fn one_connection_per_component_is_enough(db: TestDb) {
         fixtures::create_tables(&db).await;
         db.run("CREATE TABLE effects (event_id char(36) PRIMARY KEY)").await;
         let bus = LocalBus::new(["billing"]).unwrap();
-        let billing = Consumer::builder(db.connect_with(1).await, "billing")
-            .concurrency(4)
-            .on(async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
+        let billing = Consumer::builder(db.connect_with(1).await, "billing").concurrency(4).on(
+            async |_: OrderEvent, delivery: Delivery, tx: &Tx| {
                 tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{}')", delivery.event_id())).await?;
                 Ok(())
-            });
+            },
+        );
         let mut applied = billing.status();
         let consumer = tokio::spawn(billing.run(bus.source("billing").unwrap()));
-        let builder = patient(&db.connect_with(1).await, bus);
-        // Listening takes none of the pool's.
+        let builder = long_lease_relay(&db.connect_with(1).await, bus);
+        // The listener connects outside the pool.
         let builder = if db.kind == Kind::Postgres { builder.listen(true) } else { builder };
         let relay = builder.start().await.unwrap();
         let pool = db.connect_with(1).await;
@@ -108,8 +108,11 @@ each_database! {
                 Order::place(cents).save(&pool).await.unwrap();
             }
         };
-        futures_util::future::join_all((0..40).map(|cents| tokio::spawn(save(cents)))).await.into_iter().for_each(Result::unwrap);
-        let reached = tokio::time::timeout(PATIENCE, applied.wait_for(|status| status.applied == 40)).await;
+        futures_util::future::join_all((0..40).map(|cents| tokio::spawn(save(cents))))
+            .await
+            .into_iter()
+            .for_each(Result::unwrap);
+        let reached = tokio::time::timeout(TIMEOUT, applied.wait_for(|status| status.applied == 40)).await;
         drop(reached.unwrap().unwrap());
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
         assert_eq!(relay.status().borrow().last_error, None);
@@ -121,29 +124,29 @@ each_database! {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn outboxes_in_two_schemas_of_one_database_keep_to_themselves() {
+async fn outboxes_in_separate_schemas_are_independent() {
     let db = TestDb::new(Kind::Postgres).await;
-    let mut parts = Vec::new();
+    let mut outboxes = Vec::new();
     for (name, orders) in [("shop", 3), ("\"Ware house\"", 5)] {
         let schema = db.schema(name, 4).await;
         fixtures::create_tables(&schema).await;
         let recorder = Recorder::new();
-        let relay = quick(&schema.conn, recorder.clone()).start().await.unwrap();
-        // Both have all lanes: neither sees the other's leases.
+        let relay = fast_relay(&schema.conn, recorder.clone()).start().await.unwrap();
+        // Leases are per schema, so each relay owns all lanes.
         relay.status().wait_for(|status| status.lanes == 64 && status.live_relays == 1).await.unwrap();
-        parts.push((schema, relay, recorder, orders));
+        outboxes.push((schema, relay, recorder, orders));
     }
-    for (schema, _, _, orders) in &parts {
+    for (schema, _, _, orders) in &outboxes {
         for cents in 0..*orders {
             Order::place(cents).save(&schema.conn).await.unwrap();
         }
     }
-    for (schema, relay, recorder, orders) in parts {
+    for (schema, relay, recorder, orders) in outboxes {
         let orders = usize::try_from(orders).unwrap();
-        tokio::time::timeout(PATIENCE, recorder.wait_for(orders)).await.unwrap();
+        tokio::time::timeout(TIMEOUT, recorder.wait_for(orders)).await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!(recorder.ids().len(), orders);
         assert_eq!(schema.rows("outbox_events").await, i64::try_from(orders).unwrap());
     }
-    assert_eq!(db.rows("outbox_events").await, 0, "the outbox in `public` is a third one");
+    assert_eq!(db.rows("outbox_events").await, 0, "the outbox in `public` must stay empty");
 }

@@ -1,4 +1,4 @@
-//! Events that are refused while others are taken: they stop nobody else.
+//! Events that keep failing do not block other events on the same route.
 
 use std::{
     collections::HashSet,
@@ -11,7 +11,7 @@ use std::{
 
 use outbox_runtime::{Envelope, PublishError, Router};
 
-use super::{orders, patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -21,59 +21,59 @@ use crate::{
     },
 };
 
-/// Answers for the events of these aggregates, until it is mended.
+/// Aggregates whose events fail to publish until `recovered` is set.
 #[derive(Clone)]
-struct Bad {
+struct FailingAggregates {
     ids: Arc<HashSet<String>>,
-    is_mended: Arc<AtomicBool>,
-    tries: tokio::sync::watch::Sender<usize>,
+    recovered: Arc<AtomicBool>,
+    attempts: tokio::sync::watch::Sender<usize>,
 }
 
-impl Bad {
+impl FailingAggregates {
     fn new(ids: &[uuid::Uuid]) -> Self {
         let ids = Arc::new(ids.iter().map(ToString::to_string).collect());
-        Self { ids, is_mended: Arc::default(), tries: tokio::sync::watch::Sender::new(0) }
+        Self { ids, recovered: Arc::default(), attempts: tokio::sync::watch::Sender::new(0) }
     }
 
-    fn answering(
+    fn publisher(
         &self,
         error: fn() -> PublishError,
     ) -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone + use<>> {
-        let bad = self.clone();
-        let judge = move |event: &Envelope| {
-            if bad.is_mended.load(Ordering::SeqCst) || !bad.ids.contains(&event.context.aggregate_id) {
+        let failing = self.clone();
+        let decide = move |event: &Envelope| {
+            if failing.recovered.load(Ordering::SeqCst) || !failing.ids.contains(&event.context.aggregate_id) {
                 return Ok(());
             }
-            bad.tries.send_modify(|tries| *tries += 1);
+            failing.attempts.send_modify(|attempts| *attempts += 1);
             Err(error())
         };
-        Failing { recorder: Recorder::new(), judge }
+        Failing { recorder: Recorder::new(), decide }
     }
 }
 
-fn away() -> PublishError {
+fn unavailable() -> PublishError {
     PublishError::unavailable("no such topic")
 }
 
 each_database! {
-    async fn one_event_that_the_broker_never_takes_stops_no_other(db: TestDb) {
+    async fn unavailable_event_does_not_block_other_aggregates(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 1, 2).await);
-        let publisher = bad.answering(away);
-        let relay = patient(&db.conn, publisher.clone()).start().await.unwrap();
+        let failing = FailingAggregates::new(&save_orders(&db, 1, 2).await);
+        let publisher = failing.publisher(unavailable);
+        let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.paused_routes == 1).await.unwrap();
         for nth in 1..=20 {
             Order::place(nth).save(&db.conn).await.unwrap();
             publisher.recorder.wait_for(usize::try_from(nth).unwrap()).await;
         }
-        // It is tried again and again, less and less often, and nothing is counted against it.
-        let tries = *bad.tries.borrow();
-        bad.tries.subscribe().wait_for(|n| *n >= tries + 3).await.unwrap();
+        // The relay keeps retrying with backoff, without counting towards `max_attempts`.
+        let attempts = *failing.attempts.borrow();
+        failing.attempts.subscribe().wait_for(|n| *n >= attempts + 3).await.unwrap();
         assert_eq!(db.count("SELECT count(*) FROM outbox_holds WHERE attempt_count > 0").await, 0);
-        bad.is_mended.store(true, Ordering::SeqCst);
+        failing.recovered.store(true, Ordering::SeqCst);
         publisher.recorder.wait_for(22).await;
-        for id in &*bad.ids {
+        for id in &*failing.ids {
             assert_eq!(publisher.recorder.sequences(id), [1, 2]);
         }
         status.wait_for(|status| status.published == 22 && status.rejected == 0).await.unwrap();
@@ -83,36 +83,40 @@ each_database! {
 }
 
 each_database! {
-    /// A success beside it is no reason to send it again at once.
-    async fn an_event_that_is_never_taken_is_not_tried_in_a_hot_loop(db: TestDb) {
+    async fn other_successes_do_not_reset_backoff_of_unavailable_event(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 1, 1).await);
-        let publisher = bad.answering(away);
-        let relay = quick(&db.conn, publisher.clone())
+        let failing = FailingAggregates::new(&save_orders(&db, 1, 1).await);
+        let publisher = failing.publisher(unavailable);
+        let relay = fast_relay(&db.conn, publisher.clone())
             .backoff(Duration::from_millis(100), Duration::from_secs(20))
             .start()
             .await
             .unwrap();
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(3) {
-            orders(&db, 10, 1).await;
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(3) {
+            save_orders(&db, 10, 1).await;
         }
-        let tries = *bad.tries.borrow();
-        assert!((3..=15).contains(&tries), "{tries} tries within 3 s");
+        let attempts = *failing.attempts.borrow();
+        assert!((3..=15).contains(&attempts), "{attempts} attempts within 3 s");
         drop(relay);
     }
 }
 
 each_database! {
-    async fn many_events_refused_for_good_do_not_hide_a_good_one(db: TestDb) {
+    async fn many_rejected_events_do_not_starve_healthy_event(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 30, 1).await);
-        let publisher = bad.answering(|| PublishError::rejected("too large"));
-        let relay = patient(&db.conn, publisher.clone()).rejection_threshold(5).max_in_flight(3).start().await.unwrap();
+        let failing = FailingAggregates::new(&save_orders(&db, 30, 1).await);
+        let publisher = failing.publisher(|| PublishError::rejected("too large"));
+        let relay = long_lease_relay(&db.conn, publisher.clone())
+            .rejection_threshold(5)
+            .max_in_flight(3)
+            .start()
+            .await
+            .unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.paused_routes == 1).await.unwrap();
         let mut good = 0;
-        // Each success lets some more be taken at their word.
+        // Each success rules out an outage, which lets the relay quarantine a few more events.
         while status.borrow().quarantined < 30 {
             Order::place(1).save(&db.conn).await.unwrap();
             good += 1;
@@ -124,21 +128,25 @@ each_database! {
 }
 
 each_database! {
-    async fn bad_events_at_the_lowest_positions_do_not_block_their_route(db: TestDb) {
+    async fn failing_events_at_front_of_queue_do_not_block_route(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 90, 1).await);
-        let (up, down) = (Recorder::new(), bad.answering(away));
-        let elsewhere = orders(&db, 1, 1).await[0].to_string();
-        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == elsewhere, up.clone());
-        // It gives up 90 holds when it is stopped, which takes a busy machine its time.
-        let relay = patient(&db.conn, router).backoff(Duration::from_millis(1), Duration::from_millis(10)).start().await.unwrap();
+        let failing = FailingAggregates::new(&save_orders(&db, 90, 1).await);
+        let (up, down) = (Recorder::new(), failing.publisher(unavailable));
+        let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
+        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == rerouted_id, up.clone());
+        // Stopping releases 90 holds, which needs a long lease on a busy machine.
+        let relay = long_lease_relay(&db.conn, router)
+            .backoff(Duration::from_millis(1), Duration::from_millis(10))
+            .start()
+            .await
+            .unwrap();
         up.wait_for(1).await;
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
         for nth in 1..=5 {
             Order::place(1).save(&db.conn).await.unwrap();
             down.recorder.wait_for(nth).await;
         }
-        bad.is_mended.store(true, Ordering::SeqCst);
+        failing.recovered.store(true, Ordering::SeqCst);
         down.recorder.wait_for(95).await;
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
@@ -146,23 +154,24 @@ each_database! {
 }
 
 each_database! {
-    /// They fill the memory, and nothing but them would be tried.
-    async fn long_lines_that_nobody_takes_do_not_hide_a_good_event(db: TestDb) {
+    /// The failing aggregates have enough events to fill the buffer.
+    async fn long_failing_backlogs_do_not_starve_healthy_event(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 6, 150).await);
-        let publisher = bad.answering(away);
-        // The lines are shortened at each try: between two of them there is time to see what is there.
+        let failing = FailingAggregates::new(&save_orders(&db, 6, 150).await);
+        let publisher = failing.publisher(unavailable);
+        // Each attempt trims the aggregate queues. The pause leaves time to observe the full buffer.
         let pause = Duration::from_millis(200);
-        let relay = patient(&db.conn, publisher.clone()).batch(200).backoff(pause, pause).start().await.unwrap();
+        let relay =
+            long_lease_relay(&db.conn, publisher.clone()).batch(200).backoff(pause, pause).start().await.unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1 && status.in_memory > 150).await.unwrap();
         for nth in 1..=3 {
             Order::place(1).save(&db.conn).await.unwrap();
-            let found = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(nth)).await;
-            found.unwrap_or_else(|_| panic!("{nth}: {:?}", *relay.status().borrow()));
+            let published = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(nth)).await;
+            published.unwrap_or_else(|_| panic!("{nth}: {:?}", *relay.status().borrow()));
         }
-        bad.is_mended.store(true, Ordering::SeqCst);
+        failing.recovered.store(true, Ordering::SeqCst);
         publisher.recorder.wait_for(903).await;
-        for id in &*bad.ids {
+        for id in &*failing.ids {
             assert_eq!(publisher.recorder.sequences(id), (1..=150).collect::<Vec<i64>>());
         }
         relay.stop().await.unwrap();
@@ -171,33 +180,33 @@ each_database! {
 }
 
 each_database! {
-    async fn a_long_line_that_nobody_takes_does_not_fill_its_route(db: TestDb) {
+    async fn long_failing_backlog_does_not_exhaust_route_capacity(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 1, 300).await);
-        let (up, down) = (Recorder::new(), bad.answering(away));
-        let elsewhere = orders(&db, 1, 1).await[0].to_string();
-        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == elsewhere, up.clone());
-        let relay = quick(&db.conn, router).start().await.unwrap();
+        let failing = FailingAggregates::new(&save_orders(&db, 1, 300).await);
+        let (up, down) = (Recorder::new(), failing.publisher(unavailable));
+        let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
+        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == rerouted_id, up.clone());
+        let relay = fast_relay(&db.conn, router).start().await.unwrap();
         up.wait_for(1).await;
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
         for nth in 1..=3 {
             Order::place(1).save(&db.conn).await.unwrap();
-            let found = tokio::time::timeout(Duration::from_secs(20), down.recorder.wait_for(nth)).await;
-            found.unwrap_or_else(|_| panic!("{nth}: {:?}", *relay.status().borrow()));
+            let published = tokio::time::timeout(Duration::from_secs(20), down.recorder.wait_for(nth)).await;
+            published.unwrap_or_else(|_| panic!("{nth}: {:?}", *relay.status().borrow()));
         }
-        bad.is_mended.store(true, Ordering::SeqCst);
+        failing.recovered.store(true, Ordering::SeqCst);
         down.recorder.wait_for(303).await;
         relay.stop().await.unwrap();
     }
 }
 
 each_database! {
-    /// More of them than a relay keeps in mind at a time.
-    async fn events_that_count_as_an_outage_do_not_hide_a_good_one(db: TestDb) {
+    /// There are more failing aggregates than the relay tracks at once.
+    async fn rejections_treated_as_outage_do_not_starve_healthy_event(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = Bad::new(&orders(&db, 150, 1).await);
-        let publisher = bad.answering(|| PublishError::rejected("too large"));
-        let relay = quick(&db.conn, publisher.clone())
+        let failing = FailingAggregates::new(&save_orders(&db, 150, 1).await);
+        let publisher = failing.publisher(|| PublishError::rejected("too large"));
+        let relay = fast_relay(&db.conn, publisher.clone())
             .rejection_threshold(1)
             .backoff(Duration::from_millis(1), Duration::from_millis(5))
             .start()
@@ -205,8 +214,8 @@ each_database! {
             .unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
         Order::place(1).save(&db.conn).await.unwrap();
-        let found = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(1)).await;
-        found.unwrap_or_else(|_| panic!("{:?}", *relay.status().borrow()));
+        let published = tokio::time::timeout(Duration::from_secs(20), publisher.recorder.wait_for(1)).await;
+        published.unwrap_or_else(|_| panic!("{:?}", *relay.status().borrow()));
         drop(relay);
     }
 }

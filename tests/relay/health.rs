@@ -1,84 +1,87 @@
-//! What a probe is told of a relay, and why.
+//! Relay liveness and readiness.
 
 use std::sync::atomic::Ordering;
 
 use outbox_runtime::{Health, RelayStatus};
 
-use super::{orders, outage::Outage, quick};
+use super::{fast_relay, outage::Outage, save_orders};
 use crate::{
     fixtures,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-async fn until(status: &mut tokio::sync::watch::Receiver<RelayStatus>, is_so: impl Fn(&Health) -> bool) -> Health {
-    status.wait_for(|status| is_so(&status.health())).await.unwrap().health()
+async fn wait_for_health(
+    status: &mut tokio::sync::watch::Receiver<RelayStatus>,
+    condition: impl Fn(&Health) -> bool,
+) -> Health {
+    status.wait_for(|status| condition(&status.health())).await.unwrap().health()
 }
 
-fn says(health: &Health, why: &str) -> bool {
-    !health.ready && health.reason.as_deref().is_some_and(|reason| reason.starts_with(why))
+fn is_unready(health: &Health, prefix: &str) -> bool {
+    !health.ready && health.reason.as_deref().is_some_and(|reason| reason.starts_with(prefix))
 }
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_relay_is_not_ready_while_the_broker_or_the_database_is_away() {
+async fn relay_is_not_ready_during_broker_or_database_outage() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let outage = Outage::new();
     outage.is_down.store(false, Ordering::SeqCst);
-    let relay = quick(&db.connect().await, outage.clone()).start().await.unwrap();
+    let relay = fast_relay(&db.connect().await, outage.clone()).start().await.unwrap();
     let mut status = relay.status();
-    let good = until(&mut status, |health| health.ready).await;
-    assert_eq!((good.live, good.reason), (true, None));
+    let healthy = wait_for_health(&mut status, |health| health.ready).await;
+    assert_eq!((healthy.live, healthy.reason), (true, None));
 
     outage.is_down.store(true, Ordering::SeqCst);
-    orders(&db, 1, 1).await;
-    assert!(until(&mut status, |health| says(health, "the broker is unavailable: ")).await.live);
+    save_orders(&db, 1, 1).await;
+    assert!(wait_for_health(&mut status, |health| is_unready(health, "the broker is unavailable: ")).await.live);
     outage.is_down.store(false, Ordering::SeqCst);
-    until(&mut status, |health| health.ready).await;
+    wait_for_health(&mut status, |health| health.ready).await;
 
     db.run("ALTER TABLE outbox_relays RENAME TO away").await;
-    assert!(until(&mut status, |health| says(health, "the database is unavailable: ")).await.live);
+    assert!(wait_for_health(&mut status, |health| is_unready(health, "the database is unavailable: ")).await.live);
     db.run("ALTER TABLE away RENAME TO outbox_relays").await;
-    until(&mut status, |health| health.ready).await;
+    wait_for_health(&mut status, |health| health.ready).await;
 
-    // A right that an upgrade has forgotten: leases are renewed, and nothing is published.
+    // As with a missing privilege after an upgrade, leases are renewed but reads fail.
     db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
-    orders(&db, 1, 1).await;
-    assert!(until(&mut status, |health| says(health, "database operations are failing: ")).await.live);
+    save_orders(&db, 1, 1).await;
+    assert!(wait_for_health(&mut status, |health| is_unready(health, "database operations are failing: ")).await.live);
     db.run("ALTER TABLE away RENAME TO outbox_repairs").await;
-    until(&mut status, |health| health.ready).await;
+    wait_for_health(&mut status, |health| health.ready).await;
 
     relay.stop().await.unwrap();
-    let ended = until(&mut status, |health| !health.live).await;
-    assert_eq!(ended.reason.as_deref(), Some("the relay has stopped"));
+    let stopped = wait_for_health(&mut status, |health| !health.live).await;
+    assert_eq!(stopped.reason.as_deref(), Some("the relay has stopped"));
 }
 
 #[tokio::test]
-async fn a_relay_that_has_ended_is_not_live() {
+async fn dropped_relay_is_not_live() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     assert!(relay.health().live);
     let mut status = relay.status();
     drop(relay);
-    let ended = until(&mut status, |health| !health.live).await;
-    assert!(!ended.ready && ended.reason.is_some());
+    let stopped = wait_for_health(&mut status, |health| !health.live).await;
+    assert!(!stopped.ready && stopped.reason.is_some());
 }
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn a_relay_whose_lanes_have_gone_meanwhile_is_well_again() {
+async fn read_failure_clears_when_relay_loses_all_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
-    let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+    let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     let mut status = relay.status();
     db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
-    until(&mut status, |health| says(health, "database operations are failing: ")).await;
-    // Nothing is left that it could read and find right.
+    wait_for_health(&mut status, |health| is_unready(health, "database operations are failing: ")).await;
+    // Without lanes, there is no successful read that could clear the failure.
     db.run(
         "UPDATE outbox_lanes SET fence = fence + 1, claimed_by = 'another', claim_until = now() + interval '1 hour'",
     )
     .await;
     status.wait_for(|status| status.lanes == 0).await.unwrap();
     db.run("ALTER TABLE away RENAME TO outbox_repairs").await;
-    assert!(until(&mut status, |health| health.ready).await.live);
+    assert!(wait_for_health(&mut status, |health| health.ready).await.live);
     relay.stop().await.unwrap();
 }

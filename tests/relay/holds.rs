@@ -1,4 +1,4 @@
-//! Rejected events: their aggregate waits, others do not, and order survives.
+//! A rejected event holds its own aggregate, preserving order, while other aggregates continue.
 
 use std::{
     collections::HashMap,
@@ -15,7 +15,7 @@ use outbox_runtime::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::{orders, patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -25,18 +25,18 @@ use crate::{
     },
 };
 
-/// Refuses everything of one aggregate while `is_bad`.
-fn refusing(
+/// Returns a publisher that rejects all events of aggregate `bad` while `is_failing` is set.
+fn rejecting(
     bad: &str,
-    is_bad: &Arc<AtomicBool>,
-    for_good: bool,
+    is_failing: &Arc<AtomicBool>,
+    permanent: bool,
 ) -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone + use<>> {
-    let (bad, is_bad) = (bad.to_owned(), Arc::clone(is_bad));
+    let (bad, is_failing) = (bad.to_owned(), Arc::clone(is_failing));
     Failing {
         recorder: Recorder::new(),
-        judge: move |event: &Envelope| match (
-            event.context.aggregate_id == bad && is_bad.load(Ordering::SeqCst),
-            for_good,
+        decide: move |event: &Envelope| match (
+            event.context.aggregate_id == bad && is_failing.load(Ordering::SeqCst),
+            permanent,
         ) {
             (false, _) => Ok(()),
             (true, true) => Err(PublishError::rejected("poison")),
@@ -45,33 +45,33 @@ fn refusing(
     }
 }
 
-async fn state_of(db: &TestDb, id: &str) -> Vec<String> {
+async fn event_states(db: &TestDb, id: &str) -> Vec<String> {
     db.texts(&format!("SELECT state FROM outbox_status WHERE aggregate_id = '{id}' ORDER BY aggregate_sequence")).await
 }
 
 each_database! {
-    async fn p2_a_head_that_keeps_failing_is_quarantined_and_its_followers_wait(db: TestDb) {
+    async fn p2_failing_event_is_quarantined_and_blocks_later_events(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 10, 4).await;
+        let ids = save_orders(&db, 10, 4).await;
         let bad = ids[0].to_string();
-        let is_bad = Arc::new(AtomicBool::new(true));
-        let publisher = refusing(&bad, &is_bad, false);
-        let (alarms, mut alarmed) = mpsc::unbounded_channel();
-        let relay = quick(&db.conn, publisher.clone())
+        let is_failing = Arc::new(AtomicBool::new(true));
+        let publisher = rejecting(&bad, &is_failing, false);
+        let (alert_sender, mut alerts) = mpsc::unbounded_channel();
+        let relay = fast_relay(&db.conn, publisher.clone())
             .retries(RetryPolicy::default().max_attempts(3).delays(Duration::from_millis(5), Duration::from_millis(20)))
-            .on_quarantine(move |event| drop(alarms.send(event.clone())))
+            .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
             .start()
             .await
             .unwrap();
-        let alarm = alarmed.recv().await.unwrap();
-        assert_eq!((alarm.aggregate_id.as_str(), alarm.aggregate_sequence, alarm.attempts), (bad.as_str(), 1, 3));
-        assert!(alarm.error.contains("poison"), "{alarm:?}");
+        let alert = alerts.recv().await.unwrap();
+        assert_eq!((alert.aggregate_id.as_str(), alert.aggregate_sequence, alert.attempts), (bad.as_str(), 1, 3));
+        assert!(alert.error.contains("poison"), "{alert:?}");
         publisher.recorder.wait_for(36).await;
         let mut status = relay.status();
         status.wait_for(|status| status.published == 36 && status.caught_up).await.unwrap();
         assert_eq!((status.borrow().quarantined, status.borrow().rejected), (1, 3));
-        assert_eq!(state_of(&db, &bad).await, ["quarantined", "waiting", "waiting", "waiting"]);
-        // New ones of it wait, too; others go on.
+        assert_eq!(event_states(&db, &bad).await, ["quarantined", "waiting", "waiting", "waiting"]);
+        // A new event of the held aggregate is blocked too, while that of another aggregate is published.
         outbox_runtime::transact(&db.conn, outbox_runtime::TxPolicy::default(), async |tx| {
             for id in [ids[0], ids[1]] {
                 let mut order = Order::load(tx, id).await?;
@@ -83,37 +83,37 @@ each_database! {
         .await
         .unwrap();
         publisher.recorder.wait_for(37).await;
-        is_bad.store(false, Ordering::SeqCst);
-        repair::retry(&db.conn, Target::Outbox, alarm.event_id).await.unwrap();
+        is_failing.store(false, Ordering::SeqCst);
+        repair::retry(&db.conn, Target::Outbox, alert.event_id).await.unwrap();
         publisher.recorder.wait_for(42).await;
         assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
         status.wait_for(|status| status.published == 42).await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!(pending(&db).await, 0);
-        assert!(alarmed.try_recv().is_err(), "told once");
+        assert!(alerts.try_recv().is_err(), "`on_quarantine` was called more than once");
     }
 }
 
 each_database! {
-    async fn attempts_do_not_depend_on_the_number_of_relays(db: TestDb) {
+    async fn attempt_count_survives_relay_restarts(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let bad = orders(&db, 1, 2).await[0].to_string();
-        let tries = watch::Sender::new(0);
-        let count = tries.clone();
+        let bad = save_orders(&db, 1, 2).await[0].to_string();
+        let attempts = watch::Sender::new(0);
+        let count = attempts.clone();
         let publisher = Failing {
             recorder: Recorder::new(),
-            judge: move |_: &Envelope| {
+            decide: move |_: &Envelope| {
                 count.send_modify(|n| *n += 1);
                 Err(PublishError::rejected_retryable("poison"))
             },
         };
-        // Long enough to stop a relay between two of them.
+        // Long enough to stop a relay between two attempts.
         let pause = Duration::from_millis(300);
         let policy = RetryPolicy::default().max_attempts(6).delays(pause, pause);
         let mut relays = Vec::new();
         for nth in 1..=3 {
-            let relay = patient(&db.conn, publisher.clone()).retries(policy).start().await.unwrap();
-            tries.subscribe().wait_for(|tries| *tries >= nth * 2 - 1).await.unwrap();
+            let relay = long_lease_relay(&db.conn, publisher.clone()).retries(policy).start().await.unwrap();
+            attempts.subscribe().wait_for(|attempts| *attempts >= nth * 2 - 1).await.unwrap();
             if nth == 3 {
                 relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
                 relays.push(relay);
@@ -121,25 +121,25 @@ each_database! {
                 relay.stop().await.unwrap();
             }
         }
-        assert_eq!(*tries.borrow(), 6);
-        assert_eq!(state_of(&db, &bad).await, ["quarantined", "waiting"]);
+        assert_eq!(*attempts.borrow(), 6);
+        assert_eq!(event_states(&db, &bad).await, ["quarantined", "waiting"]);
         assert_eq!(db.count("SELECT CAST(attempt_count AS bigint) FROM outbox_holds").await, 6);
         drop(relays);
     }
 }
 
 each_database! {
-    async fn a_skipped_event_leaves_a_marker_and_its_aggregate_goes_on(db: TestDb) {
+    async fn skip_policy_publishes_marker_and_continues(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 1, 3).await[0].to_string();
+        let id = save_orders(&db, 1, 3).await[0].to_string();
         let publisher = Failing {
             recorder: Recorder::new(),
-            judge: |event: &Envelope| match event.context.aggregate_sequence {
+            decide: |event: &Envelope| match event.context.aggregate_sequence {
                 2 if event.event_type != SKIPPED_EVENT => Err(PublishError::rejected("too large")),
                 _ => Ok(()),
             },
         };
-        let relay = patient(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).start().await.unwrap();
         publisher.recorder.wait_for(3).await;
         relay.stop().await.unwrap();
         let log = publisher.recorder.log();
@@ -148,26 +148,26 @@ each_database! {
         assert_eq!(log[1].payload["event_type"], "order.raised");
         assert!(log[1].payload["reason"].as_str().unwrap().contains("too large"));
         let stored = db.texts("SELECT event_type FROM outbox_events WHERE aggregate_sequence = 2").await;
-        assert_eq!(stored, ["order.raised"], "the log keeps the event");
+        assert_eq!(stored, ["order.raised"], "the log must keep the original event");
         assert_eq!(db.texts("SELECT kind FROM outbox_repairs").await, ["skip"]);
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
     }
 }
 
 each_database! {
-    async fn an_event_is_tried_for_ever_where_that_is_wanted(db: TestDb) {
+    async fn retry_forever_policy_never_quarantines(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let id = orders(&db, 1, 2).await[0].to_string();
-        let tries = Arc::new(Mutex::new(0));
+        let id = save_orders(&db, 1, 2).await[0].to_string();
+        let attempts = Arc::new(Mutex::new(0));
         let publisher = Failing {
             recorder: Recorder::new(),
-            judge: move |_: &Envelope| {
-                let mut tries = tries.lock().unwrap();
-                *tries += 1;
-                if *tries < 12 { Err(PublishError::rejected("no")) } else { Ok(()) }
+            decide: move |_: &Envelope| {
+                let mut attempts = attempts.lock().unwrap();
+                *attempts += 1;
+                if *attempts < 12 { Err(PublishError::rejected("no")) } else { Ok(()) }
             },
         };
-        let relay = quick(&db.conn, publisher.clone())
+        let relay = fast_relay(&db.conn, publisher.clone())
             .retries(RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(20)))
             .poison(PoisonPolicy::RetryForever)
             .start()
@@ -181,16 +181,15 @@ each_database! {
 }
 
 each_database! {
-    /// Held and released while new events of the same aggregate keep coming.
-    async fn a_long_line_is_let_go_in_order_under_constant_emission(db: TestDb) {
+    async fn held_backlog_is_released_in_order_during_concurrent_saves(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut hot = Order::place(0);
         (1..1_500).for_each(|by| hot.raise(by));
         let saved = outbox_runtime::save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
         let id = saved[0].id;
-        let is_bad = Arc::new(AtomicBool::new(true));
-        let publisher = refusing(&id.to_string(), &is_bad, true);
-        let relay = patient(&db.conn, publisher.clone()).batch(200).start().await.unwrap();
+        let is_failing = Arc::new(AtomicBool::new(true));
+        let publisher = rejecting(&id.to_string(), &is_failing, true);
+        let relay = long_lease_relay(&db.conn, publisher.clone()).batch(200).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap().remove(0);
         let (conn, stop) = (db.conn.clone(), watch::Sender::new(false));
@@ -210,7 +209,7 @@ each_database! {
             }
             emitted
         });
-        is_bad.store(false, Ordering::SeqCst);
+        is_failing.store(false, Ordering::SeqCst);
         repair::retry(&db.conn, Target::Outbox, head.event_id).await.unwrap();
         publisher.recorder.wait_for(1_500).await;
         stop.send_replace(true);
@@ -224,13 +223,12 @@ each_database! {
 }
 
 each_database! {
-    /// The answer of a relay that has lost the lane meanwhile neither holds nor quarantines anything.
-    async fn a_stale_relay_holds_nothing(db: TestDb) {
+    async fn rejection_after_lane_takeover_creates_no_hold(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 1, 2).await;
+        save_orders(&db, 1, 2).await;
         let gated = Gated::new();
-        let rejects = Rejects(gated.clone());
-        let relay = quick(&db.conn, rejects).start().await.unwrap();
+        let publisher = RejectAfterGate(gated.clone());
+        let relay = fast_relay(&db.conn, publisher).start().await.unwrap();
         gated.wait_for_arrivals(1).await;
         db.run("UPDATE outbox_lanes SET fence = fence + 1, claimed_by = 'another'").await;
         gated.let_through(1);
@@ -241,9 +239,9 @@ each_database! {
     }
 }
 
-/// Rejects what has passed the gate.
-struct Rejects(Gated);
-impl Publisher for Rejects {
+/// A publisher that rejects each event once the gate lets it through.
+struct RejectAfterGate(Gated);
+impl Publisher for RejectAfterGate {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         self.0.publish(event).await?;
         Err(PublishError::rejected("poison"))
@@ -251,33 +249,33 @@ impl Publisher for Rejects {
 }
 
 each_database! {
-    /// A relay that dies between a publish and what follows leaves holds that the next one goes on with.
-    async fn holds_are_taken_over(db: TestDb) {
+    async fn successor_resumes_holds_of_dropped_relay(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 20, 5).await;
-        let tries: Arc<Mutex<HashMap<(String, i64), u32>>> = Arc::default();
+        let ids = save_orders(&db, 20, 5).await;
+        let attempts: Arc<Mutex<HashMap<(String, i64), u32>>> = Arc::default();
         let publisher = Failing {
             recorder: Recorder::new(),
             // Everything is rejected twice.
-            judge: move |event: &Envelope| {
-                let mut tries = tries.lock().unwrap();
-                let nth = tries.entry((event.context.aggregate_id.clone(), event.context.aggregate_sequence)).or_default();
+            decide: move |event: &Envelope| {
+                let mut attempts = attempts.lock().unwrap();
+                let nth =
+                    attempts.entry((event.context.aggregate_id.clone(), event.context.aggregate_sequence)).or_default();
                 *nth += 1;
                 if *nth <= 2 { Err(PublishError::rejected_retryable("not yet")) } else { Ok(()) }
             },
         };
         for target in [5, 30, 60, 100] {
-            let relay = quick(&db.conn, publisher.clone())
+            let relay = fast_relay(&db.conn, publisher.clone())
                 .lease(Duration::from_millis(300))
                 .publish_timeout(Duration::from_millis(100))
                 .start()
                 .await
                 .unwrap();
             publisher.recorder.wait_for(target).await;
-            // Without a word to anybody.
+            // Simulate a crash.
             drop(relay);
         }
-        let relay = quick(&db.conn, publisher.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         let mut ids_seen = publisher.recorder.ids();
         loop {
             let seen: std::collections::HashSet<_> = ids_seen.iter().collect();
@@ -287,7 +285,7 @@ each_database! {
             publisher.recorder.wait_for(ids_seen.len() + 1).await;
             ids_seen = publisher.recorder.ids();
         }
-        // The last hold ends after the last event is taken.
+        // The last hold is deleted only after the last event is acknowledged.
         db.until("SELECT count(*) FROM outbox_holds", 0).await;
         relay.stop().await.unwrap();
         for id in ids {
@@ -304,13 +302,13 @@ each_database! {
 }
 
 each_database! {
-    async fn rows_flagged_by_hand_are_freed(kind: Kind) {
+    async fn held_rows_without_hold_are_released(kind: Kind) {
         let db = TestDb::new(kind).await;
         fixtures::create_tables(&db).await;
-        orders(&db, 5, 2).await;
+        save_orders(&db, 5, 2).await;
         db.run("UPDATE outbox_pending SET held = true").await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
         recorder.wait_for(10).await;
         relay.stop().await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Two relays never hold a lane at the same fence, and only the database's clock decides.
+//! Lane leases: each claim gets a new fence, and expiry uses the database clock.
 
 use std::{
     collections::BTreeSet,
@@ -7,7 +7,7 @@ use std::{
 
 use uuid::Uuid;
 
-use super::{age, orders, quick};
+use super::{age, fast_relay, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -15,14 +15,14 @@ use crate::{
 };
 
 each_database! {
-    async fn four_relays_that_start_at_once_share_the_lanes(db: TestDb) {
+    async fn concurrently_started_relays_share_lanes_evenly(db: TestDb) {
         fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
         let mut pools = Vec::new();
         for _ in 0..4 {
             pools.push(db.connect_with(3).await);
         }
-        let starts = pools.iter().map(|pool| quick(pool, recorder.clone()).start());
+        let starts = pools.iter().map(|pool| fast_relay(pool, recorder.clone()).start());
         let relays: Vec<_> = futures_util::future::join_all(starts).await.into_iter().map(Result::unwrap).collect();
         for relay in &relays {
             relay.status().wait_for(|status| status.lanes == 16 && status.live_relays == 4).await.unwrap();
@@ -31,7 +31,7 @@ each_database! {
         assert_eq!(owners.len(), 64);
         let expected: BTreeSet<String> = relays.iter().map(|relay| relay.id().to_owned()).collect();
         assert_eq!(owners.into_iter().collect::<BTreeSet<_>>(), expected);
-        orders(&db, 50, 2).await;
+        save_orders(&db, 50, 2).await;
         recorder.wait_for(100).await;
         for relay in relays {
             relay.stop().await.unwrap();
@@ -40,10 +40,10 @@ each_database! {
 }
 
 each_database! {
-    async fn the_fence_rises_with_every_claim(db: TestDb) {
+    async fn each_claim_increments_fence(db: TestDb) {
         fixtures::create_tables(&db).await;
         for round in 1..=3 {
-            let relay = quick(&db.conn, Recorder::new()).start().await.unwrap();
+            let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
             assert_eq!(db.count("SELECT min(fence) FROM outbox_lanes").await, round);
             assert_eq!(db.count("SELECT max(fence) FROM outbox_lanes").await, round);
             relay.stop().await.unwrap();
@@ -52,59 +52,66 @@ each_database! {
 }
 
 each_database! {
-    /// The renewal before it went with it, and soon nothing was sent any more.
-    async fn a_claim_that_fails_costs_no_other_lane(db: TestDb) {
+    async fn failed_claim_does_not_discard_renewal_of_other_lanes(db: TestDb) {
         fixtures::create_tables(&db).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
         let mut status = relay.status();
         status.wait_for(|status| status.lanes == 64).await.unwrap();
-        // Whoever claims a lane raises its fence.
+        // A claim increments the fence, so this constraint makes claiming lane 0 fail.
         let check = "ALTER TABLE outbox_lanes ADD CONSTRAINT refusal CHECK (fence <= 2)";
         let trigger = "CREATE TRIGGER refusal BEFORE UPDATE ON outbox_lanes WHEN NEW.fence > 2 \
             BEGIN SELECT RAISE(ABORT, 'refusal'); END";
-        db.run(db.either(trigger, check, check)).await;
+        db.run(db.by_kind(trigger, check, check)).await;
         db.run("UPDATE outbox_lanes SET claimed_by = NULL, claim_until = NULL, fence = 2 WHERE lane = 0").await;
-        let is_refused = |status: &outbox_runtime::RelayStatus| status.last_error.as_deref().is_some_and(|error| error.contains("refusal"));
-        status.wait_for(is_refused).await.unwrap();
-        let is_elsewhere = |id: &Uuid| outbox_runtime::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane > 0);
-        let (began, mut sent) = (Instant::now(), 0);
-        // Two leases.
-        while began.elapsed() < Duration::from_secs(3) {
-            let id = std::iter::repeat_with(Uuid::now_v7).find(is_elsewhere).unwrap();
+        let violated_constraint = |status: &outbox_runtime::RelayStatus| {
+            status.last_error.as_deref().is_some_and(|error| error.contains("refusal"))
+        };
+        status.wait_for(violated_constraint).await.unwrap();
+        let in_other_lane =
+            |id: &Uuid| outbox_runtime::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane > 0);
+        let (started, mut sent) = (Instant::now(), 0);
+        // Keep publishing for the duration of two leases.
+        while started.elapsed() < Duration::from_secs(3) {
+            let id = std::iter::repeat_with(Uuid::now_v7).find(in_other_lane).unwrap();
             Order::place_as(id, 1).save(&db.conn).await.unwrap();
             sent += 1;
             let is_sent = tokio::time::timeout(Duration::from_secs(5), recorder.wait_for(sent)).await.is_ok();
-            assert!(is_sent, "nothing is sent after {:?}", began.elapsed());
+            assert!(is_sent, "publishing stalled after {:?}", started.elapsed());
         }
         let drop_check = "ALTER TABLE outbox_lanes DROP CONSTRAINT refusal";
-        db.run(db.either("DROP TRIGGER refusal", drop_check, drop_check)).await;
+        db.run(db.by_kind("DROP TRIGGER refusal", drop_check, drop_check)).await;
         status.wait_for(|status| status.lanes == 64).await.unwrap();
         relay.stop().await.unwrap();
     }
 }
 
 each_database! {
-    /// L2: the lease of a relay that vanished is free after one lease of the database's time, not before.
-    async fn lanes_of_a_vanished_relay_are_free_when_the_lease_ends(db: TestDb) {
+    /// L2: expiry is measured by the database clock.
+    async fn lanes_of_dropped_relay_are_claimable_after_lease_expires(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let relay = quick(&db.conn, Recorder::new()).lease(Duration::from_mins(1)).start().await.unwrap();
+        let relay = fast_relay(&db.conn, Recorder::new()).lease(Duration::from_mins(1)).start().await.unwrap();
         relay.status().wait_for(|status| status.lanes == 64).await.unwrap();
         drop(relay);
         let left = match db.kind {
-            crate::support::Kind::Postgres =>
-                "SELECT CAST(EXTRACT(EPOCH FROM max(claim_until) - clock_timestamp()) * 1000 AS bigint) FROM outbox_lanes",
-            crate::support::Kind::Sqlite =>
-                "SELECT (max(claim_until) - CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000) / 1000 FROM outbox_lanes",
-            crate::support::Kind::MariaDb =>
-                "SELECT TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), max(claim_until)) DIV 1000 FROM outbox_lanes",
+            crate::support::Kind::Postgres => {
+                "SELECT CAST(EXTRACT(EPOCH FROM max(claim_until) - clock_timestamp()) * 1000 AS bigint) \
+                 FROM outbox_lanes"
+            }
+            crate::support::Kind::Sqlite => {
+                "SELECT (max(claim_until) - CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000) \
+                 / 1000 FROM outbox_lanes"
+            }
+            crate::support::Kind::MariaDb => {
+                "SELECT TIMESTAMPDIFF(MICROSECOND, UTC_TIMESTAMP(6), max(claim_until)) DIV 1000 FROM outbox_lanes"
+            }
         };
         let left = db.count(left).await;
         assert!((1..=60_000).contains(&left), "{left} ms are left");
-        // The minute is over.
+        // Expire the leases.
         age(&db, "outbox_lanes", "claim_until", 1, "1 = 1").await;
         age(&db, "outbox_relays", "heartbeat_until", 1, "1 = 1").await;
-        let next = quick(&db.conn, Recorder::new()).start().await.unwrap();
+        let next = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
         next.status().wait_for(|status| status.lanes == 64).await.unwrap();
         assert_eq!(db.count("SELECT min(fence) FROM outbox_lanes").await, 2);
         next.stop().await.unwrap();

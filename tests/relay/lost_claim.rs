@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::testing::fault::{Fault, FaultPoint, arm};
 use tokio::time::timeout;
 
-use super::patient;
+use super::long_lease_relay;
 use crate::support::{Kind, TestDb, each_database, proxy::Wiretap, publisher::Recorder};
 
 #[tokio::test]
@@ -13,9 +13,9 @@ use crate::support::{Kind, TestDb, each_database, proxy::Wiretap, publisher::Rec
 async fn claim_retried_after_a_lost_connection_keeps_its_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
     let (tap, pool) = Wiretap::on(&db).await;
-    tap.keep_answers(Some("SKIP LOCKED"));
-    let (relay, ()) = tokio::join!(patient(&pool, Recorder::new()).start(), async {
-        tap.wait_for_kept(1).await;
+    tap.withhold_replies(Some("SKIP LOCKED"));
+    let (relay, ()) = tokio::join!(long_lease_relay(&pool, Recorder::new()).start(), async {
+        tap.wait_for_withheld(1).await;
         tap.lose_reply();
     });
     let relay = relay.unwrap();
@@ -29,7 +29,7 @@ each_database! {
     async fn lanes_of_a_failed_claim_are_recovered_before_they_expire(db: TestDb) {
         // A lease without an end never expires.
         db.run("UPDATE outbox_lanes SET claimed_by = 'other'").await;
-        let builder = patient(&db.conn, Recorder::new()).lease(Duration::from_secs(12));
+        let builder = long_lease_relay(&db.conn, Recorder::new()).lease(Duration::from_secs(12));
         let relay = builder.publish_timeout(Duration::from_secs(1)).start().await.unwrap();
         let mut failure = arm(FaultPoint::AfterClaim, Fault::Error, 1);
         db.run("UPDATE outbox_lanes SET claimed_by = NULL WHERE lane < 10").await;

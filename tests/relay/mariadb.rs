@@ -1,11 +1,11 @@
-//! Many writers and relays on `MariaDB`: what is locked, and what is not.
+//! Locking with concurrent writers and relays on MariaDB.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use outbox_runtime::{BoxError, TxPolicy, transact};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _};
 
-use super::{orders, pending, quick};
+use super::{fast_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -15,16 +15,16 @@ use crate::{
 /// Captures the statement with which a relay selects lanes, and changes its limit to 20.
 async fn claim_statement(db: &TestDb) -> Statement {
     let (pool, statements) = db.connect_recording().await;
-    quick(&pool, Recorder::new()).start().await.unwrap().stop().await.unwrap();
+    fast_relay(&pool, Recorder::new()).start().await.unwrap().stop().await.unwrap();
     let mut claim = statements.try_iter().find(|statement| statement.sql.contains("SKIP LOCKED")).unwrap();
     *claim.values.as_mut().unwrap().0.last_mut().unwrap() = 20.into();
     claim
 }
 
-/// C4: where the order comes from a sort and not from an index, the first worker locks every candidate.
+/// C4: if the claim needed a sort instead of an index scan, the first relay would lock every candidate row.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
-async fn c4_a_second_worker_gets_the_lanes_that_the_first_left() {
+async fn c4_concurrent_claims_lock_disjoint_lanes() {
     let db = TestDb::new(Kind::MariaDb).await;
     let claim = claim_statement(&db).await;
     let plan = Statement::from_string(DbBackend::MySql, format!("EXPLAIN {claim}"));
@@ -43,26 +43,26 @@ async fn c4_a_second_worker_gets_the_lanes_that_the_first_left() {
     other.rollback().await.unwrap();
 }
 
-/// C5: inserts and deletions meet in a secondary index and deadlock.
+/// C5: concurrent inserts and deletes can deadlock on a secondary index.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires MariaDB"]
-async fn c5_sixteen_emitters_and_four_relays_lose_nothing_and_keep_every_order() {
-    const EMITTERS: usize = 16;
-    const EACH: i64 = 25;
+async fn c5_contending_writers_and_relays_publish_all_events_in_order() {
+    const WRITERS: usize = 16;
+    const ROUNDS: i64 = 25;
     let db = TestDb::new(Kind::MariaDb).await;
     fixtures::create_tables(&db).await;
-    let ids = orders(&db, EMITTERS, 1).await;
+    let ids = save_orders(&db, WRITERS, 1).await;
     let recorder = Recorder::new();
     let mut relays = Vec::new();
     for _ in 0..4 {
-        relays.push(quick(&db.connect_with(4).await, recorder.clone()).start().await.unwrap());
+        relays.push(fast_relay(&db.connect_with(4).await, recorder.clone()).start().await.unwrap());
     }
     let pool = db.connect_with(16).await;
-    let emitters = (0..EMITTERS).map(|nth| {
-        let (pool, mine, next) = (pool.clone(), ids[nth], ids[(nth + 1) % EMITTERS]);
+    let writers = (0..WRITERS).map(|nth| {
+        let (pool, mine, next) = (pool.clone(), ids[nth], ids[(nth + 1) % WRITERS]);
         tokio::spawn(async move {
-            for _ in 0..EACH {
-                // Two aggregates in each, so that emitters wait for each other, and deadlock in a ring.
+            for _ in 0..ROUNDS {
+                // Each transaction locks two aggregates, so that writers contend and can deadlock in a cycle.
                 let work = transact(&pool, TxPolicy::default().max_attempts(100), async |tx| {
                     for id in [mine, next] {
                         let mut order = Order::load(tx, id).await?;
@@ -75,14 +75,14 @@ async fn c5_sixteen_emitters_and_four_relays_lose_nothing_and_keep_every_order()
             }
         })
     });
-    let all = async {
-        for emitter in emitters.collect::<Vec<_>>() {
-            emitter.await.unwrap();
+    let workload = async {
+        for writer in writers.collect::<Vec<_>>() {
+            writer.await.unwrap();
         }
-        // The recorder counts duplicates, which hand-overs may bring.
+        // Handovers can cause duplicates, so the recorder's count does not show when publishing is done.
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
     };
-    tokio::time::timeout(Duration::from_secs(59), all).await.expect("in less than a minute");
+    tokio::time::timeout(Duration::from_secs(59), workload).await.expect("the workload timed out");
     for relay in &relays {
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
     }
@@ -90,13 +90,16 @@ async fn c5_sixteen_emitters_and_four_relays_lose_nothing_and_keep_every_order()
         relay.stop().await.unwrap();
     }
     assert_eq!(pending(&db).await, 0);
-    let mut firsts: BTreeMap<String, Vec<i64>> = BTreeMap::new();
+    let mut first_deliveries: BTreeMap<String, Vec<i64>> = BTreeMap::new();
     for event in recorder.log() {
-        let seen = firsts.entry(event.context.aggregate_id).or_default();
+        let seen = first_deliveries.entry(event.context.aggregate_id).or_default();
         if !seen.contains(&event.context.aggregate_sequence) {
             seen.push(event.context.aggregate_sequence);
         }
     }
-    let expected: Vec<i64> = (1..=1 + 2 * EACH).collect();
-    assert!(firsts.values().all(|seen| *seen == expected), "an order was broken: {firsts:?}");
+    let expected: Vec<i64> = (1..=1 + 2 * ROUNDS).collect();
+    assert!(
+        first_deliveries.values().all(|seen| *seen == expected),
+        "events are missing or out of order: {first_deliveries:?}"
+    );
 }

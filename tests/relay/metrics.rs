@@ -1,15 +1,15 @@
-//! What is counted through the facade.
+//! Relay and cleanup metrics. The tests are single-threaded so that a thread-local recorder captures everything.
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
 use outbox_runtime::{CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError, Retention, Tx, metrics};
 
-use super::{orders, patient, quick};
+use super::{fast_relay, long_lease_relay, save_orders};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
     retention::{
-        archive::{Mood, Shelf},
-        policy::{HOUR, age, keeping, published_long_ago, soon},
+        archive::{RecordingSink, SinkMode},
+        policy::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
     },
     support::{
         Kind, TestDb,
@@ -17,26 +17,25 @@ use crate::{
     },
 };
 
-pub type Counted = (String, Vec<String>, u64);
+pub type MetricCount = (String, Vec<String>, u64);
 
-/// Name, labels and value of each counter, and how often each histogram was written, sorted.
-pub fn counted(snapshotter: &Snapshotter) -> Vec<Counted> {
-    let mut counted: Vec<Counted> = Vec::new();
+/// Returns the sorted name, labels and count of each metric. For a histogram, the count is the number of samples.
+pub fn metric_counts(snapshotter: &Snapshotter) -> Vec<MetricCount> {
+    let mut counts: Vec<MetricCount> = Vec::new();
     for (key, _, description, value) in snapshotter.snapshot().into_vec() {
-        assert!(description.is_some(), "{key:?} has no meaning");
+        assert!(description.is_some(), "{key:?} has no description");
         let value = match value {
             DebugValue::Counter(value) => value,
-            DebugValue::Histogram(times) => times.len() as u64,
+            DebugValue::Histogram(samples) => samples.len() as u64,
             DebugValue::Gauge(_) => panic!("{key:?} is a gauge"),
         };
         let labels = key.key().labels().map(|label| format!("{}={}", label.key(), label.value())).collect();
-        counted.push((key.key().name().to_owned(), labels, value));
+        counts.push((key.key().name().to_owned(), labels, value));
     }
-    counted.sort();
-    counted
+    counts.sort();
+    counts
 }
 
-/// On one thread, so that a recorder of this thread sees all of it.
 #[tokio::test]
 async fn publications_rejections_and_quarantines_are_counted() {
     let recorder = DebuggingRecorder::new();
@@ -46,13 +45,13 @@ async fn publications_rejections_and_quarantines_are_counted() {
 
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    let judge = |event: &Envelope| match event.payload["total_cents"].as_i64() {
-        Some(13) => Err(PublishError::rejected("unlucky")),
+    let decide = |event: &Envelope| match event.payload["total_cents"].as_i64() {
+        Some(13) => Err(PublishError::rejected("poison")),
         _ => Ok(()),
     };
     let (quarantined, mut seen) = tokio::sync::mpsc::unbounded_channel();
-    let publisher = Failing { recorder: Recorder::new(), judge };
-    let relay = quick(&db.conn, publisher.clone())
+    let publisher = Failing { recorder: Recorder::new(), decide };
+    let relay = fast_relay(&db.conn, publisher.clone())
         .on_quarantine(move |event| quarantined.send(event.event_id).unwrap())
         .start()
         .await
@@ -73,12 +72,11 @@ async fn publications_rejections_and_quarantines_are_counted() {
         (metrics::REJECTED, vec![], 1),
     ];
     let expected = expected.map(|(name, labels, value)| (name.to_owned(), labels, value));
-    assert_eq!(counted(&snapshotter), expected);
+    assert_eq!(metric_counts(&snapshotter), expected);
 }
 
-/// As above.
 #[tokio::test]
-async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
+async fn cleanup_deletions_and_failures_are_counted() {
     let recorder = DebuggingRecorder::new();
     let snapshotter = recorder.snapshotter();
     let _guard = ::metrics::set_default_local_recorder(&recorder);
@@ -86,13 +84,13 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
 
     let db = TestDb::new(Kind::Sqlite).await;
     fixtures::create_tables(&db).await;
-    orders(&db, 3, 1).await;
+    save_orders(&db, 3, 1).await;
     let bus = LocalBus::new(["billing"]).unwrap();
-    let relay = patient(&db.conn, bus.clone()).start().await.unwrap();
+    let relay = long_lease_relay(&db.conn, bus.clone()).start().await.unwrap();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
-        .cleanup_config(soon())
+        .cleanup_config(fast_cleanup())
         .on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let running = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
@@ -103,17 +101,21 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
     running.abort();
 
     published_long_ago(&db).await;
-    let shelf = Shelf::new(Mood::Refuses);
-    // One pass, which fails; the next is not due before the end.
-    let slowly = CleanupConfig::default().interval(HOUR);
-    let relay = keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(slowly).archive(shelf);
+    let archive = RecordingSink::new(SinkMode::Fail);
+    // The long interval allows exactly one cleanup run, which fails.
+    let hourly = CleanupConfig::default().interval(HOUR);
+    let relay =
+        relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(hourly).archive(archive);
     let relay = relay.start().await.unwrap();
     relay.status().wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap();
     relay.stop().await.unwrap();
-    // Due at once.
+    // Make the next run due immediately.
     age(&db, "outbox_cleanup_leases", "next_due", 2, "1 = 1").await;
-    let relay =
-        keeping(&db, Recorder::new(), Retention::For(HOUR)).cleanup_config(soon().batch(2)).start().await.unwrap();
+    let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
+        .cleanup_config(fast_cleanup().batch(2))
+        .start()
+        .await
+        .unwrap();
     relay.status().wait_for(|status| status.cleanup.deleted == 3).await.unwrap();
     relay.stop().await.unwrap();
 
@@ -129,5 +131,5 @@ async fn what_cleanup_deletes_and_what_it_fails_at_is_counted() {
         (metrics::PUBLISH_SECONDS, vec![], 3),
         (metrics::PUBLISHED, vec![], 3),
     ];
-    assert_eq!(counted(&snapshotter), expected.map(|(name, labels, value)| (name.to_owned(), labels, value)));
+    assert_eq!(metric_counts(&snapshotter), expected.map(|(name, labels, value)| (name.to_owned(), labels, value)));
 }

@@ -1,4 +1,4 @@
-//! From the outbox to a publisher.
+//! Relay tests and shared relay setup.
 
 pub mod backpressure;
 pub mod concurrent_repair;
@@ -35,10 +35,10 @@ use uuid::Uuid;
 
 use crate::{fixtures::order::Order, support::TestDb};
 
-pub use crate::{notify::listener::store_in_silence, retention::policy::age};
+pub use crate::{notify::listener::insert_without_notification, retention::policy::age};
 
-/// A relay whose leases are short, so that tests of hand-over need not wait.
-pub fn quick<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+/// Configures a relay with short leases, backoffs and poll intervals, so that retries and handovers are fast.
+pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
     Relay::builder(db.clone(), publisher)
         .lease(Duration::from_millis(1_500))
         .publish_timeout(Duration::from_secs(1))
@@ -47,14 +47,14 @@ pub fn quick<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilde
         .poll(Duration::from_millis(5), Duration::from_millis(100))
 }
 
-/// The same for a busy machine: nobody takes its lanes over, and an acknowledgement may take its time.
-pub fn patient<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
-    quick(db, publisher).lease(Duration::from_mins(1)).publish_timeout(Duration::from_secs(40))
+/// Configures a relay like [`fast_relay`], but with a lease and publish timeout that do not expire on a busy machine.
+pub fn long_lease_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayBuilder<P> {
+    fast_relay(db, publisher).lease(Duration::from_mins(1)).publish_timeout(Duration::from_secs(40))
 }
 
-/// Saves `orders` new orders with `events` events each; their ids.
-pub async fn orders(db: &TestDb, orders: usize, events: i64) -> Vec<Uuid> {
-    let mut roots: Vec<Order> = (0..orders)
+/// Saves `count` new orders with `events` events each and returns their IDs.
+pub async fn save_orders(db: &TestDb, count: usize, events: i64) -> Vec<Uuid> {
+    let mut roots: Vec<Order> = (0..count)
         .map(|_| {
             let mut order = Order::place(0);
             (1..events).for_each(|by| order.raise(by));
@@ -64,10 +64,11 @@ pub async fn orders(db: &TestDb, orders: usize, events: i64) -> Vec<Uuid> {
     outbox_runtime::save_all(&mut roots, &db.conn).await.unwrap().iter().map(|saved| saved.id).collect()
 }
 
-/// `lane` of an aggregate's pending rows.
+/// Returns the lane of an aggregate's pending rows.
 pub async fn lane_of(db: &TestDb, id: Uuid) -> i64 {
     db.count(&format!(
-        "SELECT CAST(max(p.lane) AS bigint) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id WHERE e.aggregate_id = '{id}'"
+        "SELECT CAST(max(p.lane) AS bigint) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id \
+         WHERE e.aggregate_id = '{id}'"
     ))
     .await
 }

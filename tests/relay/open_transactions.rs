@@ -1,4 +1,4 @@
-//! A transaction that somebody leaves open keeps nothing else waiting.
+//! An open application transaction does not block the relay, repairs or cleanup.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
-use super::{age, orders, pending, quick};
+use super::{age, fast_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -26,38 +26,38 @@ use crate::{
     },
 };
 
-/// Well below the time for which MariaDB waits for a lock (50 s).
-const SOON: Duration = Duration::from_secs(30);
+/// Well below MariaDB's lock wait timeout of 50 s.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn soon<F: Future>(what: &str, future: F) -> F::Output {
-    tokio::time::timeout(SOON, future).await.unwrap_or_else(|_| panic!("{what}: blocked by an open transaction"))
+async fn with_timeout<F: Future>(step: &str, future: F) -> F::Output {
+    tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("{step}: blocked by an open transaction"))
 }
 
-/// Saves a new order and one that is there, and commits nothing.
-async fn left_open(db: &TestDb, known: Uuid) -> DatabaseTransaction {
+/// Saves a new and an existing order and returns the open transaction.
+async fn save_uncommitted(db: &TestDb, existing: Uuid) -> DatabaseTransaction {
     let tx = db.conn.begin().await.unwrap();
     let mut new = Order::place(1);
     new.raise(2);
     new.save(&tx).await.unwrap();
-    let mut order = Order::load(&tx, known).await.unwrap();
+    let mut order = Order::load(&tx, existing).await.unwrap();
     order.raise(77);
     order.save(&tx).await.unwrap();
     tx
 }
 
 each_database! {
-    async fn holds_releases_repairs_and_sweeps_go_on(db: TestDb) {
+    async fn open_transaction_does_not_block_holds_repairs_or_handover(db: TestDb) {
         if db.kind == Kind::Sqlite {
-            // One writer at a time, whoever it is.
+            // SQLite allows only one writer at a time.
             return;
         }
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 6, 4).await;
+        let ids = save_orders(&db, 6, 4).await;
         let (failing, poison, skipped) = (ids[1].to_string(), ids[2].to_string(), ids[3].to_string());
         let is_bad = Arc::new(AtomicBool::new(true));
         let bad = Arc::clone(&is_bad);
         let recorder = Recorder::new();
-        let judge = move |event: &Envelope| {
+        let decide = move |event: &Envelope| {
             let id = &event.context.aggregate_id;
             if !bad.load(Ordering::SeqCst) {
                 return Ok(());
@@ -68,69 +68,72 @@ each_database! {
                 _ => Ok(()),
             }
         };
-        // One is open before the relay begins, one when holds stand; both have events of aggregates that are held.
-        let first = left_open(&db, ids[1]).await;
-        let (alarms, mut alarmed) = mpsc::unbounded_channel();
-        let relay = quick(&db.conn, Failing { recorder: recorder.clone(), judge })
+        // One transaction begins before the relay starts and one after the holds exist. Both write to held aggregates.
+        let first = save_uncommitted(&db, ids[1]).await;
+        let (alert_sender, mut alerts) = mpsc::unbounded_channel();
+        let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide })
             .rejection_threshold(1_000)
-            .retries(RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(10), Duration::from_millis(50)))
-            .on_quarantine(move |event| drop(alarms.send(event.clone())))
+            .retries(
+                RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(10), Duration::from_millis(50)),
+            )
+            .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
             .start();
-        let relay = soon("start", relay).await.unwrap();
-        soon("others", recorder.wait_for(12)).await;
+        let relay = with_timeout("start", relay).await.unwrap();
+        with_timeout("healthy aggregates", recorder.wait_for(12)).await;
         let mut events = Vec::new();
         for _ in 0..2 {
-            let event = soon("quarantine", alarmed.recv()).await.unwrap();
+            let event = with_timeout("quarantine", alerts.recv()).await.unwrap();
             events.push((event.aggregate_id.clone(), event.event_id));
         }
-        let second = left_open(&db, ids[2]).await;
+        let second = save_uncommitted(&db, ids[2]).await;
         is_bad.store(false, Ordering::SeqCst);
         let audit = Audit { actor: "ada", reason: "not wanted" };
         for (aggregate, event) in events {
             if aggregate == ids[3].to_string() {
-                soon("skip", repair::skip(&db.conn, Target::Outbox, event, audit)).await.unwrap();
+                with_timeout("skip", repair::skip(&db.conn, Target::Outbox, event, audit)).await.unwrap();
             } else {
-                soon("retry", repair::retry(&db.conn, Target::Outbox, event)).await.unwrap();
+                with_timeout("retry", repair::retry(&db.conn, Target::Outbox, event)).await.unwrap();
             }
         }
-        soon("release", recorder.wait_for(24)).await;
-        soon("ends of holds", db.until("SELECT count(*) FROM outbox_holds", 0)).await;
+        with_timeout("release", recorder.wait_for(24)).await;
+        with_timeout("hold deletion", db.until("SELECT count(*) FROM outbox_holds", 0)).await;
         for id in &ids {
             assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4]);
         }
-        // A second relay has its share of the lanes.
-        let other = soon("a second relay", quick(&db.connect().await, recorder.clone()).start()).await.unwrap();
-        soon("its lanes", other.status().wait_for(|status| status.lanes > 0)).await.unwrap();
-        soon("stop", relay.stop()).await.unwrap();
+        let other = with_timeout("start of second relay", fast_relay(&db.connect().await, recorder.clone()).start())
+            .await
+            .unwrap();
+        with_timeout("handover", other.status().wait_for(|status| status.lanes > 0)).await.unwrap();
+        with_timeout("stop", relay.stop()).await.unwrap();
         second.commit().await.unwrap();
         first.rollback().await.unwrap();
-        soon("what was committed late", recorder.wait_for(27)).await;
+        with_timeout("late commit", recorder.wait_for(27)).await;
         assert_eq!(recorder.sequences(&ids[2].to_string()), [1, 2, 3, 4, 5]);
-        soon("marks", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
-        soon("stop", other.stop()).await.unwrap();
+        with_timeout("completions", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
+        with_timeout("stop", other.stop()).await.unwrap();
         assert_eq!(pending(&db).await, 0);
     }
 }
 
 each_database! {
-    async fn cleanup_goes_on(db: TestDb) {
+    async fn open_transaction_does_not_block_cleanup(db: TestDb) {
         if db.kind == Kind::Sqlite {
             return;
         }
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 20, 5).await;
+        let ids = save_orders(&db, 20, 5).await;
         db.run("DELETE FROM outbox_pending").await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
-        let open = left_open(&db, ids[7]).await;
-        let relay = quick(&db.conn, Recorder::new())
+        let open = save_uncommitted(&db, ids[7]).await;
+        let relay = fast_relay(&db.conn, Recorder::new())
             .retention(Retention::For(Duration::from_hours(1)))
             .cleanup_config(CleanupConfig::default().batch(7).interval(Duration::from_millis(50)))
             .start();
-        let relay = soon("start", relay).await.unwrap();
-        soon("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;
+        let relay = with_timeout("start", relay).await.unwrap();
+        with_timeout("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;
         open.commit().await.unwrap();
-        soon("what was committed late", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
-        soon("stop", relay.stop()).await.unwrap();
+        with_timeout("late commit", db.until("SELECT count(*) FROM outbox_pending", 0)).await;
+        with_timeout("stop", relay.stop()).await.unwrap();
         assert_eq!(db.count("SELECT count(*) FROM outbox_events").await, 3);
     }
 }

@@ -1,18 +1,17 @@
-//! `PostgreSQL` finds what a relay asks for by index, whatever the statistics say: the work per event does not grow with the
-//! tables.
+//! On PostgreSQL, the relay's work per event is independent of table size and planner statistics.
 
-use super::{orders, patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
     support::{Kind, TestDb, publisher::Recorder},
 };
 
-/// Events still to publish, two of each aggregate, far apart.
+/// Number of pending events. Each aggregate has two, far apart in the queue.
 const EVENTS: i64 = 30_000;
 
-/// As many events before them, published and in the log.
-async fn fill(db: &TestDb) {
+/// Inserts `2 * EVENTS` events into the log. `fill_queue` makes the second half pending.
+async fn fill_log(db: &TestDb) {
     let half = EVENTS / 2;
     db.run_and_flush(&format!(
         "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
@@ -23,7 +22,7 @@ async fn fill(db: &TestDb) {
     .await;
 }
 
-async fn queue(db: &TestDb) {
+async fn fill_queue(db: &TestDb) {
     db.run_and_flush(&format!(
         "INSERT INTO outbox_pending (lane, event_id) SELECT aggregate_id::bigint % 64, event_id FROM outbox_events
          WHERE aggregate_sequence > 2 ORDER BY event_id LIMIT {EVENTS}"
@@ -31,7 +30,7 @@ async fn queue(db: &TestDb) {
     .await;
 }
 
-/// Rows of log and queue that were read one after the other, from the first on.
+/// Returns the number of event, pending and hold rows read by sequential scans.
 async fn scanned(db: &TestDb) -> i64 {
     db.count(
         "SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables
@@ -40,15 +39,15 @@ async fn scanned(db: &TestDb) -> i64 {
     .await
 }
 
-/// A server process hands in what it has counted when it ends.
-const NO_RELAY_IS_CONNECTED: &str =
+/// A backend flushes its statistics on exit, so tests wait for this count to reach zero.
+const RELAY_CONNECTIONS: &str =
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'outbox relay'";
 
 /// Reading, checking and completing an event takes a few index lookups of three or four pages each.
 async fn assert_buffers_per_event(db: &TestDb, before: i64) {
-    db.until(NO_RELAY_IS_CONNECTED, 0).await;
+    db.until(RELAY_CONNECTIONS, 0).await;
     let per_event = (db.buffers("outbox_%").await - before) / EVENTS;
-    crate::drill::tell(&format!("{per_event} buffers per event"));
+    crate::drill::report(&format!("{per_event} buffers per event"));
     assert!((1..=40).contains(&per_event), "{per_event} buffers per event");
 }
 
@@ -63,15 +62,15 @@ async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
     let mut options = sea_orm::ConnectOptions::new(&db.url);
     options.max_connections(connections).map_sqlx_postgres_opts(|options| options.application_name("outbox relay"));
     let (pool, recorder) = (sea_orm::Database::connect(options).await.unwrap(), Recorder::new());
-    let relay = patient(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    let relay = long_lease_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
     // PostgreSQL caches a plan after five executions on a connection.
     for saved in 1..=30 {
-        orders(&db, 1, 1).await;
+        save_orders(&db, 1, 1).await;
         recorder.wait_for(saved).await;
     }
-    fill(&db).await;
+    fill_log(&db).await;
     let before = db.buffers("outbox_%").await;
-    queue(&db).await;
+    fill_queue(&db).await;
     relay.status().wait_for(|status| status.published == 30 + EVENTS.unsigned_abs()).await.unwrap();
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
@@ -80,33 +79,33 @@ async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn burst_after_vacuum_on_dedicated_connections() {
+async fn burst_after_vacuum_uses_indexes_on_dedicated_connections() {
     drains_burst_after_vacuum_of_empty_tables(8).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn burst_after_vacuum_on_a_shared_pool() {
+async fn burst_after_vacuum_uses_indexes_on_shared_pool() {
     drains_burst_after_vacuum_of_empty_tables(3).await;
 }
 
 const ANALYZE: &str = "ANALYZE outbox_pending, outbox_events";
 
-async fn drains_by_index(statistics_come_first: bool) {
+async fn drains_by_index(analyze_empty_queue: bool) {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    fill(&db).await;
-    if statistics_come_first {
+    fill_log(&db).await;
+    if analyze_empty_queue {
         db.run_and_flush(ANALYZE).await;
-        queue(&db).await;
+        fill_queue(&db).await;
     } else {
-        queue(&db).await;
+        fill_queue(&db).await;
         db.run_and_flush(ANALYZE).await;
     }
     let (before, buffers) = (scanned(&db).await, db.buffers("outbox_%").await);
     let pool = db.connect().await;
     let recorder = Recorder::new();
-    let relay = quick(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    let relay = fast_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
     relay.status().wait_for(|status| status.published == EVENTS.unsigned_abs()).await.unwrap();
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
@@ -114,36 +113,36 @@ async fn drains_by_index(statistics_come_first: bool) {
     assert_buffers_per_event(&db, buffers).await;
     assert_eq!(recorder.sequences("7"), [3, 4]);
     assert_eq!(pending(&db).await, 0);
-    // Filling the queue and counting it may be among them; a relay that scans does so at every other of its 100 reads.
+    // Allow for filling and counting the queue. A bad plan would scan a table in about half of the relay's 100 reads.
     let scanned = scanned(&db).await - before;
     assert!(scanned <= 3 * EVENTS, "{scanned} rows were scanned");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn with_statistics_of_an_empty_queue() {
+async fn reads_use_indexes_after_analyze_of_empty_queue() {
     drains_by_index(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn with_statistics_of_a_full_queue() {
+async fn reads_use_indexes_after_analyze_of_full_queue() {
     drains_by_index(false).await;
 }
 
-/// A connection keeps the plan that it made while the tables were next to empty, and the next ANALYZE may be a minute away.
+/// A plan cached while the tables were nearly empty would last until the next `ANALYZE`, which can take a minute.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn many_events_and_holds_after_a_quiet_time() {
+async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     db.run("ALTER TABLE outbox_holds SET (autovacuum_enabled = false)").await;
     let (pool, recorder) = (db.connect().await, Recorder::new());
-    let relay = patient(&pool, recorder.clone()).batch(500).start().await.unwrap();
-    // More than a short read brings, so that the others have their plans too.
+    let relay = long_lease_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    // Save more events than a short read returns, so that the other read statements are planned too.
     for nth in 1..=20 {
-        orders(&db, 100, 1).await;
+        save_orders(&db, 100, 1).await;
         recorder.wait_for(nth * 100).await;
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         if nth <= 10 {
@@ -156,42 +155,42 @@ async fn many_events_and_holds_after_a_quiet_time() {
          SELECT 'cart', n::text, 0, gen_random_uuid(), 1, 'quarantined' FROM generate_series(1, {EVENTS}) n"
     ))
     .await;
-    fill(&db).await;
+    fill_log(&db).await;
     let buffers = db.buffers("outbox_%").await;
-    queue(&db).await;
-    let all = 2_000 + EVENTS.unsigned_abs();
-    relay.status().wait_for(|status| status.published == all).await.unwrap();
+    fill_queue(&db).await;
+    let total = 2_000 + EVENTS.unsigned_abs();
+    relay.status().wait_for(|status| status.published == total).await.unwrap();
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
     assert_buffers_per_event(&db, buffers).await;
     let scanned = scanned(&db).await;
-    // One read may scan the queue for each of 64 lanes, before it is noticed that this takes long. With those plans 60 reads do, and
+    // Tolerate a few reads that scan the queue once per lane. With stale plans all 60 reads would, and they would also
     // scan the holds for each event.
     assert!(scanned <= 4 * 64 * EVENTS, "{scanned} rows were scanned");
 }
 
-/// Until the next vacuum it leaves dead rows in a table that the planner takes for small.
+/// Until the next vacuum, completed events leave dead rows in a table that the planner considers small.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn what_was_published_costs_the_next_read_little() {
+async fn dead_pending_rows_do_not_slow_reads() {
     const SAVES: usize = 600;
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
-    // Only of a table that was vacuumed does it believe how small it is.
+    // The planner trusts the size of a small table only after a vacuum.
     db.run("VACUUM outbox_pending").await;
     let (pool, recorder) = (db.connect().await, Recorder::new());
-    let relay = quick(&pool, recorder.clone()).start().await.unwrap();
+    let relay = fast_relay(&pool, recorder.clone()).start().await.unwrap();
     for saved in 1..=SAVES {
         Order::place(1).save(&pool).await.unwrap();
         recorder.wait_for(saved).await;
     }
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
-    db.until(NO_RELAY_IS_CONNECTED, 0).await;
+    db.until(RELAY_CONNECTIONS, 0).await;
     let pages = db
         .count("SELECT heap_blks_hit + heap_blks_read FROM pg_statio_user_tables WHERE relname = 'outbox_pending'")
         .await;
-    // A look at each page for each of the 64 lanes comes to 160 for each event.
+    // Reading every page for each of the 64 lanes would cost 160 pages per event.
     assert!(pages <= 40 * i64::try_from(SAVES).unwrap(), "{pages} pages of the queue were read");
 }

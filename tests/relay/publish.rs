@@ -1,11 +1,11 @@
-//! The plain path: everything that was committed is published, in order.
+//! Every committed event is published, in order within its aggregate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use sea_orm::TransactionTrait as _;
 use uuid::Uuid;
 
-use super::{orders, patient, pending, quick};
+use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::Order,
@@ -16,12 +16,12 @@ use crate::{
 };
 
 each_database! {
-    async fn publishes_what_was_committed_in_sequence_order(db: TestDb) {
+    async fn committed_events_are_published_in_sequence_order(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut order = Order::place(100);
         let id = order.save(&db.conn).await.unwrap().aggregate_id.clone();
         let recorder = Recorder::new();
-        let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
         for by in 1..=20 {
             order.raise(by);
             order.save(&db.conn).await.unwrap();
@@ -36,14 +36,14 @@ each_database! {
 }
 
 each_database! {
-    async fn a_backlog_over_many_aggregates_arrives_once_and_in_order(db: TestDb) {
+    async fn backlog_of_many_aggregates_is_published_once_in_order(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 300, 10).await;
+        let ids = save_orders(&db, 300, 10).await;
         let recorder = Recorder::new();
-        let relay = quick(&db.conn, recorder.clone()).batch(100).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).batch(100).start().await.unwrap();
         relay.status().wait_for(|status| status.published >= 3_000 && status.caught_up).await.unwrap();
         let log = recorder.log();
-        assert_eq!(log.len(), 3_000, "without a failure nothing is published twice");
+        assert_eq!(log.len(), 3_000, "events must not be duplicated without a failure");
         assert_eq!(recorder.ids().into_iter().collect::<BTreeSet<Uuid>>().len(), 3_000);
         for id in ids {
             assert_eq!(recorder.sequences(&id.to_string()), (1..=10).collect::<Vec<_>>());
@@ -53,11 +53,11 @@ each_database! {
 }
 
 each_database! {
-    async fn one_aggregate_with_a_long_backlog_arrives_in_order(db: TestDb) {
+    async fn backlog_of_one_aggregate_is_published_in_order(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 1, 2_000).await;
+        let ids = save_orders(&db, 1, 2_000).await;
         let recorder = Recorder::new();
-        let relay = patient(&db.conn, recorder.clone()).batch(50).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, recorder.clone()).batch(50).start().await.unwrap();
         recorder.wait_for(2_000).await;
         assert_eq!(recorder.sequences(&ids[0].to_string()), (1..=2_000).collect::<Vec<_>>());
         relay.stop().await.unwrap();
@@ -66,15 +66,19 @@ each_database! {
 }
 
 each_database! {
-    async fn a_slow_aggregate_delays_only_itself(db: TestDb) {
+    async fn slow_aggregate_does_not_delay_others(db: TestDb) {
         fixtures::create_tables(&db).await;
-        // Far more than a relay keeps of one aggregate, and before everything else in the queue.
-        let slow = orders(&db, 1, 500).await[0].to_string();
-        let others = orders(&db, 200, 2).await;
+        // These events are first in the queue and far exceed the buffer limit per aggregate.
+        let slow = save_orders(&db, 1, 500).await[0].to_string();
+        let others = save_orders(&db, 200, 2).await;
         let gated = Gated::new();
-        let publisher = Slow { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
-        let relay = quick(&db.conn, publisher.clone())
-            .publish_timeout(std::time::Duration::from_millis(1_100)).batch(20).start().await.unwrap();
+        let publisher = SlowForAggregate { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
+        let relay = fast_relay(&db.conn, publisher.clone())
+            .publish_timeout(std::time::Duration::from_millis(1_100))
+            .batch(20)
+            .start()
+            .await
+            .unwrap();
         publisher.others.wait_for(400).await;
         for id in others {
             assert_eq!(publisher.others.sequences(&id.to_string()), [1, 2]);
@@ -89,13 +93,13 @@ each_database! {
 }
 
 #[derive(Clone)]
-struct Slow {
+struct SlowForAggregate {
     slow: String,
     gated: Gated,
     others: Recorder,
 }
 
-impl outbox_runtime::Publisher for Slow {
+impl outbox_runtime::Publisher for SlowForAggregate {
     async fn publish(&self, event: &outbox_runtime::Envelope) -> Result<(), outbox_runtime::PublishError> {
         if event.context.aggregate_id == self.slow {
             self.gated.publish(event).await
@@ -105,15 +109,15 @@ impl outbox_runtime::Publisher for Slow {
     }
 }
 
-/// The queue's positions are drawn before commits, and a cursor over them would skip the late one. Not on `SQLite`:
-/// with one writer at a time positions and commits cannot cross.
+/// Positions are allocated before commit, so a plain cursor would skip the late event. This cannot happen on SQLite,
+/// which has one writer at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn o1_a_late_commit_with_a_lower_position_is_published() {
+async fn o1_late_commit_with_lower_position_is_published() {
     let db = TestDb::new(crate::support::Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
     let late = db.conn.begin().await.unwrap();
     let first = Order::place(1).save(&late).await.unwrap().events[0].event_id;
     let second = Order::place(2).save(&db.conn).await.unwrap().events[0].event_id;
@@ -126,20 +130,20 @@ async fn o1_a_late_commit_with_a_lower_position_is_published() {
 }
 
 each_database! {
-    async fn sixteen_writers_and_two_relays_keep_every_aggregates_order(db: TestDb) {
+    async fn concurrent_writers_and_relays_preserve_aggregate_order(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 8, 1).await;
+        let ids = save_orders(&db, 8, 1).await;
         let recorder = Recorder::new();
         let relays = [
-            quick(&db.conn, recorder.clone()).start().await.unwrap(),
-            quick(&db.connect().await, recorder.clone()).start().await.unwrap(),
+            fast_relay(&db.conn, recorder.clone()).start().await.unwrap(),
+            fast_relay(&db.connect().await, recorder.clone()).start().await.unwrap(),
         ];
-        let each: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
+        let rounds: i64 = if db.kind == crate::support::Kind::Sqlite { 10 } else { 40 };
         let writers: Vec<_> = (0..16)
             .map(|writer: usize| {
                 let (db, id) = (db.conn.clone(), ids[writer % ids.len()]);
                 tokio::spawn(async move {
-                    for _ in 0..each {
+                    for _ in 0..rounds {
                         outbox_runtime::transact(&db, outbox_runtime::TxPolicy::default(), async |tx| {
                             let mut order = Order::load(tx, id).await?;
                             order.raise(1);
@@ -155,17 +159,20 @@ each_database! {
         for writer in writers {
             writer.await.unwrap();
         }
-        // The recorder counts duplicates, which hand-overs may bring.
+        // Handovers can cause duplicates, so the recorder's count does not show when publishing is done.
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
-        let mut firsts: BTreeMap<String, Vec<i64>> = BTreeMap::new();
+        let mut first_deliveries: BTreeMap<String, Vec<i64>> = BTreeMap::new();
         for event in recorder.log() {
-            let seen = firsts.entry(event.context.aggregate_id).or_default();
+            let seen = first_deliveries.entry(event.context.aggregate_id).or_default();
             if !seen.contains(&event.context.aggregate_sequence) {
                 seen.push(event.context.aggregate_sequence);
             }
         }
-        let expected: Vec<i64> = (1..=1 + 2 * each).collect();
-        assert!(firsts.values().all(|seen| *seen == expected), "an order was broken: {firsts:?}");
+        let expected: Vec<i64> = (1..=1 + 2 * rounds).collect();
+        assert!(
+            first_deliveries.values().all(|seen| *seen == expected),
+            "events are missing or out of order: {first_deliveries:?}"
+        );
         for relay in relays {
             relay.stop().await.unwrap();
         }

@@ -1,49 +1,51 @@
-//! Passes of reading: what is committed behind the cursor while a pass goes on is not overtaken.
+//! Lane scans preserve order when commits or handovers happen during a scan.
 
 use std::time::Duration;
 
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use uuid::Uuid;
 
-use super::quick;
+use super::fast_relay;
 use crate::{
     fixtures,
     fixtures::order::Order,
     support::{Kind, TestDb, publisher::Gated},
 };
 
-/// An event of any aggregate, by plain SQL: its name, and the one that its sequence is counted under.
-fn event(nth: u32, (name, counted): (&str, &str), id: &str, sequence: u32) -> [String; 2] {
+/// Returns the SQL that inserts a pending event of aggregate type `name`, sequenced under `sequence_name`.
+fn insert_event_sql(nth: u32, (name, sequence_name): (&str, &str), id: &str, sequence: u32) -> [String; 2] {
     let event_id = format!("00000000-0000-7000-8000-{nth:012}");
     [
         format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
+            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+             schema_version, payload, occurred_at)
              VALUES ('{event_id}', '{name}', '{id}', {sequence}, 'order.raised', 1, '{{}}', now())"
         ),
         format!(
-            "INSERT INTO outbox_pending (lane, event_id, sequence_name) VALUES (0, '{event_id}', nullif('{counted}', '{name}'))"
+            "INSERT INTO outbox_pending (lane, event_id, sequence_name) \
+             VALUES (0, '{event_id}', nullif('{sequence_name}', '{name}'))"
         ),
     ]
 }
 
-/// The predecessor draws its position first and commits when the pass has gone by; `name` is what it was stored under.
-async fn the_predecessor_comes_first(name: &str) {
+/// The predecessor, of aggregate type `name`, gets the lowest position but commits after the scan has passed it.
+async fn assert_late_predecessor_is_published_first(name: &str) {
     let db = TestDb::with_one_lane(Kind::Postgres).await;
     let late = db.conn.begin().await.unwrap();
-    for sql in event(0, (name, name), "x", 1) {
+    for sql in insert_event_sql(0, (name, name), "x", 1) {
         late.execute_unprepared(&sql).await.unwrap();
     }
     for nth in 1..=200 {
-        for sql in event(nth, ("order", "order"), &format!("filler {nth}"), 1) {
+        for sql in insert_event_sql(nth, ("order", "order"), &format!("filler {nth}"), 1) {
             db.run(&sql).await;
         }
     }
     let gated = Gated::new();
-    let relay = quick(&db.conn, gated.clone()).batch(8).start().await.unwrap();
-    // The pass is on its way, and behind it the late one commits.
+    let relay = fast_relay(&db.conn, gated.clone()).batch(8).start().await.unwrap();
+    // Commit once the cursor has passed the predecessor's position.
     gated.wait_for_arrivals(8).await;
     late.commit().await.unwrap();
-    for sql in event(300, ("order", name), "x", 2) {
+    for sql in insert_event_sql(300, ("order", name), "x", 2) {
         db.run(&sql).await;
     }
     gated.let_through(1_000);
@@ -54,28 +56,28 @@ async fn the_predecessor_comes_first(name: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn an_event_committed_behind_the_cursor_is_not_overtaken_by_its_successor() {
-    the_predecessor_comes_first("order").await;
+async fn commit_behind_cursor_is_not_overtaken() {
+    assert_late_predecessor_is_published_first("order").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn nor_is_one_that_stands_under_a_former_name_of_its_aggregate() {
-    the_predecessor_comes_first("purchase").await;
+async fn late_commit_keeps_order_after_aggregate_rename() {
+    assert_late_predecessor_is_published_first("purchase").await;
 }
 
-/// A read had left out what was in memory; then the lane was drained for another relay, and wanted again when that left.
+/// A read omits buffered events. If a handover drops them and is then cancelled, the result of that read has a gap.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn rows_of_a_read_from_before_a_lane_was_emptied_are_not_taken() {
+async fn read_started_before_lane_drain_is_discarded() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let gated = Gated::new();
     let relay = |publisher: Gated| {
-        quick(&db.conn, publisher).lease(Duration::from_secs(15)).publish_timeout(Duration::from_secs(11))
+        fast_relay(&db.conn, publisher).lease(Duration::from_secs(15)).publish_timeout(Duration::from_secs(11))
     };
     let first = relay(gated.clone()).start().await.unwrap();
-    // In the half that is handed over.
+    // Pick a lane in the half that will be handed over.
     let in_upper_half =
         |id: &Uuid| outbox_runtime::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane >= 40);
     let id = std::iter::repeat_with(Uuid::now_v7).find(in_upper_half).unwrap();
@@ -91,7 +93,7 @@ async fn rows_of_a_read_from_before_a_lane_was_emptied_are_not_taken() {
     let mut order = Order::load(&tx, id).await.unwrap();
     order.raise(5);
     order.save(&tx).await.unwrap();
-    // The save has hinted; the read that follows waits for the table.
+    // The save triggers a read, which blocks on the table lock.
     let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'outbox_pending'::regclass";
     while db.count(waiting).await == 0 {}
     let second = relay(Gated::new()).start().await.unwrap();

@@ -1,4 +1,4 @@
-//! Events that may not be published before their time.
+//! Events scheduled with `emit_at`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use outbox_runtime::{
     testing::advance_clock,
 };
 
-use super::{orders, patient, pending};
+use super::{long_lease_relay, pending, save_orders};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderRaised},
@@ -21,20 +21,20 @@ use crate::{
 };
 
 each_database! {
-    async fn a_scheduled_event_and_what_follows_it_wait_for_its_time(db: TestDb) {
+    async fn scheduled_event_blocks_its_aggregate_until_due(db: TestDb) {
         fixtures::create_tables(&db).await;
         let at = Utc::now() + Duration::from_millis(700);
-        let mut late = Order::place(0);
-        late.raise(1);
-        late.emit_at(at, OrderRaised { by_cents: 2 });
-        late.raise(3);
-        let saved = save_all(std::slice::from_mut(&mut late), &db.conn).await.unwrap();
+        let mut scheduled = Order::place(0);
+        scheduled.raise(1);
+        scheduled.emit_at(at, OrderRaised { by_cents: 2 });
+        scheduled.raise(3);
+        let saved = save_all(std::slice::from_mut(&mut scheduled), &db.conn).await.unwrap();
         let id = saved[0].id.to_string();
         let recorder = Recorder::new();
-        let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
-        orders(&db, 20, 2).await;
+        let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+        save_orders(&db, 20, 2).await;
         recorder.wait_for(42).await;
-        // All 44, if its time has come by now.
+        // The count reaches 44 if the scheduled event is already due.
         relay.status().wait_for(|status| status.published >= 42 && status.caught_up).await.unwrap();
         let states =
             db.texts("SELECT state FROM outbox_status WHERE state <> 'published' ORDER BY aggregate_sequence").await;
@@ -44,7 +44,7 @@ each_database! {
             assert_eq!(states, ["scheduled", "waiting"]);
         }
         recorder.wait_for(44).await;
-        assert!(Utc::now() >= at, "not before its time");
+        assert!(Utc::now() >= at, "the event was published early");
         assert_eq!(recorder.sequences(&id), [1, 2, 3, 4]);
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
@@ -52,18 +52,18 @@ each_database! {
 }
 
 each_database! {
-    async fn many_scheduled_events_are_not_read_again_and_again(db: TestDb) {
+    async fn scheduled_events_are_held_to_avoid_rescans(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let far = Utc::now() + Duration::from_hours(1);
-        let mut late: Vec<Order> = (0..300).map(|_| Order::place(0)).collect();
-        for order in &mut late {
-            order.emit_at(far, OrderRaised { by_cents: 2 });
+        let due_at = Utc::now() + Duration::from_hours(1);
+        let mut scheduled: Vec<Order> = (0..300).map(|_| Order::place(0)).collect();
+        for order in &mut scheduled {
+            order.emit_at(due_at, OrderRaised { by_cents: 2 });
             order.raise(3);
         }
-        save_all(&mut late, &db.conn).await.unwrap();
+        save_all(&mut scheduled, &db.conn).await.unwrap();
         let recorder = Recorder::new();
-        let relay = patient(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
-        orders(&db, 100, 2).await;
+        let relay = long_lease_relay(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
+        save_orders(&db, 100, 2).await;
         recorder.wait_for(500).await;
         relay.status().wait_for(|status| status.published == 500 && status.caught_up).await.unwrap();
         relay.stop().await.unwrap();
@@ -73,19 +73,19 @@ each_database! {
 }
 
 each_database! {
-    /// It may have been scheduled long ago.
-    async fn a_scheduled_event_that_is_refused_waits_since_its_time(db: TestDb) {
+    /// The time that the event spent scheduled does not count as a delay.
+    async fn rejected_scheduled_event_is_held_since_its_due_time(db: TestDb) {
         fixtures::create_tables(&db).await;
         let hour = Duration::from_hours(1);
         let at = Utc::now() + hour;
-        let mut late = Order::place(0);
-        late.emit_at(at, OrderRaised { by_cents: 13 });
-        late.save(&db.conn).await.unwrap();
-        let judge = |event: &Envelope| match event.context.aggregate_sequence {
-            2 => Err(PublishError::rejected("unlucky")),
+        let mut scheduled = Order::place(0);
+        scheduled.emit_at(at, OrderRaised { by_cents: 13 });
+        scheduled.save(&db.conn).await.unwrap();
+        let decide = |event: &Envelope| match event.context.aggregate_sequence {
+            2 => Err(PublishError::rejected("poison")),
             _ => Ok(()),
         };
-        let relay = patient(&db.conn, Failing { recorder: Recorder::new(), judge }).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
         advance_clock(&db.conn, hour).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
@@ -96,7 +96,7 @@ each_database! {
 }
 
 #[test]
-fn the_far_end_of_time_is_the_year_9999() {
+fn schedule_is_clamped_to_year_9999() {
     let mut order = Order::place(0);
     order.emit_at(chrono::DateTime::<Utc>::MAX_UTC, OrderRaised { by_cents: 2 });
     let at = order.pending()[1].available_at().unwrap();

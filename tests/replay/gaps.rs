@@ -1,4 +1,4 @@
-//! What cleanup has deleted while a replay stood still is never left out in silence.
+//! A resumed replay detects events that were deleted while it was stopped.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::{
     fixtures,
-    relay::{orders, patient, pending},
+    relay::{long_lease_relay, pending, save_orders},
     support::{
         TestDb, each_database,
         publisher::{Failing, Recorder},
@@ -20,20 +20,20 @@ use crate::{
 async fn publish_all(db: &TestDb) {
     let recorder = Recorder::new();
     let waiting = usize::try_from(pending(db).await).unwrap();
-    let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
     tokio::time::timeout(Duration::from_mins(1), recorder.wait_for(waiting)).await.unwrap();
     relay.stop().await.unwrap();
 }
 
-/// Fails at this event, so that the replay stands still behind what came before it.
-async fn stopped_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, Recorder) {
+/// Runs a replay that fails at the given event. Returns the replay ID and the publisher's recorder.
+async fn fail_replay_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, Recorder) {
     let recorder = Recorder::new();
-    let judge = move |event: &Envelope| {
+    let decide = move |event: &Envelope| {
         let context = &event.context;
-        let is_it = context.aggregate_id == aggregate.to_string() && context.aggregate_sequence == sequence;
-        if is_it { Err(PublishError::rejected("stop here")) } else { Ok(()) }
+        let is_target = context.aggregate_id == aggregate.to_string() && context.aggregate_sequence == sequence;
+        if is_target { Err(PublishError::rejected("stop here")) } else { Ok(()) }
     };
-    let publisher = Failing { recorder: recorder.clone(), judge };
+    let publisher = Failing { recorder: recorder.clone(), decide };
     let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), publisher);
     let id = replay.id();
     let stopped = replay.run().await;
@@ -41,15 +41,16 @@ async fn stopped_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, Recor
     (id, recorder)
 }
 
-/// A gap is refused, sends nothing behind it, and is passed over by those who say so.
-async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, wanted: i64, found: Option<i64>) -> Recorder {
+/// Asserts that resuming fails at the gap without sending the aggregate's later events, and succeeds with
+/// `Gaps::Accept`.
+async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, first_missing: i64, found: Option<i64>) -> Recorder {
     let rest = Recorder::new();
     let gap = Replay::resume(db.conn.clone(), replay, rest.clone()).run().await;
     let Err(ReplayError::HistoryGap { aggregate_id, expected: missing, found: next, .. }) = &gap else {
         panic!("{gap:?}")
     };
-    assert_eq!((aggregate_id.as_str(), *missing, *next), (&*aggregate.to_string(), wanted, found));
-    assert!(rest.sequences(&aggregate.to_string()).iter().all(|sent| *sent < wanted), "{:?}", rest.log());
+    assert_eq!((aggregate_id.as_str(), *missing, *next), (&*aggregate.to_string(), first_missing, found));
+    assert!(rest.sequences(&aggregate.to_string()).iter().all(|sent| *sent < first_missing), "{:?}", rest.log());
     let outcome = Replay::resume(db.conn.clone(), replay, rest.clone()).gaps(Gaps::Accept).run().await.unwrap();
     assert!(!outcome.was_stopped);
     rest
@@ -60,18 +61,18 @@ async fn delete(db: &TestDb, aggregate: Uuid, condition: &str) {
         .await;
 }
 
-async fn sorted(db: &TestDb) -> Vec<Uuid> {
+async fn published_orders(db: &TestDb) -> Vec<Uuid> {
     fixtures::create_tables(db).await;
-    let mut ids = orders(db, 4, 6).await;
+    let mut ids = save_orders(db, 4, 6).await;
     publish_all(db).await;
     ids.sort_by_key(Uuid::to_string);
     ids
 }
 
 each_database! {
-    async fn the_beginning_of_an_aggregate_further_on(db: TestDb) {
-        let ids = sorted(&db).await;
-        let (replay, _) = stopped_at(&db, ids[1], 3).await;
+    async fn resume_detects_deleted_start_of_later_aggregate(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
         delete(&db, ids[3], "<= 2").await;
         let rest = assert_gap(&db, replay, ids[3], 1, Some(3)).await;
         assert_eq!(rest.sequences(&ids[3].to_string()), [3, 4, 5, 6]);
@@ -79,9 +80,9 @@ each_database! {
 }
 
 each_database! {
-    async fn all_of_an_aggregate_further_on(db: TestDb) {
-        let ids = sorted(&db).await;
-        let (replay, _) = stopped_at(&db, ids[1], 3).await;
+    async fn resume_detects_fully_deleted_aggregate(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (replay, _) = fail_replay_at(&db, ids[1], 3).await;
         delete(&db, ids[2], "> 0").await;
         let rest = assert_gap(&db, replay, ids[2], 1, None).await;
         assert_eq!(rest.sequences(&ids[3].to_string()), [1, 2, 3, 4, 5, 6]);
@@ -89,9 +90,9 @@ each_database! {
 }
 
 each_database! {
-    async fn the_next_of_the_aggregate_at_which_it_stood(db: TestDb) {
-        let ids = sorted(&db).await;
-        let (replay, _) = stopped_at(&db, ids[1], 4).await;
+    async fn resume_detects_deleted_events_at_cursor(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
         delete(&db, ids[1], "IN (3, 4, 5)").await;
         let rest = assert_gap(&db, replay, ids[1], 4, None).await;
         assert_eq!(rest.sequences(&ids[1].to_string()), [6]);
@@ -99,18 +100,18 @@ each_database! {
 }
 
 each_database! {
-    async fn the_rest_of_the_aggregate_at_which_it_stood(db: TestDb) {
-        let ids = sorted(&db).await;
-        let (replay, _) = stopped_at(&db, ids[1], 4).await;
+    async fn resume_detects_deleted_tail_of_current_aggregate(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
         delete(&db, ids[1], "> 3").await;
         assert_gap(&db, replay, ids[1], 4, None).await;
     }
 }
 
 each_database! {
-    async fn a_hole_in_the_midst(db: TestDb) {
-        let ids = sorted(&db).await;
-        let (replay, _) = stopped_at(&db, ids[1], 4).await;
+    async fn resume_detects_gap_inside_later_aggregate(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (replay, _) = fail_replay_at(&db, ids[1], 4).await;
         delete(&db, ids[2], "= 5").await;
         let rest = assert_gap(&db, replay, ids[2], 5, Some(6)).await;
         assert_eq!(rest.sequences(&ids[2].to_string()).last(), Some(&6));
@@ -118,10 +119,10 @@ each_database! {
 }
 
 each_database! {
-    async fn where_nothing_was_deleted_nothing_is_missed(db: TestDb) {
-        let ids = sorted(&db).await;
+    async fn resume_reports_no_gap_in_complete_log(db: TestDb) {
+        let ids = published_orders(&db).await;
         for (sequence, left) in [(1, 18), (4, 15), (6, 13)] {
-            let (replay, before) = stopped_at(&db, ids[1], sequence).await;
+            let (replay, before) = fail_replay_at(&db, ids[1], sequence).await;
             let rest = Recorder::new();
             let resumed = Replay::resume(db.conn.clone(), replay, rest.clone()).on_rejected(OnBadEvent::Continue).run();
             assert_eq!(resumed.await.unwrap().sent, 24);
@@ -131,18 +132,22 @@ each_database! {
 }
 
 each_database! {
-    async fn of_an_aggregate_that_was_put_back(db: TestDb) {
-        let ids = sorted(&db).await;
-        // Its fifth event and what follows were pending when the replay came by.
+    async fn resume_detects_gap_in_deferred_aggregate(db: TestDb) {
+        let ids = published_orders(&db).await;
+        // Make sequences 5 and 6 pending, so that the replay defers the aggregate.
         db.run(&format!(
             "INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events \
              WHERE aggregate_id = '{}' AND aggregate_sequence >= 5",
             ids[2]
-        )).await;
-        let (said, mut passes) = tokio::sync::watch::channel(0);
+        ))
+        .await;
+        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone())
-            .on_progress(move |at| { said.send_replace(at.pass); });
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
+            move |progress| {
+                pass_tx.send_replace(progress.pass);
+            },
+        );
         let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
@@ -156,22 +161,22 @@ each_database! {
 }
 
 each_database! {
-    async fn a_rejection_for_now_is_tried_again(db: TestDb) {
-        let ids = sorted(&db).await;
-        let tries = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
-        let counted = std::sync::Arc::clone(&tries);
-        let judge = move |_: &Envelope| match counted.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
+    async fn retryable_rejection_is_retried_up_to_a_limit(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let attempts = std::sync::Arc::new(std::sync::atomic::AtomicUsize::new(0));
+        let counter = std::sync::Arc::clone(&attempts);
+        let decide = move |_: &Envelope| match counter.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
             0..5 => Err(PublishError::rejected_retryable("quota")),
             _ => Ok(()),
         };
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), Failing { recorder, judge })
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         assert_eq!(replay.run().await.unwrap().sent, 24);
-        let judge = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
-        let never = Failing { recorder: Recorder::new(), judge };
+        let decide = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
+        let always_rejecting = Failing { recorder: Recorder::new(), decide };
         let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
-        let replay = Replay::to_publisher(db.conn.clone(), one, never)
+        let replay = Replay::to_publisher(db.conn.clone(), one, always_rejecting)
             .backoff(Duration::from_millis(1), Duration::from_millis(5))
             .on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();

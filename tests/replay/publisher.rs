@@ -1,4 +1,4 @@
-//! The log, sent once more.
+//! Replaying the event log to a publisher.
 
 use std::{
     sync::{
@@ -22,21 +22,21 @@ use uuid::Uuid;
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderRaised},
-    relay::{age, orders, patient, pending, quick},
+    relay::{age, fast_relay, long_lease_relay, pending, save_orders},
     support::{
         Failed, TestDb, each_database,
         publisher::{Failing, Gated, Recorder},
     },
 };
 
-const LONG: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Publishes all that is pending; what the broker got.
+/// Publishes all pending events and returns the recorder that received them.
 async fn publish_all(db: &TestDb) -> Recorder {
     let recorder = Recorder::new();
     let waiting = usize::try_from(pending(db).await).unwrap();
-    let relay = patient(&db.conn, recorder.clone()).start().await.unwrap();
-    tokio::time::timeout(LONG, recorder.wait_for(waiting)).await.unwrap();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    tokio::time::timeout(TIMEOUT, recorder.wait_for(waiting)).await.unwrap();
     relay.stop().await.unwrap();
     assert_eq!(pending(db).await, 0);
     recorder
@@ -60,32 +60,32 @@ fn assert_in_order(recorder: &Recorder, ids: &[Uuid], events: i64) {
 }
 
 each_database! {
-    async fn ids_sequences_and_payloads_are_those_of_the_log(db: TestDb) {
+    async fn replay_preserves_ids_sequences_and_payloads(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 50, 7).await;
+        let ids = save_orders(&db, 50, 7).await;
         let live = publish_all(&db).await;
-        let again = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), again.clone());
+        let recorder = Recorder::new();
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone());
         let replay_id = replay.id();
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.held.len(), outcome.was_stopped), (350, 0, false));
-        assert_in_order(&again, &ids, 7);
-        for event in again.log() {
+        assert_in_order(&recorder, &ids, 7);
+        for event in recorder.log() {
             let mut first = live.log().into_iter().find(|e| e.context.event_id == event.context.event_id).unwrap();
             assert_eq!(first.deduplication_id(), event.context.event_id.to_string());
             assert_eq!(event.deduplication_id(), format!("{}:{replay_id}", event.context.event_id));
             first.context.headers.insert(REPLAY_HEADER.into(), replay_id.to_string());
             assert_eq!(first, event);
         }
-        let done = Replay::resume(db.conn.clone(), replay_id, again).run().await;
+        let done = Replay::resume(db.conn.clone(), replay_id, recorder).run().await;
         assert!(matches!(done, Err(ReplayError::AlreadyCompleted(_))), "{done:?}");
     }
 }
 
 each_database! {
-    async fn a_selection_leaves_out_everything_else(db: TestDb) {
+    async fn replay_sends_only_selected_events(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 3, 9).await;
+        let ids = save_orders(&db, 3, 9).await;
         publish_all(&db).await;
         let replayed = async |selection: Selection| {
             let recorder = Recorder::new();
@@ -105,19 +105,19 @@ each_database! {
 }
 
 each_database! {
-    async fn a_replay_that_was_cut_off_is_resumed_and_skips_nothing(db: TestDb) {
+    async fn interrupted_replay_resumes_without_losing_events(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 60, 10).await;
+        let ids = save_orders(&db, 60, 10).await;
         publish_all(&db).await;
         let gated = Gated::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone()).lease(LONG);
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
         let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
-        // In the second page.
+        // Block the replay in its second page.
         gated.let_through(255);
-        tokio::time::timeout(LONG, gated.wait_for_arrivals(256)).await.unwrap();
-        let taken = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
-        assert!(matches!(taken, Err(ReplayError::AlreadyRunning(_))), "{taken:?}");
+        tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
+        let concurrent = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
+        assert!(matches!(concurrent, Err(ReplayError::AlreadyRunning(_))), "{concurrent:?}");
         if db.kind == crate::support::Kind::MariaDb {
             stop_handle.stop();
             gated.let_through(1);
@@ -126,18 +126,19 @@ each_database! {
             running.abort();
             assert!(running.await.unwrap_err().is_cancelled());
         }
-        // Its lease is over.
-        db.run(db.either(
+        // Expire the lease.
+        db.run(db.by_kind(
             "UPDATE outbox_replays SET heartbeat_until = 0",
             "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
             "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
-        )).await;
+        ))
+        .await;
         let rest = Recorder::new();
         let outcome = Replay::resume(db.conn.clone(), id, rest.clone()).run().await.unwrap();
         assert!(!outcome.was_stopped);
         let before = gated.recorder.log().len();
         assert!((255..=256).contains(&before));
-        // At most a page is sent twice, and the first page is not.
+        // At most one page is sent twice, and never the completed first page.
         assert!(rest.log().len() <= 400 && rest.log().len() + before >= 600, "{} and {before}", rest.log().len());
         let mut all: Vec<Uuid> = gated.recorder.ids();
         all.extend(rest.ids());
@@ -152,20 +153,21 @@ each_database! {
 }
 
 each_database! {
-    async fn of_two_that_resume_one_wins_and_the_other_hears_of_it(db: TestDb) {
+    async fn only_one_concurrent_resume_takes_over(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 1, 3).await;
+        save_orders(&db, 1, 3).await;
         publish_all(&db).await;
         let gated = Gated::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone());
         let id = replay.id();
         let first = tokio::spawn(replay.run());
-        tokio::time::timeout(LONG, gated.wait_for_arrivals(1)).await.unwrap();
-        db.run(db.either(
+        tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
+        db.run(db.by_kind(
             "UPDATE outbox_replays SET heartbeat_until = 0",
             "UPDATE outbox_replays SET heartbeat_until = clock_timestamp()",
             "UPDATE outbox_replays SET heartbeat_until = UTC_TIMESTAMP(6)",
-        )).await;
+        ))
+        .await;
         let resume = || Replay::resume(db.conn.clone(), id, Recorder::new()).run();
         let (a, b) = tokio::join!(resume(), resume());
         assert!(a.is_ok() != b.is_ok(), "{a:?} {b:?}");
@@ -177,181 +179,202 @@ each_database! {
 }
 
 each_database! {
-    async fn a_pending_event_is_waited_for_and_never_overtaken(db: TestDb) {
+    async fn replay_waits_for_pending_events(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 4, 5).await;
-        let again = Recorder::new();
-        let (said, mut passes) = tokio::sync::watch::channel(Vec::new());
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), again.clone())
-            .on_progress(move |at| said.send_modify(|passes: &mut Vec<u64>| passes.push(at.pass)));
+        let ids = save_orders(&db, 4, 5).await;
+        let recorder = Recorder::new();
+        let (pass_tx, mut passes) = tokio::sync::watch::channel(Vec::new());
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone())
+            .on_progress(move |progress| pass_tx.send_modify(|passes: &mut Vec<u64>| passes.push(progress.pass)));
         let running = tokio::spawn(replay.run());
         let third = passes.wait_for(|passes| passes.contains(&3));
-        let told = tokio::time::timeout(LONG, third).await.unwrap().unwrap().clone();
-        // Whenever something is written it is told: once for a pass, not for each aggregate that waits.
-        assert!(told.windows(2).all(|pair| pair[0] < pair[1]), "{told:?}");
-        assert_eq!(again.log().len(), 0);
+        let reported = tokio::time::timeout(TIMEOUT, third).await.unwrap().unwrap().clone();
+        // Progress is reported on every checkpoint. Expect one per pass, not one per deferred aggregate.
+        assert!(reported.windows(2).all(|pair| pair[0] < pair[1]), "{reported:?}");
+        assert_eq!(recorder.log().len(), 0);
         publish_all(&db).await;
-        let outcome = tokio::time::timeout(LONG, running).await.unwrap().unwrap().unwrap();
+        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
         assert_eq!(outcome.sent, 20);
-        assert_in_order(&again, &ids, 5);
+        assert_in_order(&recorder, &ids, 5);
         assert_eq!(db.rows("outbox_replay_deferred").await, 0);
     }
 }
 
 each_database! {
-    async fn behind_a_quarantined_head_it_ends_and_says_so(db: TestDb) {
+    async fn replay_reports_quarantined_aggregate_as_held(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 3, 1).await;
+        let ids = save_orders(&db, 3, 1).await;
         publish_all(&db).await;
         let event_id = Uuid::parse_str(&db.log().await[0].event_id).unwrap();
         raise(&db, ids[0], &[13, 1]).await;
-        let judge = |event: &Envelope| match event.payload["by_cents"].as_i64() {
+        let decide = |event: &Envelope| match event.payload["by_cents"].as_i64() {
             Some(13) => Err(PublishError::rejected("unlucky")),
             _ => Ok(()),
         };
-        let (quarantined, mut seen) = tokio::sync::mpsc::unbounded_channel();
-        let relay = quick(&db.conn, Failing { recorder: Recorder::new(), judge })
-            .on_quarantine(move |event| quarantined.send(event.event_id).unwrap())
+        let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();
+        let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+            .on_quarantine(move |event| quarantined_tx.send(event.event_id).unwrap())
             .start()
             .await
             .unwrap();
-        let held = seen.recv().await.unwrap();
+        let held = quarantined_rx.recv().await.unwrap();
         assert_ne!(held, event_id);
-        let again = Recorder::new();
-        let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), again.clone()).run().await.unwrap();
+        let recorder = Recorder::new();
+        let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
         assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
         assert_eq!(outcome.sent, 3);
-        // Once it is replaced, the replacement is what a replay sends.
+        // After the repair, a replay sends the replacement.
         let audit = Audit { actor: "ada", reason: "unlucky" };
         repair::replace(&db.conn, Target::Outbox, held, &OrderRaised { by_cents: 12 }, audit).await.unwrap();
-        let whole = Recorder::new();
-        let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), whole.clone()).run().await.unwrap();
+        let after_repair = Recorder::new();
+        let outcome =
+            Replay::to_publisher(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!((outcome.sent, outcome.held.len()), (5, 0));
-        assert_eq!(whole.sequences(&ids[0].to_string()), [1, 2, 3]);
-        let replaced = whole.log().into_iter().find(|e| e.context.event_id == held).unwrap();
+        assert_eq!(after_repair.sequences(&ids[0].to_string()), [1, 2, 3]);
+        let replaced = after_repair.log().into_iter().find(|e| e.context.event_id == held).unwrap();
         assert_eq!(replaced.payload["by_cents"], 12);
     }
 }
 
 each_database! {
-    async fn behind_a_head_that_has_failed_for_long_it_ends_and_says_so(db: TestDb) {
+    async fn replay_reports_long_failing_aggregate_as_held(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 2, 2).await;
+        let ids = save_orders(&db, 2, 2).await;
         let failing = ids[0].to_string();
-        let judge = move |event: &Envelope| {
-            if event.context.aggregate_id == failing { Err(PublishError::rejected_retryable("no topic")) } else { Ok(()) }
+        let decide = move |event: &Envelope| {
+            if event.context.aggregate_id == failing {
+                Err(PublishError::rejected_retryable("no topic"))
+            } else {
+                Ok(())
+            }
         };
-        let relay = quick(&db.conn, Failing { recorder: Recorder::new(), judge })
-            .retries(RetryPolicy::default().delays(LONG, LONG));
+        let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
+            .retries(RetryPolicy::default().delays(TIMEOUT, TIMEOUT));
         let relay = relay.start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying'", 1).await;
         db.until("SELECT count(*) FROM outbox_pending", 2).await;
         relay.stop().await.unwrap();
-        let (said, mut passes) = tokio::sync::watch::channel(0);
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new())
-            .on_progress(move |at| { said.send_replace(at.pass); });
+        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
+        let replay =
+            Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+                pass_tx.send_replace(progress.pass);
+            });
         let running = tokio::spawn(replay.run());
-        // It may still be taken.
-        tokio::time::timeout(LONG, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+        // The replay keeps waiting while the hold is recent.
+        tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
         age(&db, "outbox_holds", "since", 1, "1 = 1").await;
-        let outcome = tokio::time::timeout(LONG, running).await.unwrap().unwrap().unwrap();
+        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
         assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
-        // After a repair it is about to be published, however old the hold is.
+        // After a repair, the replay waits for the event regardless of the hold's age.
         repair::retry(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap()).await.unwrap();
-        let (said, mut passes) = tokio::sync::watch::channel(0);
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new())
-            .on_progress(move |at| { said.send_replace(at.pass); });
+        let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
+        let replay =
+            Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+                pass_tx.send_replace(progress.pass);
+            });
         let running = tokio::spawn(replay.run());
-        tokio::time::timeout(LONG, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, passes.wait_for(|pass| *pass >= 3)).await.unwrap().unwrap();
         publish_all(&db).await;
-        let outcome = tokio::time::timeout(LONG, running).await.unwrap().unwrap().unwrap();
+        let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
         assert_eq!((outcome.sent, outcome.held.len()), (4, 0));
     }
 }
 
 each_database! {
-    async fn it_begins_beside_a_save_that_somebody_leaves_open(db: TestDb) {
+    async fn open_save_transaction_does_not_block_replay(db: TestDb) {
         if db.kind == crate::support::Kind::Sqlite {
-            // One writer at a time, whoever it is.
+            // SQLite allows only one writer at a time.
             return;
         }
         fixtures::create_tables(&db).await;
-        orders(&db, 2, 3).await;
+        save_orders(&db, 2, 3).await;
         publish_all(&db).await;
         let open = db.begin().await;
         Order::place(1).save(&open).await.unwrap();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new());
-        // Well below the time for which MariaDB waits for a lock (50 s).
-        let outcome = tokio::time::timeout(LONG / 2, replay.run()).await.expect("it waits for nobody").unwrap();
+        // Well below MariaDB's lock wait timeout of 50 s.
+        let outcome =
+            tokio::time::timeout(TIMEOUT / 2, replay.run()).await.expect("the replay should not block").unwrap();
         assert_eq!(outcome.sent, 6);
         open.rollback().await.unwrap();
     }
 }
 
 each_database! {
-    async fn r2_a_history_gap_is_refused_before_anything_is_sent(db: TestDb) {
+    async fn r2_history_gap_fails_replay_before_sending(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 2, 5).await;
+        let ids = save_orders(&db, 2, 5).await;
         publish_all(&db).await;
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1])).await;
-        let again = Recorder::new();
-        let gap = Replay::to_publisher(db.conn.clone(), Selection::of("order"), again.clone()).run().await;
-        let Err(ReplayError::HistoryGap { aggregate_id, expected: 1, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
+        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1]))
+            .await;
+        let recorder = Recorder::new();
+        let gap = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
+        let Err(ReplayError::HistoryGap { aggregate_id, expected: 1, found: Some(4), .. }) = &gap else {
+            panic!("{gap:?}")
+        };
         assert_eq!(*aggregate_id, ids[1].to_string());
         assert!(gap.unwrap_err().to_string().contains("history gap"));
-        assert_eq!(again.log().len(), 0);
+        assert_eq!(recorder.log().len(), 0);
         let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
-        assert_eq!(Replay::to_publisher(db.conn.clone(), fourth, again.clone()).run().await.unwrap().sent, 2);
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), again).gaps(Gaps::Accept);
+        assert_eq!(Replay::to_publisher(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
         assert_eq!(replay.run().await.unwrap().sent, 7);
     }
 }
 
 each_database! {
-    async fn v7_one_bad_row_in_ten_thousand_is_named_and_policy_decides(db: TestDb) {
+    async fn v7_one_bad_row_is_reported_and_handled_by_policy(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 100, 100).await;
+        let ids = save_orders(&db, 100, 100).await;
         db.run("DELETE FROM outbox_pending").await;
         let bad = ids[50];
         db.run(&format!(
-            "UPDATE outbox_events SET payload = '{{\"by_cents\": \"many\"}}' WHERE aggregate_id = '{bad}' AND aggregate_sequence = 77"
-        )).await;
-        let again = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), again.clone());
+            "UPDATE outbox_events SET payload = '{{\"by_cents\": \"many\"}}' \
+             WHERE aggregate_id = '{bad}' AND aggregate_sequence = 77"
+        ))
+        .await;
+        let recorder = Recorder::new();
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone());
         let id = replay.id();
         let stopped = replay.run().await.unwrap_err();
         let ReplayError::Undecodable { event } = &stopped else { panic!("{stopped:?}") };
         assert_eq!((&*event.event_type, event.schema_version, event.aggregate_sequence), ("order.raised", 1, 77));
         assert_eq!((event.path.as_deref(), &*event.aggregate_id), (Some("by_cents"), &*bad.to_string()));
         let text = stopped.to_string();
-        let named = event.event_id.to_string();
-        assert!([&*named, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)), "{text}");
-        let replay = Replay::resume(db.conn.clone(), id, again.clone()).on_undecodable(OnBadEvent::Continue);
+        let event_id = event.event_id.to_string();
+        assert!(
+            [&*event_id, "order.raised", "version 1", "`by_cents`"].iter().all(|part| text.contains(part)),
+            "{text}"
+        );
+        let replay = Replay::resume(db.conn.clone(), id, recorder.clone()).on_undecodable(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.undecodable, outcome.bad_events.len()), (10_000, 1, 1));
         assert_eq!(outcome.bad_events[0].event_id, event.event_id);
-        assert_in_order(&again, &ids, 100);
+        assert_in_order(&recorder, &ids, 100);
     }
 }
 
 each_database! {
-    async fn an_unavailable_publisher_is_waited_for_and_a_rejection_is_a_matter_of_policy(db: TestDb) {
+    async fn replay_retries_outages_and_applies_rejection_policy(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 2, 3).await;
+        save_orders(&db, 2, 3).await;
         publish_all(&db).await;
         let calls = Arc::new(AtomicUsize::new(0));
-        let judge = move |event: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
+        let decide = move |event: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
             0..4 => Err(PublishError::unavailable("no connection")),
             _ if event.context.aggregate_sequence == 3 => Err(PublishError::rejected("three")),
             _ => Ok(()),
         };
-        let publisher = Failing { recorder: Recorder::new(), judge };
+        let publisher = Failing { recorder: Recorder::new(), decide };
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), publisher.clone().boxed())
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         let id = replay.id();
         let rejected = replay.run().await.unwrap_err();
-        assert!(matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3), "{rejected:?}");
+        assert!(
+            matches!(&rejected, ReplayError::Rejected { event, .. } if event.aggregate_sequence == 3),
+            "{rejected:?}"
+        );
         assert_eq!(publisher.recorder.log().len(), 2);
         let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
@@ -360,23 +383,23 @@ each_database! {
 }
 
 each_database! {
-    async fn a_rate_is_kept(db: TestDb) {
+    async fn replay_respects_rate_limit(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 3, 7).await;
+        save_orders(&db, 3, 7).await;
         publish_all(&db).await;
-        let begun = Instant::now();
+        let started = Instant::now();
         Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
-        // Twenty gaps of 50 ms.
-        assert!(begun.elapsed() >= Duration::from_secs(1), "{:?}", begun.elapsed());
+        // 21 events are separated by 20 intervals of 50 ms.
+        assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
     }
 }
 
 each_database! {
-    async fn two_replays_beside_a_live_relay_each_send_all_in_order(db: TestDb) {
+    async fn concurrent_replays_and_relay_each_keep_order(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let ids = orders(&db, 20, 5).await;
+        let ids = save_orders(&db, 20, 5).await;
         let live = Recorder::new();
-        let relay = quick(&db.conn, live.clone()).start().await.unwrap();
+        let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
         let (a, b) = (Recorder::new(), Recorder::new());
         let replay = |to: &Recorder| Replay::to_publisher(db.conn.clone(), Selection::all(), to.clone()).run();
         let writing = async {
@@ -385,15 +408,15 @@ each_database! {
             }
         };
         let (first, second, ()) = tokio::join!(replay(&a), replay(&b), writing);
-        tokio::time::timeout(LONG, live.wait_for(120)).await.unwrap();
+        tokio::time::timeout(TIMEOUT, live.wait_for(120)).await.unwrap();
         relay.stop().await.unwrap();
         assert!(first.unwrap().sent >= 100 && second.unwrap().sent >= 100);
         for recorder in [&a, &b] {
             for id in &ids {
                 let sequences = recorder.sequences(&id.to_string());
-                // What was committed before the beginning, and perhaps what came later.
+                // The sixth event is committed concurrently, so the replay may or may not include it.
                 assert!((5..=6).contains(&sequences.len()), "{sequences:?}");
-                assert!(sequences.iter().zip(1..).all(|(found, wanted)| *found == wanted), "{sequences:?}");
+                assert!(sequences.iter().zip(1..).all(|(found, expected)| *found == expected), "{sequences:?}");
             }
         }
         assert_in_order(&live, &ids, 6);
@@ -401,18 +424,18 @@ each_database! {
 }
 
 each_database! {
-    async fn cleanup_spares_what_a_living_replay_may_want(db: TestDb) {
+    async fn cleanup_keeps_events_while_replay_runs(db: TestDb) {
         fixtures::create_tables(&db).await;
-        orders(&db, 3, 2).await;
+        save_orders(&db, 3, 2).await;
         publish_all(&db).await;
         let gated = Gated::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone());
         let running = tokio::spawn(replay.run());
         gated.wait_for_arrivals(1).await;
-        let tick = Duration::from_millis(1);
-        assert_eq!(Cleanup::older_than(tick).run(&db.conn).await.unwrap().deleted, 0);
+        let retention = Duration::from_millis(1);
+        assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 0);
         gated.let_through(6);
         assert_eq!(running.await.unwrap().unwrap().sent, 6);
-        assert_eq!(Cleanup::older_than(tick).run(&db.conn).await.unwrap().deleted, 6);
+        assert_eq!(Cleanup::older_than(retention).run(&db.conn).await.unwrap().deleted, 6);
     }
 }

@@ -1,4 +1,4 @@
-//! Rebuilds that stop, fail, die or meet another.
+//! Rebuilds that are stopped, fail, crash or conflict with another rebuild.
 
 use std::sync::{
     Arc,
@@ -15,20 +15,20 @@ use uuid::Uuid;
 
 use crate::{
     consumer::{
-        fixture::{Broker, inbox_rows, parked, soon, until, within},
-        shop::{Change, Gate, all, book, booked, end_leases, publish, raise, shop, unbook},
+        fixture::{Broker, fast_retries, inbox_rows, parked, until, within},
+        shop::{Change, Gate, book, booked, bookings, end_leases, publish, raise, shop, unbook},
     },
     support::{Kind, TestDb, each_database},
 };
 
 macro_rules! billing {
     ($db:expr) => {
-        Consumer::builder($db.conn.clone(), "billing").retries(soon()).on(book)
+        Consumer::builder($db.conn.clone(), "billing").retries(fast_retries()).on(book)
     };
 }
 
-/// Refuses the events of this number.
-macro_rules! refusing {
+/// Builds a consumer whose handler fails at the given sequence.
+macro_rules! failing_at {
     ($db:expr, $sequence:expr) => {
         Consumer::builder($db.conn.clone(), "billing").on(async |change: Change, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_sequence() == $sequence {
@@ -44,20 +44,20 @@ async fn locked_by(db: &TestDb) -> Vec<String> {
 }
 
 each_database! {
-    async fn one_that_failed_is_resumed_and_clears_nothing_again(db: TestDb) {
+    async fn failed_rebuild_resumes_without_second_reset(db: TestDb) {
         let (ids, live) = shop(&db, 3, 4).await;
         let resets = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&resets);
+        let counter = Arc::clone(&resets);
         let reset = async move |tx: &Tx| {
-            counted.fetch_add(1, Ordering::SeqCst);
+            counter.fetch_add(1, Ordering::SeqCst);
             unbook(tx).await
         };
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refusing!(db, 3), reset.clone());
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 3), reset.clone());
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
         assert!(matches!(&failed, ReplayError::Failed { event, .. } if event.aggregate_sequence == 3), "{failed:?}");
         assert_eq!(locked_by(&db).await, [id.to_string()]);
-        // Live events are parked, and repairs wait.
+        // While the failed rebuild holds the lock, live events are parked and repairs are rejected.
         let consumer = billing!(db);
         let status = consumer.status();
         let (mut broker, source) = Broker::new();
@@ -66,25 +66,25 @@ each_database! {
         let last = &live[11].context;
         assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
         let audit = Audit { actor: "ada", reason: "twice" };
-        let refused = repair::skip(&db.conn, Target::Consumer("billing"), last.event_id, audit).await.unwrap_err();
-        assert!(matches!(refused, RepairError::BeingRebuilt { .. }), "{refused:?}");
-        // Others are told who has the consumer.
-        for refused in [
-            Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run().await,
-            Replay::redeliver(db.conn.clone(), Selection::all(), billing!(db)).run().await,
+        let result = repair::skip(&db.conn, Target::Consumer("billing"), last.event_id, audit).await.unwrap_err();
+        assert!(matches!(result, RepairError::BeingRebuilt { .. }), "{result:?}");
+        // Other replays fail with the ID of the lock holder.
+        for result in [
+            Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run().await,
+            Replay::redeliver(db.conn.clone(), Selection::bookings(), billing!(db)).run().await,
         ] {
-            assert!(matches!(&refused, Err(ReplayError::RebuildInProgress(other)) if *other == id), "{refused:?}");
+            assert!(matches!(&result, Err(ReplayError::RebuildInProgress(other)) if *other == id), "{result:?}");
         }
         let outcome = within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), reset).run()).await.unwrap();
         assert_eq!((outcome.sent, resets.load(Ordering::SeqCst)), (12, 1));
         for id in &ids {
             let mut booked = booked(&db, *id).await;
             if id.to_string() == last.aggregate_id {
-                // As it was delivered: its effects have not taken place before.
+                // The parked live delivery had never been applied, so it is not flagged as a replay.
                 assert_eq!(booked.pop().as_deref(), Some("live 4"));
                 booked.push("replay 4".to_owned());
             }
-            assert_eq!(booked, all("replay", 1..=4));
+            assert_eq!(booked, bookings("replay", 1..=4));
         }
         assert_eq!(locked_by(&db).await, [""; 0]);
         assert!(status.has_changed().unwrap());
@@ -93,16 +93,16 @@ each_database! {
 }
 
 each_database! {
-    async fn one_that_was_stopped_or_died_is_resumed(db: TestDb) {
+    async fn stopped_or_aborted_rebuild_can_be_resumed(db: TestDb) {
         let (ids, _) = shop(&db, 3, 4).await;
         let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
-        let passes = gate.clone();
-        let held = async move |change: Change, delivery: Delivery, tx: &Tx| {
-            passes.pass(&delivery).await;
+        let handler_gate = gate.clone();
+        let gated_handler = async move |change: Change, delivery: Delivery, tx: &Tx| {
+            handler_gate.pass(&delivery).await;
             book(change, delivery, tx).await
         };
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(held.clone());
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").on(gated_handler.clone());
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), consumer, unbook);
         let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
@@ -115,206 +115,210 @@ each_database! {
             assert!(running.await.unwrap_err().is_cancelled());
             gate.open();
             if db.kind == Kind::Postgres {
-                let refused = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run().await;
-                assert!(matches!(refused, Err(ReplayError::AlreadyRunning(_))), "{refused:?}");
+                let result = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run().await;
+                assert!(matches!(result, Err(ReplayError::AlreadyRunning(_))), "{result:?}");
             }
             end_leases(&db).await;
         }
         let outcome = within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run()).await.unwrap();
         assert!(!outcome.was_stopped);
         for id in &ids {
-            assert_eq!(booked(&db, *id).await, all("replay", 1..=4));
+            assert_eq!(booked(&db, *id).await, bookings("replay", 1..=4));
         }
         assert_eq!(inbox_rows(&db.conn).await, 12);
     }
 }
 
 each_database! {
-    async fn one_that_came_to_its_end_and_could_not_say_so_clears_nothing(db: TestDb) {
+    async fn resume_after_unrecorded_completion_does_not_reset(db: TestDb) {
         let (ids, _) = shop(&db, 2, 3).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
         let id = replay.id();
         within(replay.run()).await.unwrap();
         db.run("UPDATE outbox_replays SET state = 'running'").await;
         end_leases(&db).await;
-        let reset = async |_: &Tx| Err(HandlerError::from("it was over"));
+        let reset = async |_: &Tx| Err(HandlerError::from("reset must not run again"));
         let resume = || Replay::resume_rebuild(db.conn.clone(), id, billing!(db), reset).run();
         assert!(!within(resume()).await.unwrap().was_stopped);
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
-        // Nor if it still had the consumer when somebody looked; and then it is given back.
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+        // A leftover rebuild request is removed, again without a reset.
         db.run("UPDATE outbox_replays SET state = 'running'").await;
         db.run(&format!("INSERT INTO consumer_rebuilds (consumer_name, replay_id) VALUES ('billing', '{id}')")).await;
         end_leases(&db).await;
         assert!(!within(resume()).await.unwrap().was_stopped);
         assert_eq!(db.rows("consumer_rebuilds").await, 0);
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
-        // Nor does it once another has come after it.
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+        // After a newer rebuild, resuming fails and leaves the state intact.
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
         db.run(&format!("UPDATE outbox_replays SET state = 'running' WHERE replay_id = '{id}'")).await;
         end_leases(&db).await;
-        let refused = within(resume()).await;
-        assert!(matches!(refused, Err(ReplayError::TakenOver(_))), "{refused:?}");
-        assert_eq!(booked(&db, ids[1]).await, all("replay", 1..=3));
+        let result = within(resume()).await;
+        assert!(matches!(result, Err(ReplayError::TakenOver(_))), "{result:?}");
+        assert_eq!(booked(&db, ids[1]).await, bookings("replay", 1..=3));
     }
 }
 
 each_database! {
-    async fn another_may_take_its_place_if_it_covers_it(db: TestDb) {
+    async fn replacement_rebuild_must_cover_previous_selection(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refusing!(db, 4), unbook);
-        let former = replay.id();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
+        let previous = replay.id();
         within(replay.run()).await.unwrap_err();
-        let instead = |selection| {
-            Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).replaces(former).run()
-        };
-        let narrow = within(instead(Selection::of("order"))).await;
+        let replace_with =
+            |selection| Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).replaces(previous).run();
+        let narrow = within(replace_with(Selection::of("order"))).await;
         assert!(matches!(narrow, Err(ReplayError::NotCovered { .. })), "{narrow:?}");
-        assert_eq!(locked_by(&db).await, [former.to_string()]);
-        assert_eq!(within(instead(Selection::all())).await.unwrap().sent, 8);
+        assert_eq!(locked_by(&db).await, [previous.to_string()]);
+        assert_eq!(within(replace_with(Selection::bookings())).await.unwrap().sent, 8);
         assert_eq!(locked_by(&db).await, [""; 0]);
         for id in &ids {
-            assert_eq!(booked(&db, *id).await, all("replay", 1..=4));
+            assert_eq!(booked(&db, *id).await, bookings("replay", 1..=4));
         }
-        let over = Replay::resume_rebuild(db.conn.clone(), former, billing!(db), unbook).run().await;
-        assert!(matches!(over, Err(ReplayError::AlreadyCompleted(_))), "{over:?}");
+        let resumed = Replay::resume_rebuild(db.conn.clone(), previous, billing!(db), unbook).run().await;
+        assert!(matches!(resumed, Err(ReplayError::AlreadyCompleted(_))), "{resumed:?}");
     }
 }
 
 each_database! {
-    async fn one_whose_place_could_not_be_taken_can_still_be_resumed(db: TestDb) {
+    async fn rebuild_can_be_resumed_after_failed_replacement(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refusing!(db, 4), unbook);
-        let former = replay.id();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
+        let previous = replay.id();
         within(replay.run()).await.unwrap_err();
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0])).await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
-        let refused = within(second.run()).await;
-        assert!(matches!(refused, Err(ReplayError::HistoryGap { .. })), "{refused:?}");
-        let resumed = Replay::resume_rebuild(db.conn.clone(), former, billing!(db), unbook).gaps(Gaps::Accept);
+        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0]))
+            .await;
+        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
+        let result = within(second.run()).await;
+        assert!(matches!(result, Err(ReplayError::HistoryGap { .. })), "{result:?}");
+        let resumed = Replay::resume_rebuild(db.conn.clone(), previous, billing!(db), unbook).gaps(Gaps::Accept);
         within(resumed.run()).await.unwrap();
         assert_eq!(locked_by(&db).await, [""; 0]);
     }
 }
 
 each_database! {
-    async fn one_whose_place_was_taken_while_it_ran_changes_nothing_more(db: TestDb) {
+    async fn running_rebuild_stops_writing_when_replaced(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
         if db.kind == Kind::Sqlite {
-            // A handler in work keeps all other writers out.
+            // The blocked handler would hold SQLite's only write lock.
             return;
         }
         let gate = Gate::new(|delivery| delivery.aggregate_sequence() == 2);
-        let passes = gate.clone();
+        let handler_gate = gate.clone();
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(
             async move |change: Change, delivery: Delivery, tx: &Tx| {
-                passes.pass(&delivery).await;
+                handler_gate.pass(&delivery).await;
                 book(change, delivery, tx).await
             },
         );
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
-        let former = replay.id();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), consumer, unbook);
+        let previous = replay.id();
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
         end_leases(&db).await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
         let second = tokio::spawn(second.run());
-        db.until(&format!("SELECT count(*) FROM outbox_replays WHERE replay_id = '{former}' AND state = 'done'"), 1).await;
+        db.until(&format!("SELECT count(*) FROM outbox_replays WHERE replay_id = '{previous}' AND state = 'done'"), 1)
+            .await;
         gate.open();
         let lost = within(running).await.unwrap();
         assert!(matches!(lost, Err(ReplayError::TakenOver(_))), "{lost:?}");
         assert_eq!(within(second).await.unwrap().unwrap().sent, 8);
         for id in &ids {
-            assert_eq!(booked(&db, *id).await, all("replay", 1..=4));
+            assert_eq!(booked(&db, *id).await, bookings("replay", 1..=4));
         }
     }
 }
 
 each_database! {
-    async fn one_that_would_lose_something_is_refused(db: TestDb) {
+    async fn partial_selection_or_failed_reset_leaves_state_intact(db: TestDb) {
         let (ids, live) = shop(&db, 1, 2).await;
         let id = ids[0].to_string();
         let partial = [
             (Selection::of("order").aggregate(&id), "aggregate"),
             (Selection::of("order").sequences(1, 2), "sequences"),
-            (Selection::all().event_type("order.placed"), "event_type"),
-            (Selection::all().recorded(chrono::DateTime::UNIX_EPOCH, chrono::Utc::now()), "recorded"),
+            (Selection::bookings().event_type("order.placed"), "event_type"),
+            (Selection::bookings().recorded(chrono::DateTime::UNIX_EPOCH, chrono::Utc::now()), "recorded"),
         ];
         for (selection, name) in partial {
-            let refused = Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).run().await;
-            assert!(matches!(&refused, Err(ReplayError::PartialRebuild(condition)) if *condition == name), "{refused:?}");
+            let result = Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).run().await;
+            assert!(matches!(&result, Err(ReplayError::PartialRebuild(condition)) if *condition == name), "{result:?}");
         }
         let consumer = billing!(db);
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         broker.settle(&live[0]).await;
-        let refused = Replay::rebuild(db.conn.clone(), Selection::of("invoice"), billing!(db), unbook).run().await;
-        let Err(ReplayError::NotCovered { aggregate_type }) = &refused else { panic!("{refused:?}") };
+        let result = Replay::rebuild(db.conn.clone(), Selection::of("invoice"), billing!(db), unbook).run().await;
+        let Err(ReplayError::NotCovered { aggregate_type }) = &result else { panic!("{result:?}") };
         assert_eq!(aggregate_type, "order");
-        // A reset that fails has cleared nothing, and the consumer goes on.
+        // A failed reset is rolled back, and the consumer keeps running.
         let reset = async |tx: &Tx| {
             tx.execute_unprepared("DELETE FROM ledger").await?;
             Err(HandlerError::from("no such table"))
         };
-        let refused = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset).run().await;
-        assert!(matches!(refused, Err(ReplayError::Reset(_))), "{refused:?}");
-        // Nor has one that hides that a statement failed.
+        let result = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset).run().await;
+        assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
+        // A reset that swallows a statement error also fails.
         let reset = async |tx: &Tx| {
             let _ = tx.execute_unprepared("DELETE FROM no_such_table").await;
             Ok(())
         };
-        let refused = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset).run().await;
-        assert!(matches!(refused, Err(ReplayError::Reset(_))), "{refused:?}");
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=1));
+        let result = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset).run().await;
+        assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=1));
         broker.settle(&live[1]).await;
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=2));
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));
     }
 }
 
 each_database! {
-    async fn a_hole_in_the_log_is_refused_or_passed_over(db: TestDb) {
+    async fn history_gap_fails_rebuild_unless_accepted(db: TestDb) {
         let (ids, _) = shop(&db, 2, 5).await;
-        let hole = ids[1];
-        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{hole}' AND aggregate_sequence = 3")).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
+        let incomplete = ids[1];
+        db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{incomplete}' AND aggregate_sequence = 3"))
+            .await;
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
         let id = replay.id();
         let gap = within(replay.run()).await;
-        let Err(ReplayError::HistoryGap { aggregate_id, expected: 3, found: Some(4), .. }) = &gap else { panic!("{gap:?}") };
-        assert_eq!(*aggregate_id, hole.to_string());
+        let Err(ReplayError::HistoryGap { aggregate_id, expected: 3, found: Some(4), .. }) = &gap else {
+            panic!("{gap:?}")
+        };
+        assert_eq!(*aggregate_id, incomplete.to_string());
         let replay = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).gaps(Gaps::Accept);
         within(replay.run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "replay 4", "replay 5"].map(String::from).into();
-        assert_eq!(booked(&db, hole).await, expected);
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=5));
+        assert_eq!(booked(&db, incomplete).await, expected);
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=5));
     }
 }
 
 each_database! {
-    async fn an_aggregate_whose_next_event_got_lost_meanwhile_waits_for_it(db: TestDb) {
+    async fn event_missed_during_rebuild_is_treated_as_gap(db: TestDb) {
         let (ids, _) = shop(&db, 1, 2).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refusing!(db, 2), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 2), unbook);
         let id: Uuid = replay.id();
         within(replay.run()).await.unwrap_err();
         raise(&db.conn, ids[0], 3).await;
         raise(&db.conn, ids[0], 4).await;
-        let more = publish(&db).await;
+        let new_events = publish(&db).await;
         let consumer = billing!(db).gap_alert_after(std::time::Duration::from_millis(50));
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        // The third stays away.
-        broker.settle(&more[1]).await;
+        // Deliver sequence 4 but withhold sequence 3.
+        broker.settle(&new_events[1]).await;
         within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run()).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 1).await;
-        broker.settle(&more[0]).await;
+        broker.settle(&new_events[0]).await;
         until(&mut status, |status| status.applied == 2).await;
-        let mut expected = all("replay", 1..=2);
-        expected.extend(all("live", 3..=4));
+        let mut expected = bookings("replay", 1..=2);
+        expected.extend(bookings("live", 3..=4));
         assert_eq!(booked(&db, ids[0]).await, expected);
     }
 }
 
 each_database! {
-    async fn a_number_that_was_given_twice_does_not_keep_the_log_out(db: TestDb) {
+    async fn rebuild_applies_logged_event_despite_sequence_conflict(db: TestDb) {
         let (ids, live) = shop(&db, 1, 3).await;
         let consumer = billing!(db);
         let mut status = consumer.status();
@@ -323,32 +327,32 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        let mut twin = live[1].clone();
-        twin.context.event_id = Uuid::now_v7();
-        broker.settle(&twin).await;
+        let mut conflicting = live[1].clone();
+        conflicting.context.event_id = Uuid::now_v7();
+        broker.settle(&conflicting).await;
         until(&mut status, |status| status.conflicts == 1).await;
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-        // As before: the log's is applied, and what follows waits until somebody has looked at the other.
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=2));
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        // The logged event is applied. Later events stay blocked until the conflicting event is repaired.
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
         until(&mut status, |status| status.conflicts == 2).await;
         let audit = Audit { actor: "ada", reason: "restored" };
-        repair::skip(&db.conn, Target::Consumer("billing"), twin.context.event_id, audit).await.unwrap();
+        repair::skip(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, audit).await.unwrap();
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     }
 }
 
 each_database! {
-    async fn what_the_inbox_forgot_while_it_stood_still_is_not_applied_twice(db: TestDb) {
+    async fn resume_after_inbox_cleanup_applies_nothing_twice(db: TestDb) {
         let (ids, _) = shop(&db, 1, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refusing!(db, 4), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
         let id = replay.id();
         within(replay.run()).await.unwrap_err();
-        // As if its process had died before it wrote down how far it was.
+        // Simulate a crash before the cursor was saved.
         db.run("UPDATE outbox_replays SET cursor_sequence = 1").await;
         db.run("DELETE FROM processed_events").await;
         within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=4));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=4));
         assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
     }
 }

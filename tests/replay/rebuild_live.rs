@@ -1,4 +1,4 @@
-//! Rebuilds of a consumer that goes on: what it gets before, while and after its state is cleared.
+//! Rebuilds of a running consumer, with deliveries before, during and after the reset.
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
@@ -9,22 +9,22 @@ use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 use crate::{
     consumer::{
-        fixture::{Broker, mark, parked, soon, until, within},
+        fixture::{Broker, fast_retries, last_sequence, parked, until, within},
         shop,
-        shop::{all, book, booked, publish, raise, shop, unbook},
+        shop::{book, booked, bookings, publish, raise, shop, unbook},
     },
-    relay::orders,
+    relay::save_orders,
     support::{Kind, TestDb, each_database},
 };
 
 macro_rules! billing {
     ($db:expr) => {
-        Consumer::builder($db.conn.clone(), "billing").retries(soon()).on(book)
+        Consumer::builder($db.conn.clone(), "billing").retries(fast_retries()).on(book)
     };
 }
 
 each_database! {
-    async fn what_was_applied_since_a_reset_failed_is_in_the_log_that_is_read(db: TestDb) {
+    async fn rebuild_includes_events_applied_after_failed_reset(db: TestDb) {
         let (ids, live) = shop(&db, 1, 2).await;
         let consumer = billing!(db);
         let mut status = consumer.status();
@@ -34,27 +34,27 @@ each_database! {
             broker.settle(event).await;
         }
         let reset = async |_: &Tx| Err(HandlerError::from("not today"));
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset);
         let id = replay.id();
-        let refused = within(replay.run()).await;
-        assert!(matches!(refused, Err(ReplayError::Reset(_))), "{refused:?}");
-        // The consumer goes on, and then its state is cleared after all.
+        let result = within(replay.run()).await;
+        assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
+        // The consumer applies another event before the resumed rebuild resets its state.
         raise(&db.conn, ids[0], 1).await;
         broker.settle(&publish(&db).await[0]).await;
         until(&mut status, |status| status.applied == 3).await;
         within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
-        assert_eq!(mark(&db.conn, &ids[0].to_string()).await, Some(3));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+        assert_eq!(last_sequence(&db.conn, &ids[0].to_string()).await, Some(3));
         raise(&db.conn, ids[0], 1).await;
         broker.settle(&publish(&db).await[0]).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [""; 0]);
     }
 }
 
-/// `SQLite` has one writer at a time, and the consumer's tables are locked here.
+/// Excludes SQLite, because the test needs concurrent write transactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn so_is_what_was_applied_between_the_beginning_and_the_clearing() {
+async fn rebuild_includes_events_applied_between_start_and_reset() {
     for kind in [Kind::Postgres, Kind::MariaDb] {
         let db = TestDb::new(kind).await;
         let (ids, live) = shop(&db, 1, 2).await;
@@ -64,27 +64,27 @@ async fn so_is_what_was_applied_between_the_beginning_and_the_clearing() {
         for event in &live {
             broker.settle(event).await;
         }
-        // Somebody holds the consumer's gate, as a delivery in work does.
-        let held = db.conn.begin().await.unwrap();
-        let shared = db.either("", " FOR SHARE", " LOCK IN SHARE MODE");
-        held.execute_unprepared(&format!("SELECT locked_by FROM consumer_rebuild_locks{shared}")).await.unwrap();
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
+        // Share-lock the rebuild lock row, as an in-flight delivery does.
+        let delivery_tx = db.conn.begin().await.unwrap();
+        let shared = db.by_kind("", " FOR SHARE", " LOCK IN SHARE MODE");
+        delivery_tx.execute_unprepared(&format!("SELECT locked_by FROM consumer_rebuild_locks{shared}")).await.unwrap();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
         let running = tokio::spawn(replay.run());
         db.until("SELECT count(*) FROM consumer_rebuilds", 1).await;
-        // What that delivery applies was written after the rebuild had begun.
+        // The simulated delivery applies an event that was saved after the rebuild started.
         raise(&db.conn, ids[0], 1).await;
         let third = publish(&db).await[0].context.event_id;
-        held.execute_unprepared("UPDATE consumer_positions SET last_sequence = 3").await.unwrap();
+        delivery_tx.execute_unprepared("UPDATE consumer_positions SET last_sequence = 3").await.unwrap();
         let claim = format!("INSERT INTO processed_events (consumer_name, event_id) VALUES ('billing', '{third}')");
-        held.execute_unprepared(&claim).await.unwrap();
-        held.commit().await.unwrap();
+        delivery_tx.execute_unprepared(&claim).await.unwrap();
+        delivery_tx.commit().await.unwrap();
         within(running).await.unwrap().unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     }
 }
 
 each_database! {
-    async fn what_the_consumer_had_not_applied_is_not_marked_as_replayed(db: TestDb) {
+    async fn unapplied_events_are_not_flagged_as_replayed(db: TestDb) {
         let (ids, live) = shop(&db, 1, 3).await;
         let consumer = billing!(db);
         let (mut broker, source) = Broker::new();
@@ -92,22 +92,22 @@ each_database! {
         for event in &live[..2] {
             broker.settle(event).await;
         }
-        // Published, and on their way: the third event, and another order.
-        let other = orders(&db, 1, 2).await[0];
+        // The third event and a second order are published but not yet delivered.
+        let other = save_orders(&db, 1, 2).await[0];
         publish(&db).await;
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
-        assert_eq!(booked(&db, other).await, all("live", 1..=2));
-        // Their effects have taken place now.
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
-        assert_eq!(booked(&db, other).await, all("replay", 1..=2));
+        assert_eq!(booked(&db, other).await, bookings("live", 1..=2));
+        // All events have now been applied once, so a second rebuild flags them as replayed.
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+        assert_eq!(booked(&db, other).await, bookings("replay", 1..=2));
     }
 }
 
 each_database! {
-    async fn a_late_copy_of_what_it_had_applied_is_marked_as_replayed(db: TestDb) {
+    async fn late_duplicate_is_flagged_as_replayed(db: TestDb) {
         let (ids, live) = shop(&db, 1, 4).await;
         let consumer = billing!(db);
         let (mut broker, source) = Broker::new();
@@ -115,22 +115,22 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        let refuses = Consumer::builder(db.conn.clone(), "billing")
+        let failing = Consumer::builder(db.conn.clone(), "billing")
             .on(async |_: shop::Change, _: Delivery, _: &Tx| Err(HandlerError::from("no good")));
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refuses, unbook);
-        let former = replay.id();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing, unbook);
+        let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         broker.settle(&live[2]).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 behind_parked 0"]);
-        // Nor does another in its place forget what the consumer had before the first.
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
+        // A replacement rebuild keeps track of the events applied before the first rebuild.
+        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=4));
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=4));
     }
 }
 
 each_database! {
-    async fn one_in_its_place_repeats_no_effects(db: TestDb) {
+    async fn replacement_rebuild_does_not_repeat_effects(db: TestDb) {
         let (ids, live) = shop(&db, 1, 4).await;
         let consumer = billing!(db);
         let (mut broker, source) = Broker::new();
@@ -138,7 +138,7 @@ each_database! {
         for event in &live[..2] {
             broker.settle(event).await;
         }
-        let refuses = Consumer::builder(db.conn.clone(), "billing").on(
+        let failing = Consumer::builder(db.conn.clone(), "billing").on(
             async |change: shop::Change, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 4 {
                     return Err(HandlerError::from("no good"));
@@ -146,12 +146,12 @@ each_database! {
                 book(change, delivery, tx).await
             },
         );
-        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), refuses, unbook);
-        let former = replay.id();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing, unbook);
+        let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
-        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(former);
+        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "replay 3", "live 4"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
@@ -159,14 +159,14 @@ each_database! {
 }
 
 each_database! {
-    async fn repairs_outlast_it(db: TestDb) {
+    async fn repairs_survive_rebuild(db: TestDb) {
         let (ids, live) = shop(&db, 1, 5).await;
-        let refuse = async |change: shop::Change, delivery: Delivery, tx: &Tx| match change {
+        let failing = async |change: shop::Change, delivery: Delivery, tx: &Tx| match change {
             shop::Change::Raised(raised) if raised.by_cents <= 2 => Err(HandlerError::from("no good")),
             change => book(change, delivery, tx).await,
         };
         let once = outbox_runtime::RetryPolicy::default().max_attempts(1);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(once).on(refuse);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(once).on(failing);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -177,21 +177,21 @@ each_database! {
         until(&mut status, |status| status.quarantined == 1).await;
         repair::skip(&db.conn, Target::Consumer("billing"), live[1].context.event_id, audit).await.unwrap();
         until(&mut status, |status| status.quarantined == 2).await;
-        let mended = serde_json::json!({ "by_cents": 70 });
+        let replacement = serde_json::json!({ "by_cents": 70 });
         let target = Target::Consumer("billing");
-        repair::replace_json(&db.conn, target, live[2].context.event_id, mended, audit).await.unwrap();
+        repair::replace_json(&db.conn, target, live[2].context.event_id, replacement, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
 
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 3", "replay 4", "replay 5"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
         assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 3").await, 70);
-        assert_eq!(mark(&db.conn, &ids[0].to_string()).await, Some(5));
+        assert_eq!(last_sequence(&db.conn, &ids[0].to_string()).await, Some(5));
     }
 }
 
 each_database! {
-    async fn a_late_copy_of_what_the_inbox_has_forgotten_is_replayed(db: TestDb) {
+    async fn late_duplicate_is_flagged_as_replayed_after_inbox_cleanup(db: TestDb) {
         let (ids, live) = shop(&db, 1, 3).await;
         let consumer = billing!(db);
         let mut status = consumer.status();
@@ -203,14 +203,14 @@ each_database! {
         db.run(&format!("DELETE FROM processed_events WHERE event_id = '{}'", live[0].context.event_id)).await;
         broker.settle(&live[0]).await;
         until(&mut status, |status| status.conflicts == 1).await;
-        // Its effects outside, say an e-mail, have taken place.
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
+        // The event's external effects, such as sending an email, have already happened.
+        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     }
 }
 
-/// The producer was restored from an older state and has given number 3 anew: the consumer has the first one, and its effects.
-async fn a_number_was_given_anew(db: TestDb, is_inbox_clean: bool) {
+/// Simulates a producer that was restored from a backup and reused sequence 3, which the consumer has already applied.
+async fn assert_reused_sequence_is_live(db: TestDb, clean_inbox: bool) {
     let (ids, live) = shop(&db, 1, 3).await;
     let consumer = billing!(db);
     let mut status = consumer.status();
@@ -219,32 +219,35 @@ async fn a_number_was_given_anew(db: TestDb, is_inbox_clean: bool) {
     for event in &live {
         broker.settle(event).await;
     }
-    let mut anew = live[2].clone();
-    anew.context.event_id = uuid::Uuid::now_v7();
-    db.run(&format!("UPDATE outbox_events SET event_id = '{}' WHERE aggregate_sequence = 3", anew.context.event_id))
-        .await;
-    broker.settle(&anew).await;
+    let mut reissued = live[2].clone();
+    reissued.context.event_id = uuid::Uuid::now_v7();
+    db.run(&format!(
+        "UPDATE outbox_events SET event_id = '{}' WHERE aggregate_sequence = 3",
+        reissued.context.event_id
+    ))
+    .await;
+    broker.settle(&reissued).await;
     until(&mut status, |status| status.conflicts == 1).await;
-    if is_inbox_clean {
+    if clean_inbox {
         db.run("DELETE FROM processed_events").await;
     }
-    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+    within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
     let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
     assert_eq!(booked(&db, ids[0]).await, expected);
     assert_eq!(db.rows("consumer_parked").await, 0);
-    // Its effects have taken place now.
-    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-    assert_eq!(booked(&db, ids[0]).await, all("replay", 1..=3));
+    // The new event has now been applied once, so a second rebuild flags it as replayed.
+    within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+    assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
 }
 
 each_database! {
-    async fn a_number_that_was_given_anew_is_not_marked_as_replayed(db: TestDb) {
-        a_number_was_given_anew(db, false).await;
+    async fn reused_sequence_is_not_flagged_as_replayed(db: TestDb) {
+        assert_reused_sequence_is_live(db, false).await;
     }
 }
 
 each_database! {
-    async fn nor_is_it_when_the_inbox_has_been_cleaned(db: TestDb) {
-        a_number_was_given_anew(db, true).await;
+    async fn reused_sequence_is_not_flagged_as_replayed_after_inbox_cleanup(db: TestDb) {
+        assert_reused_sequence_is_live(db, true).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The log, handed to a consumer that may have missed some of it.
+//! Redelivering logged events to a consumer that may have missed some.
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
@@ -7,17 +7,17 @@ use outbox_runtime::{
 
 use crate::{
     consumer::{
-        fixture::{Broker, inbox_rows, parked, soon, until, within},
+        fixture::{Broker, fast_retries, inbox_rows, parked, until, within},
         shop,
-        shop::{Change, all, book, booked, shop},
+        shop::{Change, book, booked, bookings, shop},
     },
     support::{TestDb, each_database},
 };
 
 each_database! {
-    async fn what_was_missed_is_applied_and_the_rest_is_not_repeated(db: TestDb) {
+    async fn redelivery_applies_only_missed_events(db: TestDb) {
         let (ids, live) = shop(&db, 4, 5).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(soon()).on(book);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(book);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -25,25 +25,25 @@ each_database! {
         for event in live.iter().filter(|event| event.context.aggregate_sequence != 3) {
             broker.settle(event).await;
         }
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=2));
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
-        let of_the_replay = consumer.status();
-        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
+        let replay_status = consumer.status();
+        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer).run()).await.unwrap();
         assert_eq!((outcome.sent, outcome.stale_events.len(), outcome.was_stopped), (20, 0, false));
-        // What was parked behind the gap is applied by the run.
+        // The running consumer applies the events that were parked behind the gap.
         until(&mut status, |status| status.applied == 16).await;
         for id in &ids {
-            // An effect that was missed takes place now, outside the database too.
-            assert_eq!(booked(&db, *id).await, all("live", 1..=5));
+            // Missed events are delivered as live, so that their external effects run.
+            assert_eq!(booked(&db, *id).await, bookings("live", 1..=5));
         }
-        let counted = *of_the_replay.borrow();
-        assert_eq!((counted.applied, counted.duplicates), (4, 16));
+        let counts = *replay_status.borrow();
+        assert_eq!((counts.applied, counts.duplicates), (4, 16));
         assert_eq!(inbox_rows(&db.conn).await, 20);
     }
 }
 
 each_database! {
-    async fn what_the_inbox_has_forgotten_is_named_and_stops_nothing(db: TestDb) {
+    async fn events_cleaned_from_inbox_are_reported_as_stale(db: TestDb) {
         let (ids, live) = shop(&db, 1, 4).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let (mut broker, source) = Broker::new();
@@ -53,22 +53,22 @@ each_database! {
         }
         db.run("DELETE FROM processed_events").await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
-        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
-        let passed: Vec<i64> = outcome.stale_events.iter().map(|event| event.aggregate_sequence).collect();
-        assert_eq!((outcome.sent, passed), (4, vec![1, 2, 3, 4]));
+        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer).run()).await.unwrap();
+        let stale: Vec<i64> = outcome.stale_events.iter().map(|event| event.aggregate_sequence).collect();
+        assert_eq!((outcome.sent, stale), (4, vec![1, 2, 3, 4]));
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [""; 0]);
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=4));
-        // The broker's own copy is still told from one of a restored producer by nobody.
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=4));
+        // The stale events do not block later live events.
         shop::raise(&db.conn, ids[0], 1).await;
         broker.settle(&shop::publish(&db).await[0]).await;
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=5));
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=5));
     }
 }
 
 each_database! {
-    async fn a_failing_handler_stops_it_or_parks_the_event(db: TestDb) {
+    async fn handler_error_stops_redelivery_or_parks_event(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
-        let refuse = |sequence: i64| {
+        let failing_at = |sequence: i64| {
             async move |change: Change, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == sequence {
                     return Err(HandlerError::from("no good"));
@@ -76,15 +76,15 @@ each_database! {
                 book(change, delivery, tx).await
             }
         };
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(refuse(2));
-        let replay = Replay::redeliver(db.conn.clone(), Selection::all(), consumer);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").on(failing_at(2));
+        let replay = Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer);
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
         let ReplayError::Failed { event, source } = &failed else { panic!("{failed:?}") };
         assert_eq!((event.aggregate_sequence, source.to_string()), (2, "no good".to_owned()));
         assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
         let resume = |sequence, consumer: &str| {
-            let consumer = Consumer::builder(db.conn.clone(), consumer).on(refuse(sequence));
+            let consumer = Consumer::builder(db.conn.clone(), consumer).on(failing_at(sequence));
             Replay::resume_redelivery(db.conn.clone(), id, consumer)
         };
         let other = resume(2, "shipping").run().await.unwrap_err();
@@ -92,41 +92,41 @@ each_database! {
         let outcome = within(resume(2, "billing").on_rejected(OnBadEvent::Continue).run()).await.unwrap();
         assert_eq!((outcome.rejected, outcome.bad_events.len()), (2, 2));
         for id in &ids {
-            assert_eq!(booked(&db, *id).await, all("live", 1..=1));
+            assert_eq!(booked(&db, *id).await, bookings("live", 1..=1));
             let waiting = parked(&db.conn, &id.to_string()).await;
             assert_eq!(waiting, ["2 failing 1", "3 behind_parked 0", "4 behind_parked 0"]);
         }
-        // A run of the consumer tries it again.
+        // A running consumer retries the parked events.
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let mut status = consumer.status();
         let (_broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         until(&mut status, |status| status.applied == 6).await;
-        assert_eq!(booked(&db, ids[1]).await, all("live", 1..=4));
+        assert_eq!(booked(&db, ids[1]).await, bookings("live", 1..=4));
     }
 }
 
 each_database! {
-    async fn part_of_an_aggregate_that_was_never_seen_waits_for_its_beginning(db: TestDb) {
+    async fn partial_redelivery_of_new_aggregate_waits_for_earlier_events(db: TestDb) {
         let (ids, _) = shop(&db, 1, 4).await;
         let redeliver = |selection, name: &str| {
             let consumer = Consumer::builder(db.conn.clone(), name).on(book);
             Replay::redeliver(db.conn.clone(), selection, consumer)
         };
-        let end = || Selection::of("order").sequences(3, 4);
-        within(redeliver(end(), "billing").run()).await.unwrap();
+        let tail = || Selection::of("order").sequences(3, 4);
+        within(redeliver(tail(), "billing").run()).await.unwrap();
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 gap 0", "4 behind_parked 0"]);
-        let outcome = within(redeliver(Selection::all(), "billing").run()).await.unwrap();
+        let outcome = within(redeliver(Selection::bookings(), "billing").run()).await.unwrap();
         assert!(outcome.stale_events.is_empty());
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let mut status = consumer.status();
         let (_broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         until(&mut status, |status| status.applied == 2).await;
-        assert_eq!(booked(&db, ids[0]).await, all("live", 1..=4));
-        // Whoever accepts gaps begins where the selection does.
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=4));
+        // With `Gaps::Accept`, the consumer starts at the first selected sequence.
         db.run("DELETE FROM ledger").await;
-        within(redeliver(end(), "audit").gaps(Gaps::Accept).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, all("live", 3..=4));
+        within(redeliver(tail(), "audit").gaps(Gaps::Accept).run()).await.unwrap();
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 3..=4));
     }
 }

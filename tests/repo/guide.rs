@@ -1,21 +1,22 @@
-//! Tests that the documents name exist, and the code in the guide is compiled. `tests/run docs` checks its links.
+//! Checks that tests cited in the documentation exist and that the book's code is compiled. `tests/run docs` checks the
+//! links.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
-fn book() -> PathBuf {
+fn book_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../book/src")
 }
 
-/// Name and text of each page.
+/// Returns the text of each page, keyed by file name.
 fn pages() -> BTreeMap<String, String> {
-    let files = fs::read_dir(book()).unwrap().map(|entry| entry.unwrap().path());
-    let pages = files.filter(|file| file.extension().is_some_and(|ending| ending == "md"));
+    let files = fs::read_dir(book_dir()).unwrap().map(|entry| entry.unwrap().path());
+    let pages = files.filter(|file| file.extension().is_some_and(|extension| extension == "md"));
     pages
         .map(|page| (page.file_name().unwrap().to_str().unwrap().to_owned(), fs::read_to_string(&page).unwrap()))
         .collect()
 }
 
-/// Text and target of each link outside of code.
+/// Returns the text and target of each link outside code blocks.
 fn links(page: &str) -> Vec<(&str, &str)> {
     let text = page.split("```").step_by(2);
     text.flat_map(|text| text.match_indices("](").map(move |(at, _)| text.split_at(at)))
@@ -27,21 +28,21 @@ fn links(page: &str) -> Vec<(&str, &str)> {
 }
 
 #[test]
-fn every_test_that_is_named_exists() {
+fn cited_tests_exist() {
     let (mut found, mut missing) = (0, Vec::new());
-    let readme = fs::read_to_string(book().join("../../README.md")).unwrap();
-    let documents = pages().into_iter().map(|(name, page)| (book(), name, page));
-    for (folder, name, page) in documents.chain([(book().join("../.."), "README.md".to_owned(), readme)]) {
+    let readme = fs::read_to_string(book_dir().join("../../README.md")).unwrap();
+    let documents = pages().into_iter().map(|(name, page)| (book_dir(), name, page));
+    for (dir, name, page) in documents.chain([(book_dir().join("../.."), "README.md".to_owned(), readme)]) {
         for (text, target) in links(&page) {
             let Some(test) = text.strip_prefix('`').and_then(|text| text.strip_suffix('`')) else { continue };
-            let Some((rooms, test)) = test.rsplit_once("::").filter(|_| target.contains("tests/")) else { continue };
+            let Some((module, test)) = test.rsplit_once("::").filter(|_| target.contains("tests/")) else { continue };
             found += 1;
-            let file = fs::read_to_string(folder.join(target)).unwrap();
-            let path = rooms.replace("::", "/");
+            let file = fs::read_to_string(dir.join(target)).unwrap();
+            let path = module.replace("::", "/");
             if !file.contains(&format!("fn {test}("))
                 || !target.trim_end_matches("/mod.rs").trim_end_matches(".rs").ends_with(&path)
             {
-                missing.push(format!("{name}: {rooms}::{test}"));
+                missing.push(format!("{name}: {module}::{test}"));
             }
         }
     }
@@ -49,9 +50,9 @@ fn every_test_that_is_named_exists() {
 }
 
 #[test]
-fn the_code_of_every_page_is_compiled() {
+fn every_page_is_included_in_doctests() {
     let compiled = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/src/lib.rs")).unwrap();
-    let is_forgotten = |page: &String| !compiled.contains(&format!("book/src/{page}\""));
-    let forgotten: Vec<String> = pages().into_keys().filter(|page| page != "SUMMARY.md").filter(is_forgotten).collect();
-    assert!(forgotten.is_empty(), "not in tests/src/lib.rs: {forgotten:?}");
+    let is_missing = |page: &String| !compiled.contains(&format!("book/src/{page}\""));
+    let missing: Vec<String> = pages().into_keys().filter(|page| page != "SUMMARY.md").filter(is_missing).collect();
+    assert!(missing.is_empty(), "not in tests/src/lib.rs: {missing:?}");
 }

@@ -1,4 +1,4 @@
-//! The reference of the guide has everything that can be set, read or met.
+//! Checks that the book documents every option, attribute key, metric, table and error.
 
 use std::{fs, path::Path};
 
@@ -11,12 +11,12 @@ fn page(name: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../book/src").join(name)).unwrap()
 }
 
-/// What stands below the heading that has this text, up to the next heading.
+/// Returns the text between the heading that contains `heading` and the next heading.
 fn section<'p>(page: &'p str, heading: &str) -> &'p str {
-    let begins = |line: &str| line.starts_with('#') && line.contains(heading);
-    let Some(nth) = page.lines().position(begins) else { return "" };
-    let below = page.lines().skip(nth + 1);
-    let length: usize = below.take_while(|line| !line.starts_with('#')).map(|line| line.len() + 1).sum();
+    let is_heading = |line: &str| line.starts_with('#') && line.contains(heading);
+    let Some(nth) = page.lines().position(is_heading) else { return "" };
+    let body = page.lines().skip(nth + 1);
+    let length: usize = body.take_while(|line| !line.starts_with('#')).map(|line| line.len() + 1).sum();
     let start: usize = page.lines().take(nth + 1).map(|line| line.len() + 1).sum();
     &page[start..(start + length).min(page.len())]
 }
@@ -25,7 +25,7 @@ fn identifier(text: &str) -> &str {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default()
 }
 
-/// Of `impl<P: Publisher> RelayBuilder<P> {` it is `RelayBuilder`.
+/// Extracts the type name from an `impl` line, such as `RelayBuilder` from `impl<P: Publisher> RelayBuilder<P> {`.
 fn implementor(line: &str) -> Option<&str> {
     let mut rest = line.strip_prefix("impl")?;
     if rest.starts_with('<') {
@@ -40,28 +40,28 @@ fn implementor(line: &str) -> Option<&str> {
 }
 
 #[test]
-fn every_option_of_a_builder_is_there() {
+fn every_builder_option_is_documented() {
     let reference = page("reference.md");
     let (mut found, mut missing) = (0, Vec::new());
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src"), &mut |_, text| {
-        let mut of = "";
+        let mut type_name = "";
         for line in text.lines() {
-            of = implementor(line).unwrap_or(of);
+            type_name = implementor(line).unwrap_or(type_name);
             let Some(method) = line.strip_prefix("    pub fn ").filter(|method| method.contains("(mut self")) else {
                 continue;
             };
             let option = identifier(method);
             found += 1;
-            if !section(&reference, &format!("`{of}`")).contains(&format!("`{option}`")) {
-                missing.push(format!("{of}::{option}"));
+            if !section(&reference, &format!("`{type_name}`")).contains(&format!("`{option}`")) {
+                missing.push(format!("{type_name}::{option}"));
             }
         }
     });
-    assert!(found > 70, "only {found} options were found: are they written otherwise now?");
+    assert!(found > 70, "found only {found} builder options; the source pattern may be outdated");
     assert!(missing.is_empty(), "not in book/src/reference.md: {missing:?}");
 }
 
-/// File that reads an attribute, and its heading.
+/// The file that parses each attribute, and the attribute's heading in the reference.
 const ATTRIBUTES: [(&str, &str); 4] = [
     ("aggregate/parse.rs", "`#[aggregate]`"),
     ("event/parse.rs", "`#[event]` on a struct"),
@@ -70,30 +70,30 @@ const ATTRIBUTES: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn every_key_of_an_attribute_is_there() {
+fn every_attribute_key_is_documented() {
     let reference = page("reference.md");
     let mut missing = Vec::new();
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-macros/src"), &mut |file, text| {
         if !text.contains("keys::each_key(") {
             return;
         }
-        let heading = ATTRIBUTES.iter().find(|(of, _)| file.ends_with(of)).map(|(_, heading)| *heading);
+        let heading = ATTRIBUTES.iter().find(|(parser, _)| file.ends_with(parser)).map(|(_, heading)| *heading);
         let heading = heading.unwrap_or_else(|| panic!("{} reads an attribute that has no heading", file.display()));
         // `const KEYS: [&str; 2] = ["a", "b"];` or `each_key(input, &["a", "b"], …`
         let list = text.split_once("const KEYS: ").and_then(|(_, after)| after.split_once("= ["));
         let (_, list) = list.or_else(|| text.split_once("each_key(input, &[")).expect("a list of keys");
         let keys: Vec<&str> = list[..list.find(']').unwrap()].split('"').skip(1).step_by(2).collect();
         assert!(keys.len() > 1, "{}", file.display());
-        let below = section(&reference, heading);
+        let body = section(&reference, heading);
         missing.extend(
-            keys.iter().filter(|key| !below.contains(&format!("\n| `{key}"))).map(|key| format!("{heading} {key}")),
+            keys.iter().filter(|key| !body.contains(&format!("\n| `{key}"))).map(|key| format!("{heading} {key}")),
         );
     });
     assert!(missing.is_empty(), "not in book/src/reference.md: {missing:?}");
 }
 
 #[test]
-fn every_metric_is_there_with_its_labels() {
+fn every_metric_and_label_is_documented() {
     let reference = page("reference.md");
     let mut missing = Vec::new();
     for metric in metrics::ALL {
@@ -107,7 +107,7 @@ fn every_metric_is_there_with_its_labels() {
 }
 
 #[tokio::test]
-async fn every_table_is_there_with_its_columns() {
+async fn every_table_and_column_is_documented() {
     let tables = page("tables.md");
     let db = TestDb::new(Kind::Sqlite).await;
     let columns = db
@@ -117,41 +117,45 @@ async fn every_table_is_there_with_its_columns() {
         )
         .await;
     assert!(columns.len() > 100, "{columns:?}");
-    let is_there = |column: &&String| {
+    let is_documented = |column: &&String| {
         let (table, column) = column.split_once(' ').unwrap();
-        // A view has a list of its own below its name.
-        let of_table = match tables.split_once(&format!("\n| `{table}` |")) {
+        // A table is documented in one row, a view in a section of its own.
+        let table_docs = match tables.split_once(&format!("\n| `{table}` |")) {
             Some((_, after)) => after.lines().next(),
             None => {
                 tables.split_once(&format!("The view `{table}`")).and_then(|(_, after)| after.split("\n## ").next())
             }
         };
-        of_table.is_some_and(|text| text.contains(&format!("`{column}`")))
+        table_docs.is_some_and(|text| text.contains(&format!("`{column}`")))
     };
-    let missing: Vec<&String> = columns.iter().filter(|column| !is_there(column)).collect();
+    let missing: Vec<&String> = columns.iter().filter(|column| !is_documented(column)).collect();
     assert!(missing.is_empty(), "not in book/src/tables.md: {missing:?}");
 }
 
 #[test]
-fn every_error_is_there() {
+fn every_error_variant_is_documented() {
     let errors = page("errors.md");
     let (mut found, mut missing) = (0, Vec::new());
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src"), &mut |_, text| {
         for (_, after) in text.match_indices("thiserror::Error)]\n").map(|(at, _)| text.split_at(at)) {
             let (_, after) = after.split_once("pub ").unwrap_or_default();
             let Some(name) = after.strip_prefix("enum ").map(identifier) else { continue };
-            // Its texts are long, and made to be pasted from.
+            // `LockProblem` messages already contain full instructions.
             if name == "LockProblem" {
                 continue;
             }
             found += 1;
-            let below = section(&errors, &format!("`{name}`"));
+            let body = section(&errors, &format!("`{name}`"));
             let variants =
                 after.lines().skip(1).take_while(|line| *line != "}").filter_map(|line| line.strip_prefix("    "));
             let variants = variants.filter(|line| line.starts_with(char::is_uppercase)).map(identifier);
-            missing.extend(variants.filter(|of| !below.contains(&format!("`{of}`"))).map(|of| format!("{name}::{of}")));
+            missing.extend(
+                variants
+                    .filter(|variant| !body.contains(&format!("`{variant}`")))
+                    .map(|variant| format!("{name}::{variant}")),
+            );
         }
     });
-    assert!(found > 15, "only {found} types of errors were found: are they written otherwise now?");
+    assert!(found > 15, "found only {found} error types; the source pattern may be outdated");
     assert!(missing.is_empty(), "not in book/src/errors.md: {missing:?}");
 }

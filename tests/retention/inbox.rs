@@ -1,4 +1,4 @@
-//! How long the inbox remembers.
+//! Inbox retention.
 
 use std::time::Duration;
 
@@ -12,27 +12,27 @@ use crate::{
 
 const HOUR: Duration = Duration::from_hours(1);
 
-fn soon() -> CleanupConfig {
+fn small_batch_cleanup() -> CleanupConfig {
     CleanupConfig::default().interval(Duration::from_millis(20)).batch(3).pause_factor(0)
 }
 
 each_database! {
-    async fn an_inbox_that_forgets_before_the_last_duplicate_is_refused(db: TestDb) {
-        let refused = async |consumer: Consumer| {
+    async fn inbox_retention_must_cover_redelivery_window(db: TestDb) {
+        let config_error = async |consumer: Consumer| {
             let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
             let status = consumer.status();
             match within(consumer.run(source)).await {
                 Err(ConsumeError::InvalidConfig(text)) => {
-                    assert!(!status.borrow().health().live, "it does not run");
+                    assert!(!status.borrow().health().live, "misconfigured consumer reported itself live");
                     text
                 }
                 other => panic!("{other:?}"),
             }
         };
         let consumer = || Consumer::builder(db.conn.clone(), "billing");
-        let text = refused(consumer().redelivery_window(3 * HOUR).inbox_retention(2 * HOUR)).await;
+        let text = config_error(consumer().redelivery_window(3 * HOUR).inbox_retention(2 * HOUR)).await;
         assert!(text.contains("7200s") && text.contains("10800s"), "{text}");
-        assert!(refused(consumer().inbox_retention(2 * HOUR)).await.contains("redelivery_window"));
+        assert!(config_error(consumer().inbox_retention(2 * HOUR)).await.contains("redelivery_window"));
         let (broker, source) = Broker::new();
         drop(broker);
         within(consumer().redelivery_window(HOUR).inbox_retention(HOUR).on(add::<1>).run(source)).await.unwrap();
@@ -40,7 +40,7 @@ each_database! {
 }
 
 each_database! {
-    async fn what_is_past_the_horizon_goes_and_positions_stay(db: TestDb) {
+    async fn expired_inbox_rows_are_deleted_and_positions_kept(db: TestDb) {
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=8).map(|sequence| event("a", sequence)).collect();
         for name in ["billing", "loyalty"] {
@@ -54,9 +54,10 @@ each_database! {
         }
         let id = |nth: usize| events[nth].context.event_id;
         age(&db, "processed_events", "processed_at", 3, &format!("event_id NOT IN ('{}', '{}')", id(6), id(7))).await;
-        // It is parked and settled both: the run that takes it up finds it by its inbox row.
+        // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
         db.run(&format!(
-            "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
+            "INSERT INTO consumer_parked \
+             (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
              VALUES ('billing', '{}', 'ledger', 'a', 3, '{{}}', 'quarantined')",
             id(2)
         ))
@@ -65,10 +66,10 @@ each_database! {
             Consumer::builder(db.conn.clone(), "billing")
                 .redelivery_window(HOUR)
                 .inbox_retention(2 * HOUR)
-                .cleanup_config(soon())
+                .cleanup_config(small_batch_cleanup())
                 .on(add::<1>)
         };
-        // Two runs of one name share the work.
+        // Two instances of one consumer share the work.
         let runs = [consumer(), consumer()];
         let [mut one, mut two] = [runs[0].status(), runs[1].status()];
         let (stop, stopped) = tokio::sync::watch::channel(false);
@@ -82,7 +83,10 @@ each_database! {
         }
         let cleaned = |status: &ConsumerStatus| status.cleaned;
         while cleaned(&one.borrow()) + cleaned(&two.borrow()) < 5 {
-            within(async { tokio::select! { _ = one.changed() => {}, _ = two.changed() => {} } }).await;
+            within(async {
+                tokio::select! { _ = one.changed() => {}, _ = two.changed() => {} }
+            })
+            .await;
         }
         stop.send_replace(true);
         for run in running {
@@ -90,24 +94,25 @@ each_database! {
         }
         assert_eq!(cleaned(&one.borrow()) + cleaned(&two.borrow()), 5);
         assert_eq!(db.count("SELECT count(*) FROM processed_events WHERE consumer_name = 'loyalty'").await, 8);
-        let mut left = db.texts("SELECT CAST(event_id AS text) FROM processed_events WHERE consumer_name = 'billing'").await;
-        left.sort_unstable();
-        let mut stays = [id(2), id(6), id(7)].map(|id| id.to_string());
-        stays.sort_unstable();
-        assert_eq!(left, stays);
-        assert_eq!(mark(&db.conn, "a").await, Some(8));
+        let mut remaining =
+            db.texts("SELECT CAST(event_id AS text) FROM processed_events WHERE consumer_name = 'billing'").await;
+        remaining.sort_unstable();
+        let mut expected = [id(2), id(6), id(7)].map(|id| id.to_string());
+        expected.sort_unstable();
+        assert_eq!(remaining, expected);
+        assert_eq!(last_sequence(&db.conn, "a").await, Some(8));
         assert_eq!(db.count("SELECT count(*) FROM consumer_cleanup_leases WHERE owner IS NOT NULL").await, 0);
     }
 }
 
 each_database! {
-    /// What the book says of a duplicate that comes later than declared.
-    async fn a_duplicate_from_beyond_the_horizon_has_no_second_effect_and_is_parked(db: TestDb) {
+    /// Checks the documented behaviour for a duplicate that arrives after the redelivery window.
+    async fn duplicate_after_inbox_retention_is_parked_as_conflict(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .redelivery_window(HOUR)
             .inbox_retention(HOUR)
-            .cleanup_config(soon())
+            .cleanup_config(small_batch_cleanup())
             .on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
@@ -118,8 +123,8 @@ each_database! {
         age(&db, "processed_events", "processed_at", 2, "1 = 1").await;
         until(&mut status, |status| status.cleaned == 2).await;
         broker.settle(&one).await;
-        let shown = until(&mut status, |status| status.conflicts == 1).await;
-        assert_eq!((shown.applied, shown.duplicates), (2, 0));
+        let snapshot = until(&mut status, |status| status.conflicts == 1).await;
+        assert_eq!((snapshot.applied, snapshot.duplicates), (2, 0));
         broker.settle(&three).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
         assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0"]);

@@ -1,82 +1,82 @@
-//! The lock files of another revision.
+//! Comparing lock files with those of a baseline Git revision.
 
 use std::{path::Path, process::Command};
 
 use outbox_runtime::schema::LockProblem;
 
-use super::Locks;
+use super::{LockDir, events_in, single_problem};
 
-fn git(inside: &Path, arguments: &[&str]) {
+fn git(directory: &Path, arguments: &[&str]) {
     let settings = ["-c", "user.name=test", "-c", "user.email=test@example.com"];
-    let done = Command::new("git").arg("-C").arg(inside).args(settings).args(arguments).output().unwrap();
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    let output = Command::new("git").arg("-C").arg(directory).args(settings).args(arguments).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
 #[ignore = "requires git"]
-fn a_locked_version_of_the_main_branch_is_neither_changed_nor_gone() {
-    let locks = Locks::new();
+fn changed_or_removed_baseline_version_is_reported() {
+    let locks = LockDir::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
     locks.add("second");
     git(locks.path(), &["add", "."]);
     git(locks.path(), &["commit", "--quiet", "--message=locked"]);
-    let against = || locks.lock().against("main").check_events(super::of("second"));
-    against().unwrap_or_else(|error| panic!("{error}"));
+    let check_against_main = || locks.lock().against("main").check_events(events_in("second"));
+    check_against_main().unwrap_or_else(|error| panic!("{error}"));
 
-    // Payloads may be added.
-    let right = locks.read("locked.packed.json");
+    // Adding example payloads is allowed.
+    let original = locks.read("locked.packed.json");
     locks.replace(
         "locked.packed.json",
         "\"properties\"",
         "\"examples\": [{ \"weight\": 7, \"coupon\": null, \"size\": \"Small\" }], \"properties\"",
     );
-    against().unwrap_or_else(|error| panic!("{error}"));
+    check_against_main().unwrap_or_else(|error| panic!("{error}"));
 
-    // The code does not read it as it is written there, and both agree here. Version 1 is what the changelog says.
+    // Regenerate the file from a different version 2. It matches the code, so only the baseline reveals the change.
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
-    let kept = || super::of("widened");
-    locks.lock().add_missing(true).check_events(kept()).unwrap();
-    let (problem, _) = super::only(locks.lock().against("main").check_events(kept()));
+    let events = || events_in("widened");
+    locks.lock().add_missing(true).check_events(events()).unwrap();
+    let (problem, _) = single_problem(locks.lock().against("main").check_events(events()));
     assert!(matches!(problem, LockProblem::Overwritten { version: 2, .. }), "{problem:?}");
 
-    std::fs::write(locks.path().join("locked.packed.json"), right).unwrap();
-    against().unwrap();
+    std::fs::write(locks.path().join("locked.packed.json"), original).unwrap();
+    check_against_main().unwrap();
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
-    let error = against().unwrap_err();
+    let error = check_against_main().unwrap_err();
     let removed = error.problems.iter().filter(|problem| matches!(problem, LockProblem::Removed { .. })).count();
     assert_eq!(removed, 2, "{error}");
 }
 
 #[test]
 #[ignore = "requires git"]
-fn what_was_locked_as_the_newest_is_not_replaced_by_what_the_changelog_says() {
-    let locks = Locks::new();
+fn regenerating_baseline_version_from_changelog_is_reported() {
+    let locks = LockDir::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
-    let packed = super::of("first").filter(|event| event.event_type == "locked.packed");
+    let packed = events_in("first").filter(|event| event.event_type == "locked.packed");
     locks.lock().add_missing(true).check_events(packed).unwrap();
     git(locks.path(), &["add", "."]);
     git(locks.path(), &["commit", "--quiet", "--message=locked"]);
     std::fs::remove_file(locks.path().join("locked.packed.json")).unwrap();
     locks.add("widened");
-    let (problem, _) = super::only(locks.lock().against("main").check_events(super::of("widened")));
+    let (problem, _) = single_problem(locks.lock().against("main").check_events(events_in("widened")));
     assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
 }
 
 #[test]
-fn a_revision_that_cannot_be_read_is_a_problem() {
-    let locks = Locks::new();
+fn unreadable_revision_is_reported() {
+    let locks = LockDir::new();
     locks.add("second");
-    let (problem, text) = super::only(locks.lock().against("main").check_events(super::of("second")));
+    let (problem, text) = single_problem(locks.lock().against("main").check_events(events_in("second")));
     assert!(matches!(problem, LockProblem::Git { .. }) && text.contains("`main` cannot be read"), "{text}");
 }
 
 #[test]
 #[ignore = "requires git"]
-fn a_folder_that_is_new_has_nothing_to_compare() {
-    let locks = Locks::new();
+fn directory_missing_from_baseline_is_accepted() {
+    let locks = LockDir::new();
     git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
     git(locks.path(), &["commit", "--quiet", "--allow-empty", "--message=nothing"]);
     let lock = outbox_runtime::schema::SchemaLock::new(locks.path().join("deep/schemas"));
-    lock.clone().add_missing(true).check_events(super::of("second")).unwrap();
-    lock.against("main").check_events(super::of("second")).unwrap_or_else(|error| panic!("{error}"));
+    lock.clone().add_missing(true).check_events(events_in("second")).unwrap();
+    lock.against("main").check_events(events_in("second")).unwrap_or_else(|error| panic!("{error}"));
 }

@@ -1,12 +1,12 @@
-//! What a test finds that compares the events with their lock files.
+//! Checking event schemas against their lock files.
 
 use outbox_runtime::schema::LockProblem;
 
-use super::Locks;
+use super::{LockDir, events_in, single_problem};
 
 #[test]
-fn what_is_not_locked_is_listed_with_the_command_that_locks_it() {
-    let locks = Locks::new();
+fn unlocked_events_are_reported_with_lock_command() {
+    let locks = LockDir::new();
     let error = locks.check("first").unwrap_err();
     assert_eq!(error.problems.len(), 3, "{error}");
     let text = error.to_string();
@@ -21,36 +21,36 @@ fn what_is_not_locked_is_listed_with_the_command_that_locks_it() {
 }
 
 #[test]
-fn words_for_people_and_names_of_types_change_nothing() {
-    let locks = Locks::new();
+fn docs_and_type_names_do_not_affect_lock() {
+    let locks = LockDir::new();
     locks.add("first");
     locks.check("reworded").unwrap_or_else(|error| panic!("{error}"));
     locks.check("first").unwrap();
 }
 
 #[test]
-fn a_change_without_a_new_version_is_found_with_the_line_to_paste() {
-    let locks = Locks::new();
+fn unversioned_change_is_reported_with_suggestion() {
+    let locks = LockDir::new();
     locks.add("first");
     let before = [locks.read("locked.packed.json"), locks.read("locked.paid.json")];
-    for adds in [false, true] {
-        let error = locks.lock().add_missing(adds).check_events(super::of("not_raised")).unwrap_err();
+    for add_missing in [false, true] {
+        let error = locks.lock().add_missing(add_missing).check_events(events_in("unversioned_change")).unwrap_err();
         let [packed, paid] = &error.problems[..] else { panic!("{error}") };
         let LockProblem::Changed { version: 1, suggestion, compatibility, .. } = packed else { panic!("{packed:?}") };
         assert_eq!(suggestion, "#[changed(in = 2, added(city = String::new()))]");
         assert!(compatibility.breaks_producers && !compatibility.breaks_consumers);
         let text = packed.to_string();
         assert!(text.contains("+ city: string") && text.contains("Set `version = 2`"), "{text}");
-        // The event's own fields are as they were.
+        // Only a nested type changed in this event.
         let text = paid.to_string();
         assert!(text.contains("`locked.paid` changed") && text.contains("+ price.currency: string"), "{text}");
     }
-    assert_eq!(before, [locks.read("locked.packed.json"), locks.read("locked.paid.json")], "never overwritten");
+    assert_eq!(before, [locks.read("locked.packed.json"), locks.read("locked.paid.json")], "lock files changed");
 }
 
 #[test]
-fn a_changelog_that_leads_back_to_what_was_stored_is_added_to_the_file() {
-    let locks = Locks::new();
+fn new_version_with_matching_changelog_is_added() {
+    let locks = LockDir::new();
     locks.add("first");
     std::fs::remove_file(locks.path().join("locked.paid.json")).unwrap();
     std::fs::remove_file(locks.path().join("locked.grown.json")).unwrap();
@@ -66,36 +66,36 @@ fn a_changelog_that_leads_back_to_what_was_stored_is_added_to_the_file() {
 }
 
 #[test]
-fn an_enum_that_gained_a_variant_needs_a_version_and_no_copy_of_the_old_one() {
-    let locks = Locks::new();
+fn added_enum_variant_needs_no_copy_of_old_enum() {
+    let locks = LockDir::new();
     locks.add("first");
-    let kept = || super::of("widened").chain(super::of("first").filter(|event| event.event_type != "locked.packed"));
-    let report = locks.lock().add_missing(true).check_events(kept()).unwrap_or_else(|error| panic!("{error}"));
+    let events = || events_in("widened").chain(events_in("first").filter(|event| event.event_type != "locked.packed"));
+    let report = locks.lock().add_missing(true).check_events(events()).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(report.added.len(), 1);
     assert!(report.added[0].compatibility.is_some_and(|found| found.breaks_consumers && !found.breaks_producers));
 }
 
 #[test]
-fn a_changelog_that_lies_or_says_nothing_is_found() {
-    for (module, place) in [("lying", "coupon"), ("silent", "coupon")] {
-        let locks = Locks::new();
+fn wrong_or_incomplete_changelog_is_reported() {
+    for (module, field) in [("wrong_changelog", "coupon"), ("incomplete_changelog", "coupon")] {
+        let locks = LockDir::new();
         locks.add("first");
-        let kept = || super::of(module).chain(super::of("first").filter(|event| event.event_type != "locked.packed"));
-        let error = locks.lock().add_missing(true).check_events(kept()).unwrap_err();
+        let events = || events_in(module).chain(events_in("first").filter(|event| event.event_type != "locked.packed"));
+        let error = locks.lock().add_missing(true).check_events(events()).unwrap_err();
         let [LockProblem::ChangelogMismatch { version: 1, field_path: found, .. }] = &error.problems[..] else {
             panic!("{error}")
         };
-        assert_eq!(found, place, "{module}");
+        assert_eq!(found, field, "{module}");
         assert!(error.to_string().contains("does not lead back to version 1"), "{error}");
-        assert!(!locks.read("locked.packed.json").contains("\"2\""), "nothing is added to a type with a problem");
+        assert!(!locks.read("locked.packed.json").contains("\"2\""), "an invalid version must not be locked");
     }
 }
 
 #[test]
-fn a_changelog_that_forgets_all_fields_of_a_struct_or_those_of_a_flattened_enum_is_found() {
-    let locks = Locks::new();
+fn changelog_omitting_sole_field_or_flattened_enum_is_reported() {
+    let locks = LockDir::new();
     locks.add("moved");
-    let error = locks.lock().add_missing(true).check_events(super::of("forgotten")).unwrap_err();
+    let error = locks.lock().add_missing(true).check_events(events_in("undeclared_removals")).unwrap_err();
     let [
         LockProblem::ChangelogMismatch { field_path: moved, .. },
         LockProblem::ChangelogMismatch { field_path: settled, .. },
@@ -107,48 +107,49 @@ fn a_changelog_that_forgets_all_fields_of_a_struct_or_those_of_a_flattened_enum_
 }
 
 #[test]
-fn the_line_to_paste_reads_what_was_written_only_sometimes() {
+fn suggestion_handles_conditionally_serialized_fields() {
     let removed = "removed(#[serde(default)] /* and its other attributes */ tags: Vec<String>)";
     let retyped =
         "retyped(#[serde(rename = \"allTags\", default)] /* and its other attributes */ all_tags: Vec<String>)";
-    for (first, changed, raised, change) in
-        [("tagged", "bare", "untagged", removed), ("tagged_by_name", "always_tagged", "tagged_since", retyped)]
-    {
-        let locks = Locks::new();
+    for (first, changed, bumped, change) in [
+        ("tagged", "tags_removed", "tags_removed_v2", removed),
+        ("tagged_with_rename", "always_tagged", "always_tagged_v2", retyped),
+    ] {
+        let locks = LockDir::new();
         locks.add(first);
         let (problem, _) = locks.problem(changed);
         let LockProblem::Changed { suggestion, .. } = &problem else { panic!("{problem:?}") };
         assert_eq!(*suggestion, format!("#[changed(in = 2, {change})]"));
-        assert_eq!(locks.add(raised).added.len(), 1);
+        assert_eq!(locks.add(bumped).added.len(), 1);
     }
 }
 
 #[test]
-fn code_that_knows_fewer_versions_than_were_locked_is_found() {
-    let locks = Locks::new();
+fn decreased_version_is_reported() {
+    let locks = LockDir::new();
     locks.add("second");
-    let packed = super::of("first").filter(|event| event.event_type == "locked.packed");
-    let (problem, text) = super::only(locks.lock().check_events(packed));
+    let packed = events_in("first").filter(|event| event.event_type == "locked.packed");
+    let (problem, text) = single_problem(locks.lock().check_events(packed));
     assert!(matches!(problem, LockProblem::VersionDecreased { locked: 2, declared: 1, .. }), "{problem:?}");
     assert!(text.contains("by a new version 3"), "{text}");
 }
 
 #[test]
-fn a_struct_that_is_gone_is_found_and_one_that_was_renamed_is_not() {
-    let locks = Locks::new();
+fn removed_event_is_reported_but_renamed_event_is_not() {
+    let locks = LockDir::new();
     locks.add("first");
-    let paid = super::of("first").filter(|event| event.event_type == "locked.paid");
+    let paid = events_in("first").filter(|event| event.event_type == "locked.paid");
     let error = locks.lock().check_events(paid).unwrap_err();
     assert_eq!(error.problems.len(), 2);
     assert!(error.to_string().contains("mark the struct `retired` instead of deleting it"), "{error}");
 
-    let renamed = || super::of("renamed").chain(super::of("first").filter(|event| event.event_type != "locked.packed"));
+    let renamed = || events_in("renamed").chain(events_in("first").filter(|event| event.event_type != "locked.packed"));
     let report = locks.lock().add_missing(true).check_events(renamed()).unwrap_or_else(|error| panic!("{error}"));
-    assert_eq!(report.added.len(), 2, "both versions under the new name");
+    assert_eq!(report.added.len(), 2, "both versions must be locked under the new name");
     locks.lock().check_events(renamed()).unwrap();
-    // What is stored under the former name is still compared.
+    // The lock file of the former event type is still checked.
     locks.replace("locked.packed.json", "\"uint32\"", "\"uint64\"");
-    let (problem, _) = super::only(locks.lock().check_events(renamed()));
+    let (problem, _) = single_problem(locks.lock().check_events(renamed()));
     assert!(
         matches!(&problem, LockProblem::ChangelogMismatch { event_type, .. } if event_type == "locked.packed"),
         "{problem:?}"
@@ -156,23 +157,23 @@ fn a_struct_that_is_gone_is_found_and_one_that_was_renamed_is_not() {
 }
 
 #[test]
-fn a_test_without_events_fails() {
-    let (problem, text) = Locks::new().problem("nowhere");
+fn check_fails_without_events() {
+    let (problem, text) = LockDir::new().problem("nowhere");
     assert!(matches!(problem, LockProblem::NoEvents) && text.contains("use my_service as _;"), "{text}");
 }
 
 #[test]
-fn two_structs_of_one_type_are_named() {
-    let (problem, text) = Locks::new().problem("twice");
+fn duplicate_event_types_are_reported() {
+    let (problem, text) = LockDir::new().problem("duplicate_type");
     assert!(matches!(problem, LockProblem::DuplicateVersion { version: 1, .. }), "{problem:?}");
-    assert!(text.contains("::twice::Packed`") && text.contains("::twice::PackedToo`"), "{text}");
-    let error = Locks::new().lock().add_missing(true).check_events(super::of("one_file")).unwrap_err();
+    assert!(text.contains("::duplicate_type::Packed`") && text.contains("::duplicate_type::PackedToo`"), "{text}");
+    let error = LockDir::new().lock().add_missing(true).check_events(events_in("case_collision")).unwrap_err();
     assert!(matches!(error.problems[..], [LockProblem::CaseCollision { .. }]), "{error}");
 }
 
 #[test]
-fn a_file_that_cannot_be_read_is_named() {
-    let locks = Locks::new();
+fn unreadable_lock_file_is_reported() {
+    let locks = LockDir::new();
     locks.add("second");
     locks.replace("locked.packed.json", "{", "[");
     let (problem, text) = locks.problem("second");

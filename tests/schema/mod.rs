@@ -1,4 +1,4 @@
-//! Events that change: what the lock of their schemas finds.
+//! Tests of schema locks and event versioning.
 
 mod aggregates;
 mod git_baseline;
@@ -15,10 +15,10 @@ use outbox_runtime::{
 };
 use tempfile::TempDir;
 
-/// The files of one test, and the events that a program of that time has.
-pub struct Locks(TempDir);
+/// A temporary directory of schema lock files.
+pub struct LockDir(TempDir);
 
-impl Locks {
+impl LockDir {
     pub fn new() -> Self {
         Self(tempfile::tempdir().unwrap())
     }
@@ -31,19 +31,19 @@ impl Locks {
         SchemaLock::new(self.path())
     }
 
-    /// Locks what the events of a module say.
+    /// Adds the events of `versions::<module>` to the lock files.
     pub fn add(&self, module: &str) -> LockReport {
-        self.lock().add_missing(true).check_events(of(module)).unwrap_or_else(|error| panic!("{error}"))
+        self.lock().add_missing(true).check_events(events_in(module)).unwrap_or_else(|error| panic!("{error}"))
     }
 
     pub fn check(&self, module: &str) -> Result<LockReport, LockError> {
-        self.lock().check_events(of(module))
+        self.lock().check_events(events_in(module))
     }
 
-    /// The one thing that is wrong, and its text.
+    /// Checks the events of `module` and returns the only problem with its message.
     #[track_caller]
     pub fn problem(&self, module: &str) -> (LockProblem, String) {
-        only(self.check(module))
+        single_problem(self.check(module))
     }
 
     pub fn read(&self, file: &str) -> String {
@@ -58,7 +58,7 @@ impl Locks {
 }
 
 #[track_caller]
-pub fn only(checked: Result<LockReport, LockError>) -> (LockProblem, String) {
+pub fn single_problem(checked: Result<LockReport, LockError>) -> (LockProblem, String) {
     let mut problems = checked.unwrap_err().problems;
     assert_eq!(problems.len(), 1, "{problems:?}");
     let problem = problems.remove(0);
@@ -66,8 +66,8 @@ pub fn only(checked: Result<LockReport, LockError>) -> (LockProblem, String) {
     (problem, text)
 }
 
-/// The events that are declared in a module of these tests.
-pub fn of(module: &str) -> impl Iterator<Item = &'static EventDescriptor> {
+/// Returns the events declared in `versions::<module>`.
+pub fn events_in(module: &str) -> impl Iterator<Item = &'static EventDescriptor> {
     let part = format!("::schema::versions::{module}::");
     EventDescriptor::all().filter(move |event| event.rust_path.contains(&part))
 }

@@ -1,14 +1,14 @@
-//! The same events at different times; each module is a program of its time.
+//! Event definitions for the schema lock tests. Each module represents one revision of an application.
 #![allow(dead_code)]
 
 use outbox_runtime::prelude::*;
 
-/// Declares an event with what a usual one derives.
+/// Declares an event struct with the usual derives.
 macro_rules! event {
-    ($(#[$attribute:meta])* $name:ident { $($(#[$of_field:meta])* $field:ident: $ty:ty),* $(,)? }) => {
+    ($(#[$attribute:meta])* $name:ident { $($(#[$field_attribute:meta])* $field:ident: $ty:ty),* $(,)? }) => {
         #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
         $(#[$attribute])*
-        pub struct $name { $($(#[$of_field])* pub $field: $ty),* }
+        pub struct $name { $($(#[$field_attribute])* pub $field: $ty),* }
     };
 }
 
@@ -41,11 +41,11 @@ pub mod first {
     }
 }
 
-/// Only what people read is different, and the names of types.
+/// The schemas of `first` with different docs, type names and declaration order.
 pub mod reworded {
     use super::*;
     event!(
-        /// It was packed.
+        /// A parcel was packed.
         #[event(type = "locked.packed", version = 1)]
         PackedIt {
             size: Format,
@@ -64,11 +64,11 @@ pub mod reworded {
         Grown { tree: Plant }
     );
 
-    /// How large it is.
+    /// The size of a parcel.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
     pub enum Format {
         Large,
-        /// It fits into a letterbox.
+        /// Fits into a letterbox.
         Small,
     }
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -81,7 +81,7 @@ pub mod reworded {
     }
 }
 
-pub mod not_raised {
+pub mod unversioned_change {
     use super::*;
     event!(#[event(type = "locked.packed", version = 1)]
         Packed { weight: u32, coupon: Option<String>, size: Size, city: String });
@@ -109,7 +109,7 @@ pub mod second {
         Packed { weight: u32, size: MoreSizes, city: String }
     );
 
-    /// It has one more than before, and reads what was written before.
+    /// `Size` with an additional variant.
     #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
     pub enum MoreSizes {
         Small,
@@ -126,7 +126,7 @@ pub mod second {
     }
 }
 
-/// An enum within has gained a variant, and the older payloads hold the wider one.
+/// A nested enum gains a variant, and version 1 payloads are decoded with the new enum.
 pub mod widened {
     use super::{second::MoreSizes, *};
     event!(
@@ -136,7 +136,7 @@ pub mod widened {
     );
 }
 
-pub mod lying {
+pub mod wrong_changelog {
     use super::*;
     event!(
         #[event(type = "locked.packed", version = 2)]
@@ -145,7 +145,7 @@ pub mod lying {
     );
 }
 
-pub mod silent {
+pub mod incomplete_changelog {
     use super::*;
     event!(
         #[event(type = "locked.packed", version = 2)]
@@ -154,7 +154,7 @@ pub mod silent {
     );
 }
 
-/// A house that was moved, with all that it had, and what was paid for it.
+/// An event with a single field, and an event that contains a flattened enum.
 pub mod moved {
     use super::*;
     event!(
@@ -181,8 +181,8 @@ pub mod moved {
     }
 }
 
-/// The lines forget the only field, and a type within has lost the fields of a flattened enum.
-pub mod forgotten {
+/// Changes `moved` without declaring the removal of `city` or of the flattened enum's fields.
+pub mod undeclared_removals {
     use super::{moved::Method, *};
     event!(
         #[event(type = "locked.moved", version = 2)]
@@ -202,14 +202,14 @@ pub mod forgotten {
     }
 }
 
-/// It has tags only sometimes.
+/// `tags` is serialized only when it is not empty.
 pub mod tagged {
     use super::*;
     event!(#[event(type = "locked.labelled", version = 1)]
         Labelled { #[serde(default, skip_serializing_if = "Vec::is_empty")] tags: Vec<String> });
 }
 
-pub mod bare {
+pub mod tags_removed {
     use super::*;
     event!(
         #[event(type = "locked.labelled", version = 1)]
@@ -217,8 +217,8 @@ pub mod bare {
     );
 }
 
-/// With the line that the lock has for `bare`.
-pub mod untagged {
+/// Applies the `#[changed]` attribute suggested for `tags_removed`.
+pub mod tags_removed_v2 {
     use super::*;
     event!(
         #[event(type = "locked.labelled", version = 2)]
@@ -227,11 +227,14 @@ pub mod untagged {
     );
 }
 
-/// As `tagged`, with a name for the wire.
-pub mod tagged_by_name {
+/// Like `tagged`, with a different field name in JSON.
+pub mod tagged_with_rename {
     use super::*;
     event!(#[event(type = "locked.labelled", version = 1)]
-        Labelled { #[serde(rename = "allTags", default, skip_serializing_if = "Vec::is_empty")] all_tags: Vec<String> });
+    Labelled {
+        #[serde(rename = "allTags", default, skip_serializing_if = "Vec::is_empty")]
+        all_tags: Vec<String>
+    });
 }
 
 pub mod always_tagged {
@@ -240,8 +243,8 @@ pub mod always_tagged {
         Labelled { #[serde(rename = "allTags", default)] all_tags: Vec<String> });
 }
 
-/// With the line that the lock has for `always_tagged`.
-pub mod tagged_since {
+/// Applies the `#[changed]` attribute suggested for `always_tagged`.
+pub mod always_tagged_v2 {
     use super::*;
     event!(
         #[event(type = "locked.labelled", version = 2)]
@@ -259,7 +262,7 @@ pub mod renamed {
     );
 }
 
-pub mod twice {
+pub mod duplicate_type {
     use super::*;
     event!(
         #[event(type = "locked.packed", version = 1)]
@@ -271,7 +274,7 @@ pub mod twice {
     );
 }
 
-pub mod one_file {
+pub mod case_collision {
     use super::*;
     event!(
         #[event(type = "locked.packed", version = 1)]
@@ -283,14 +286,14 @@ pub mod one_file {
     );
 }
 
-/// The macro refuses this of an event that is still emitted.
-pub mod sometimes {
+/// A skipped field without a default. The derive macro allows this only on retired events.
+pub mod skipped_field {
     use super::*;
     event!(#[event(type = "locked.sent", version = 1, retired)]
         Sent { #[serde(skip_serializing_if = "Vec::is_empty")] parts: Vec<String> });
 }
 
-/// The default of the whole struct fills in what was not written, and is not there in older versions.
+/// The struct-level default supplies the skipped field, but does not apply to older versions.
 pub mod defaulted {
     use super::*;
     #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -304,7 +307,7 @@ pub mod defaulted {
     }
 }
 
-/// The schema does not say that each key is a UUID.
+/// The schema does not express that the map keys are UUIDs.
 pub mod keyed {
     use std::collections::BTreeMap;
 
@@ -312,8 +315,8 @@ pub mod keyed {
     event!(#[event(type = "locked.counted", version = 1)] Counted { pieces: BTreeMap<uuid::Uuid, u32> });
 }
 
-/// A field that may be left out now, and was always there.
-pub mod loosened {
+/// A required field becomes optional.
+pub mod made_optional {
     use super::*;
     event!(
         #[event(type = "locked.noted", version = 2)]
@@ -322,8 +325,8 @@ pub mod loosened {
     );
 }
 
-/// A name that has a space, as long as nobody has only one.
-pub mod fussy {
+/// The upcast fails for names without a space.
+pub mod fallible_upcast {
     use outbox_runtime::BoxError;
 
     use super::*;
@@ -343,7 +346,7 @@ pub mod fussy {
     }
 }
 
-pub mod given {
+pub mod explicit_example {
     use super::*;
     event!(
         #[event(type = "locked.dated", version = 2)]
@@ -352,7 +355,7 @@ pub mod given {
         Dated { day: Day, hour: u8 }
     );
 
-    /// Its schema says less than it asks for.
+    /// The schema allows any string, but deserialization is stricter.
     #[derive(Clone, Debug, PartialEq, Serialize, JsonSchema)]
     pub struct Day(pub String);
 

@@ -12,10 +12,10 @@ MODEL='package(outbox-model)'
 CRASH_MATRIX='test(=crash::matrix)'
 CRASH_MUTATIONS='test(/^crash::mutations::/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
-LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::followers)/)'
+LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
 # High-volume tests that the default tier runs on fewer databases.
 LOAD+=' | test(/^(end_to_end::invariants|aggregate::model)::.*::mariadb$/)'
-LOAD+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::what_is_due).*::(postgres|mariadb)$/)'
+LOAD+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
 BROKERS='test(/^brokers::/)'
 SEPARATE="($UI | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
 
@@ -153,7 +153,7 @@ stage_drills() {
 # Each repetition draws new seeds.
 stage_randomized() {
   require_databases
-  nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::of_random/)' --stress-count 10
+  nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --stress-count 10
 }
 
 # The `unit` stage runs the first 1,000 of these seeds.

@@ -14,9 +14,9 @@ use crate::{
 };
 
 /// Computed with Python's `xxhash` 3.x: `xxh3_64_intdigest(type + b"\0" + id) & 0x7fffffff`, modulo the lanes.
-/// A program that disagrees would split an aggregate over two lanes.
+/// Changing the hash would split an aggregate across two lanes.
 #[test]
-fn the_lane_of_an_aggregate_never_changes() {
+fn lane_hash_is_stable() {
     for (aggregate_type, aggregate_id, lanes, lane) in [
         ("order", "42", 64, 28),
         ("order", "42", 1, 0),
@@ -33,7 +33,7 @@ fn the_lane_of_an_aggregate_never_changes() {
 }
 
 each_database! {
-    async fn the_lane_stored_is_the_lane_computed(db: TestDb) {
+    async fn stored_lane_matches_lane_of(db: TestDb) {
         fixtures::create_tables(&db).await;
         Order::place(1).save(&db.conn).await.unwrap();
         Seat::take("a/b~", 7, "x").save(&db.conn).await.unwrap();
@@ -50,12 +50,12 @@ each_database! {
             assert_eq!(event.lane, lane_of(&event.aggregate_type, &event.aggregate_id, 64).map(i32::from), "{event:?}");
         }
         let used: std::collections::BTreeSet<_> = log.iter().map(|event| event.lane).collect();
-        assert!(used.len() > 40, "a hundred aggregates share {} lanes", used.len());
+        assert!(used.len() > 40, "the aggregates use only {} lanes", used.len());
     }
 }
 
 each_database! {
-    async fn without_the_number_of_lanes_a_save_fails_and_loses_nothing(db: TestDb) {
+    async fn save_without_lane_count_fails_and_can_be_retried(db: TestDb) {
         fixtures::create_tables(&db).await;
         db.run("DELETE FROM outbox_meta").await;
         let mut tally = Tally::open(1, 0);
@@ -114,8 +114,11 @@ mod renamed {
 }
 
 each_database! {
-    async fn a_renamed_aggregate_keeps_its_lane_and_its_sequence(db: TestDb) {
-        use renamed::{after::{self, Invoice, InvoiceSent}, before::{self, Bill, BillSent}};
+    async fn renamed_aggregate_keeps_lane_and_sequence(db: TestDb) {
+        use renamed::{
+            after::{self, Invoice, InvoiceSent},
+            before::{self, Bill, BillSent},
+        };
         use sea_orm::Set;
         db.create_table(before::Entity).await;
         let mut bill = Bill::new(before::ActiveModel { id: Set(42) });
@@ -126,7 +129,10 @@ each_database! {
         invoice.emit(InvoiceSent {});
         assert_eq!(invoice.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
         let log = db.log().await;
-        assert_eq!(log.iter().map(|event| event.aggregate_type.as_str()).collect::<Vec<_>>(), ["bill", "bill", "invoice"]);
+        assert_eq!(
+            log.iter().map(|event| event.aggregate_type.as_str()).collect::<Vec<_>>(),
+            ["bill", "bill", "invoice"]
+        );
         assert!(log.iter().all(|event| event.lane == lane_of("bill", "42", 64).map(i32::from)));
     }
 }

@@ -1,4 +1,4 @@
-//! Log and queue as others see them.
+//! Contents of the event log, the pending queue and the status view.
 
 use outbox_runtime::{Tx, prelude::*};
 use sea_orm::{Database, EntityTrait as _};
@@ -13,27 +13,28 @@ use crate::{
 };
 
 each_database! {
-    async fn the_view_says_pending_and_then_published(db: TestDb) {
+    async fn status_view_shows_pending_then_published(db: TestDb) {
         fixtures::create_tables(&db).await;
         let mut tally = Tally::open(1, 0);
         tally.raise(1);
         let ids: Vec<_> = tally.pending().iter().map(|event| event.event_id().to_string()).collect();
         tally.save(&db.conn).await.unwrap();
-        let states = "SELECT state || ' ' || CAST(event_id AS text) || ' ' || CAST(attempts AS text) FROM outbox_status ORDER BY aggregate_sequence";
+        let states = "SELECT state || ' ' || CAST(event_id AS text) || ' ' || CAST(attempts AS text) \
+             FROM outbox_status ORDER BY aggregate_sequence";
         assert_eq!(db.texts(states).await, [format!("pending {} 0", ids[0]), format!("pending {} 0", ids[1])]);
         let recorder = Recorder::new();
         let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
         recorder.wait_for(2).await;
         relay.stop().await.unwrap();
         assert_eq!(db.texts(states).await, [format!("published {} 0", ids[0]), format!("published {} 0", ids[1])]);
-        assert_eq!(db.stored("tallies").await, [1, 2, 0, 1], "the log stays");
+        assert_eq!(db.stored("tallies").await, [1, 2, 0, 1], "published events must stay in the log");
     }
 }
 
-/// O1: positions are drawn before the commit, so a later one may be visible first.
+/// O1: positions are allocated before commit, so a higher position can become visible first.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn o1_an_event_committed_late_is_not_passed_over() {
+async fn o1_late_commit_is_not_skipped() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let slow = db.begin().await;
@@ -49,10 +50,10 @@ async fn o1_an_event_committed_late_is_not_passed_over() {
     relay.stop().await.unwrap();
 }
 
-/// N8: as behind a pooler that knows no prepared statements.
+/// N8: poolers without prepared statement support require disabling the cache.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn n8_payloads_are_the_same_without_a_statement_cache() {
+async fn n8_payloads_round_trip_without_statement_cache() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let pool = Database::connect(format!("{}?statement-cache-capacity=0", db.url)).await.unwrap();
@@ -69,7 +70,7 @@ async fn n8_payloads_are_the_same_without_a_statement_cache() {
 }
 
 each_database! {
-    async fn a_rolled_back_number_is_not_missing_from_the_log(db: TestDb) {
+    async fn rollback_leaves_no_sequence_gap(db: TestDb) {
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         for round in 0..20 {
@@ -86,9 +87,13 @@ each_database! {
         assert_eq!(sequences, (1..=11).collect::<Vec<_>>());
         let row = fixtures::tally::Entity::find_by_id(1).one(&db.conn).await.unwrap().unwrap();
         assert_eq!(row.total, 10);
-        // The queue stands in the order of the log.
-        let queued = db.texts("SELECT CAST(e.aggregate_sequence AS text) FROM outbox_pending p \
-            JOIN outbox_events e ON e.event_id = p.event_id ORDER BY p.position").await;
+        // Queue positions follow sequence order.
+        let queued = db
+            .texts(
+                "SELECT CAST(e.aggregate_sequence AS text) FROM outbox_pending p \
+            JOIN outbox_events e ON e.event_id = p.event_id ORDER BY p.position",
+            )
+            .await;
         assert_eq!(queued, (1..=11).map(|n| n.to_string()).collect::<Vec<_>>());
     }
 }

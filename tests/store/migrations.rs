@@ -1,4 +1,4 @@
-//! The tables come and go with the user's own migrations.
+//! Applying and reverting the library's migrations alongside those of the application.
 
 use outbox_runtime::{SaveError, inbox_migrations, migrations, outbox_migrations, prelude::*};
 use sea_orm::{ConnectionTrait as _, DbErr};
@@ -10,15 +10,15 @@ use crate::{
     support::{Failed, Kind, TestDb, each_database},
 };
 
-/// A table of the user's own.
-struct Users;
-impl MigrationName for Users {
+/// An application migration.
+struct CreateUsers;
+impl MigrationName for CreateUsers {
     fn name(&self) -> &'static str {
         "m20200101_000001_users"
     }
 }
 #[async_trait::async_trait]
-impl MigrationTrait for Users {
+impl MigrationTrait for CreateUsers {
     async fn up(&self, manager: &SchemaManager) -> Result<(), DbErr> {
         manager.get_connection().execute_unprepared("CREATE TABLE users (id bigint PRIMARY KEY)").await.map(drop)
     }
@@ -27,19 +27,19 @@ impl MigrationTrait for Users {
     }
 }
 
-struct Before;
-impl MigratorTrait for Before {
+struct WithoutOutbox;
+impl MigratorTrait for WithoutOutbox {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        vec![Box::new(Users)]
+        vec![Box::new(CreateUsers)]
     }
 }
 
-/// Ours added later, and first in the list, as the book says.
-struct After;
-impl MigratorTrait for After {
+/// Adds the library's migrations to the front of an existing list, as the book recommends.
+struct WithOutbox;
+impl MigratorTrait for WithOutbox {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         let mut all = migrations();
-        all.push(Box::new(Users));
+        all.push(Box::new(CreateUsers));
         all
     }
 }
@@ -53,19 +53,19 @@ impl<const LANES: u16> MigratorTrait for WithLanes<LANES> {
     }
 }
 
-/// Tables and views beside those of SeaORM and the user.
-async fn ours(db: &TestDb) -> Vec<String> {
+/// Lists all tables and views except `seaql_migrations` and `users`.
+async fn library_tables(db: &TestDb) -> Vec<String> {
     let sqlite = "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite%' \
         AND name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
     let postgres = "SELECT CAST(table_name AS text) FROM information_schema.tables WHERE table_schema = 'public' \
         AND table_name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
     let mariadb = "SELECT CAST(table_name AS char) FROM information_schema.tables WHERE table_schema = DATABASE() \
         AND table_name NOT IN ('seaql_migrations', 'users') ORDER BY 1";
-    db.texts(db.either(sqlite, postgres, mariadb)).await
+    db.texts(db.by_kind(sqlite, postgres, mariadb)).await
 }
 
 each_database! {
-    async fn a_former_outbox_of_that_name_is_renamed_and_leaves_no_trace(kind: Kind) {
+    async fn renamed_legacy_table_does_not_break_duplicate_detection(kind: Kind) {
         let db = TestDb::empty(kind).await;
         db.run("CREATE TABLE outbox_events (id bigint PRIMARY KEY, published_at timestamp NULL)").await;
         db.run("ALTER TABLE outbox_events RENAME TO old_outbox").await;
@@ -74,27 +74,31 @@ each_database! {
         let mut tally = Tally::open(1, 0);
         tally.save(&db.conn).await.unwrap();
         tally.raise(5);
-        let again = tally.clone();
+        let duplicate = tally.clone();
         tally.save(&db.conn).await.unwrap();
-        // PostgreSQL has left the old key its name, by which a stored event was known.
-        let known = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
-            again.clone().save(tx).await?;
+        // On PostgreSQL, the renamed table keeps the default name of the primary key constraint, so duplicate detection
+        // cannot rely on that name.
+        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+            duplicate.clone().save(tx).await?;
             Ok(())
         })
         .await;
-        assert!(matches!(known, Err(Failed::Save(SaveError::AlreadyCommitted { .. }))), "{known:?}");
-        again.discard();
+        assert!(matches!(result, Err(Failed::Save(SaveError::AlreadyCommitted { .. }))), "{result:?}");
+        duplicate.discard();
     }
 }
 
 each_database! {
-    async fn up_down_and_up_again_on_a_fresh_database(kind: Kind) {
+    async fn migrations_can_be_reverted_and_reapplied(kind: Kind) {
         let db = TestDb::empty(kind).await;
         WithLanes::<64>::status(&db.conn).await.unwrap();
         assert_eq!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
-        let made = ours(&db).await;
-        assert!(made.contains(&"outbox_events".into()) && made.contains(&"processed_events".into()), "{made:?}");
+        let created = library_tables(&db).await;
+        assert!(
+            created.contains(&"outbox_events".into()) && created.contains(&"processed_events".into()),
+            "{created:?}"
+        );
         assert!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().is_empty());
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
         WithLanes::<64>::status(&db.conn).await.unwrap();
@@ -103,53 +107,58 @@ each_database! {
         db.run("DROP TABLE tallies").await;
 
         WithLanes::<64>::down(&db.conn, Some(u32::try_from(inbox_migrations().len()).unwrap())).await.unwrap();
-        assert!(!ours(&db).await.contains(&"processed_events".into()));
-        assert!(ours(&db).await.contains(&"outbox_events".into()));
+        assert!(!library_tables(&db).await.contains(&"processed_events".into()));
+        assert!(library_tables(&db).await.contains(&"outbox_events".into()));
         WithLanes::<64>::down(&db.conn, None).await.unwrap();
-        assert!(ours(&db).await.iter().all(|table| !table.starts_with("outbox") && !table.starts_with("consumer")));
+        assert!(
+            library_tables(&db)
+                .await
+                .iter()
+                .all(|table| !table.starts_with("outbox") && !table.starts_with("consumer"))
+        );
         WithLanes::<64>::up(&db.conn, None).await.unwrap();
-        let recreated = ours(&db).await;
-        assert!(made.iter().all(|table| recreated.contains(table)), "{recreated:?}");
+        let recreated = library_tables(&db).await;
+        assert!(created.iter().all(|table| recreated.contains(table)), "{recreated:?}");
         assert_eq!(db.stored("outbox_lanes").await, [64, 0, 0, 0]);
     }
 }
 
 each_database! {
-    async fn ours_are_added_before_migrations_that_were_applied_long_ago(kind: Kind) {
+    async fn migrations_can_be_listed_before_applied_ones(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        Before::up(&db.conn, None).await.unwrap();
+        WithoutOutbox::up(&db.conn, None).await.unwrap();
         db.run("INSERT INTO users VALUES (1)").await;
-        assert_eq!(After::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
-        After::up(&db.conn, None).await.unwrap();
-        assert!(After::get_pending_migrations(&db.conn).await.unwrap().is_empty());
+        assert_eq!(WithOutbox::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
+        WithOutbox::up(&db.conn, None).await.unwrap();
+        assert!(WithOutbox::get_pending_migrations(&db.conn).await.unwrap().is_empty());
         assert_eq!((db.rows("users").await, db.rows("outbox_lanes").await), (1, 64));
-        After::down(&db.conn, None).await.unwrap();
-        assert_eq!(ours(&db).await, Vec::<String>::new());
-        After::up(&db.conn, None).await.unwrap();
+        WithOutbox::down(&db.conn, None).await.unwrap();
+        assert_eq!(library_tables(&db).await, Vec::<String>::new());
+        WithOutbox::up(&db.conn, None).await.unwrap();
         assert_eq!((db.rows("users").await, db.rows("outbox_lanes").await), (0, 64));
     }
 }
 
-async fn assert_refused<M: MigratorTrait>(db: &TestDb) {
-    let refused = M::up(&db.conn, None).await;
-    assert!(matches!(&refused, Err(DbErr::Migration(text)) if text.contains("1 to 1024 lanes")), "{refused:?}");
-    assert_eq!(ours(db).await, Vec::<String>::new());
+async fn assert_lane_count_rejected<M: MigratorTrait>(db: &TestDb) {
+    let result = M::up(&db.conn, None).await;
+    assert!(matches!(&result, Err(DbErr::Migration(text)) if text.contains("1 to 1024 lanes")), "{result:?}");
+    assert_eq!(library_tables(db).await, Vec::<String>::new());
     assert_eq!(M::get_applied_migrations(&db.conn).await.unwrap().len(), 0);
 }
 
 each_database! {
-    async fn a_number_of_lanes_out_of_range_is_refused_and_leaves_nothing(kind: Kind) {
+    async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        assert_refused::<WithLanes<0>>(&db).await;
-        assert_refused::<WithLanes<1025>>(&db).await;
-        assert_refused::<WithLanes<{ u16::MAX }>>(&db).await;
+        assert_lane_count_rejected::<WithLanes<0>>(&db).await;
+        assert_lane_count_rejected::<WithLanes<1025>>(&db).await;
+        assert_lane_count_rejected::<WithLanes<{ u16::MAX }>>(&db).await;
         WithLanes::<1>::up(&db.conn, None).await.unwrap();
         assert_eq!(db.rows("outbox_lanes").await, 1);
     }
 }
 
 each_database! {
-    async fn the_lanes_asked_for_are_numbered_from_zero_and_written_down(kind: Kind) {
+    async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
         let db = TestDb::empty(kind).await;
         async fn assert_lanes<M: MigratorTrait>(db: &TestDb, lanes: i64) {
             M::up(&db.conn, None).await.unwrap();
@@ -174,23 +183,28 @@ each_database! {
     }
 }
 
-/// O9: what is stored means the same after dump and restore into a cluster whose transaction ids start anew.
+/// O9: transaction IDs lose their meaning when a dump is restored into another cluster.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn o9_nothing_stored_is_a_transaction_id_or_a_snapshot() {
+async fn o9_schema_stores_no_transaction_ids_or_snapshots() {
     let db = TestDb::new(Kind::Postgres).await;
     let types = db
         .texts(
             "SELECT DISTINCT CAST(udt_name AS text) FROM information_schema.columns WHERE table_schema = 'public' \
-             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%' OR table_name = 'processed_events') ORDER BY 1",
+             AND (table_name LIKE 'outbox%' OR table_name LIKE 'consumer%' OR table_name = 'processed_events') \
+             ORDER BY 1",
         )
         .await;
     assert!(types.contains(&"uuid".into()));
-    let plain = ["bool", "int2", "int4", "int8", "jsonb", "text", "timestamptz", "uuid"];
-    assert!(types.iter().all(|found| plain.contains(&found.as_str())), "{types:?}");
+    let portable = ["bool", "int2", "int4", "int8", "jsonb", "text", "timestamptz", "uuid"];
+    assert!(types.iter().all(|found| portable.contains(&found.as_str())), "{types:?}");
     let defaults = db
-        .count("SELECT count(*) FROM information_schema.columns WHERE table_schema = 'public' AND column_default LIKE '%txid%' \
-            OR table_schema = 'public' AND column_default LIKE '%xact_id%' OR table_schema = 'public' AND column_default LIKE '%snapshot%'")
+        .count(
+            "SELECT count(*) FROM information_schema.columns WHERE table_schema = 'public' \
+             AND column_default LIKE '%txid%' \
+            OR table_schema = 'public' AND column_default LIKE '%xact_id%' OR table_schema = 'public' \
+            AND column_default LIKE '%snapshot%'",
+        )
         .await;
     assert_eq!(defaults, 0);
 }
@@ -211,7 +225,7 @@ async fn every_migration_can_be_repeated_on_mariadb() {
             migration.down(&manager).await.unwrap_or_else(|error| panic!("{} down: {error}", migration.name()));
         }
     }
-    assert!(ours(&db).await.is_empty());
+    assert!(library_tables(&db).await.is_empty());
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The tables: how they are made, and what stands in them.
+//! Migrations and the stored format.
 
 mod lanes;
 mod log;

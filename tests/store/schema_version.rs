@@ -11,9 +11,9 @@ use sea_orm::ConnectionTrait as _;
 use sea_orm_migration::SchemaManager;
 
 use crate::{
-    cli::outbox::{done, outbox},
+    cli::outbox::{outbox, outbox_ok},
     consumer::fixture::{Broker, add, make_ledger, within},
-    relay::quick,
+    relay::fast_relay,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
@@ -32,7 +32,7 @@ fn assert_mismatch(message: &str, schema: &str, version: i32) {
 }
 
 async fn relay_error(db: &TestDb) -> RelayError {
-    within(quick(&db.conn, Recorder::new()).start()).await.map(drop).unwrap_err()
+    within(fast_relay(&db.conn, Recorder::new()).start()).await.map(drop).unwrap_err()
 }
 
 async fn consumer_error(db: &TestDb) -> ConsumeError {
@@ -88,7 +88,7 @@ each_database! {
 each_database! {
     async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        done(&db, &["migrate"]).await;
+        outbox_ok(&db, &["migrate"]).await;
         let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
         let outbox_only = vec![
             "events list",
@@ -105,11 +105,11 @@ each_database! {
                 for command in shared.iter().chain(affected) {
                     let output = outbox(&db, &command.split(' ').collect::<Vec<_>>()).await;
                     assert_eq!(output.code, ExitCode::FAILURE, "{command}: {output:?}");
-                    assert_mismatch(&output.complaint, schema, version);
+                    assert_mismatch(&output.stderr, schema, version);
                 }
             }
             for command in unaffected {
-                done(&db, &command.split(' ').collect::<Vec<_>>()).await;
+                outbox_ok(&db, &command.split(' ').collect::<Vec<_>>()).await;
             }
             set_version(&db, schema, 1).await;
         }

@@ -14,7 +14,7 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use crate::{
     drill::until,
     fixtures::order::OrderEvent,
-    relay::quick,
+    relay::fast_relay,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
 
@@ -54,10 +54,10 @@ fn id(number: u32) -> String {
 }
 
 async fn write_outbox(db: &TestDb) {
-    let at = db.either("1760000000000000", "'2025-10-09T08:53:20Z'", "'2025-10-09 08:53:20'");
-    let yes = |is: bool| match (db.kind, is) {
-        (Kind::Postgres, is) => is.to_string(),
-        (_, is) => i32::from(is).to_string(),
+    let at = db.by_kind("1760000000000000", "'2025-10-09T08:53:20Z'", "'2025-10-09 08:53:20'");
+    let sql_bool = |value: bool| match (db.kind, value) {
+        (Kind::Postgres, value) => value.to_string(),
+        (_, value) => i32::from(value).to_string(),
     };
     for Row(number, aggregate, sequence, is_pending, is_held) in EVENTS {
         let id = id(number);
@@ -74,7 +74,7 @@ async fn write_outbox(db: &TestDb) {
             db.run(&format!(
                 "INSERT INTO outbox_pending (lane, event_id, available_at, held) \
                  VALUES ({lane}, '{id}', {available}, {})",
-                yes(is_held)
+                sql_bool(is_held)
             ))
             .await;
         }
@@ -99,9 +99,9 @@ async fn write_outbox(db: &TestDb) {
     }
 }
 
-/// A failing event and one that waits behind it.
+/// Parks a failing event and the event that it blocks.
 async fn write_inbox(db: &TestDb) {
-    let at = db.either("1760000000000000", "'2025-10-09T08:53:20Z'", "'2025-10-09 08:53:20'");
+    let at = db.by_kind("1760000000000000", "'2025-10-09T08:53:20Z'", "'2025-10-09 08:53:20'");
     for (sequence, reason, retry) in [(1, "failing", at), (2, "behind_parked", "NULL")] {
         let id = id(100 + sequence);
         let envelope = format!(
@@ -121,8 +121,8 @@ async fn write_inbox(db: &TestDb) {
 
 async fn drain_outbox(db: &TestDb) {
     let recorder = Recorder::new();
-    let relay = quick(&db.conn, recorder.clone()).start().await.unwrap();
-    // All but the two in quarantine.
+    let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    // The quarantined event and its successor stay pending.
     recorder.wait_for(10).await;
     until(db, Duration::from_secs(20), "SELECT count(*) FROM outbox_pending", |left| left == 2).await;
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());

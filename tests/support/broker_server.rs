@@ -1,4 +1,4 @@
-//! Brokers of a test's own: each test has one, on a port of its own, with what it keeps in a folder of its own.
+//! Runs a dedicated broker process for a test, with its own port and data directory.
 
 use std::{
     env,
@@ -19,10 +19,10 @@ use super::{signal, signal::Signal};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Software {
-    /// Its `tansu` speaks Kafka's protocol; it keeps nothing on disk.
+    /// Uses `tansu`, a Kafka-compatible broker, with in-memory storage.
     Kafka,
     Nats,
-    /// It takes ten seconds to start.
+    /// Takes about ten seconds to start.
     RabbitMq,
     Redis,
 }
@@ -72,26 +72,26 @@ impl Server {
         (command, ready)
     }
 
-    /// Starts it, again if it was stopped. Returns when it is ready.
+    /// Starts the process and waits until it is ready.
     pub async fn restart(&self) {
         let (mut command, ready) = self.command();
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}: `tests/run` installs it"));
         let (sender, mut lines) = mpsc::unbounded_channel();
-        tokio::spawn(read(child.stdout.take().unwrap(), sender.clone()));
-        tokio::spawn(read(child.stderr.take().unwrap(), sender));
-        let mut said = Vec::new();
+        tokio::spawn(forward_lines(child.stdout.take().unwrap(), sender.clone()));
+        tokio::spawn(forward_lines(child.stderr.take().unwrap(), sender));
+        let mut output = Vec::new();
         loop {
-            let line = lines.recv().await.unwrap_or_else(|| panic!("{:?} has ended: {said:#?}", self.software));
+            let line = lines.recv().await.unwrap_or_else(|| panic!("{:?} exited early: {output:#?}", self.software));
             if line.contains(ready) {
                 break;
             }
-            said.push(line);
+            output.push(line);
         }
         *self.child.lock().unwrap() = Some(child);
     }
 
-    /// As a power cut.
+    /// Kills the process without a graceful shutdown.
     pub async fn kill(&self) {
         let child = self.child.lock().unwrap().take();
         child.unwrap().kill().await.unwrap();
@@ -106,11 +106,11 @@ fn free_port() -> u16 {
     TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
 }
 
-/// To its end, or the server would stop at a full pipe.
-async fn read(output: impl AsyncRead + Unpin, lines: mpsc::UnboundedSender<String>) {
+/// Reads until EOF, so that the server never blocks on a full pipe.
+async fn forward_lines(output: impl AsyncRead + Unpin, lines: mpsc::UnboundedSender<String>) {
     let mut output = BufReader::new(output).lines();
     while let Ok(Some(line)) = output.next_line().await {
-        // Nobody listens any more once it is ready.
+        // The receiver is dropped once the server is ready.
         let _ = lines.send(line);
     }
 }

@@ -1,4 +1,4 @@
-//! Drops a future at a chosen await, as a time-out or a lost client does.
+//! Cancels a future at a chosen await point, as a timeout or client disconnect would.
 
 use std::{
     future::{Future, poll_fn},
@@ -6,18 +6,18 @@ use std::{
     task::Poll,
 };
 
-/// Polls `future` at most `polls` times and then drops it; with `linger` only when it asks to be polled again.
+/// Polls `future` at most `polls` times, then drops it. With `linger`, the drop is delayed until the next wakeup.
 pub async fn drop_after<F: Future>(polls: usize, linger: bool, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
-    let mut left = polls;
+    let mut remaining = polls;
     poll_fn(move |cx| {
-        if left == 0 {
+        if remaining == 0 {
             return Poll::Ready(None);
         }
-        left -= 1;
+        remaining -= 1;
         match future.as_mut().poll(cx) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
-            Poll::Pending if left == 0 && !linger => Poll::Ready(None),
+            Poll::Pending if remaining == 0 && !linger => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         }
     })

@@ -1,4 +1,4 @@
-//! A fresh, migrated database per test, on every kind that the crate supports.
+//! Creates a fresh database for each test, on every supported backend.
 
 use std::{
     borrow::Cow,
@@ -18,11 +18,11 @@ use sea_orm_migration::{MigrationTrait, MigratorTrait};
 pub enum Kind {
     Sqlite,
     Postgres,
-    /// `MariaDB`, or `MySQL` in the `versions` stage. See [`TestDb::is_mysql`].
+    /// MariaDB, or MySQL in the `versions` stage. See [`TestDb::is_mysql`].
     MariaDb,
 }
 
-/// A database of its own. The `SQLite` file goes with it; those of servers are dropped by `tests/run`.
+/// A database for one test. Dropping it deletes a SQLite file; `tests/run` removes server databases.
 #[derive(Debug)]
 pub struct TestDb {
     pub conn: DatabaseConnection,
@@ -46,7 +46,7 @@ pub fn server_address(variable: &str) -> String {
         .unwrap_or_else(|_| panic!("{variable} is not set; mark the test `#[ignore]` and use `tests/run`"))
 }
 
-/// Returns a query for the integers `0..count` as column `n`, on `MySQL` and `MariaDB`. Yields a million rows at most.
+/// Returns a query for the integers `0..count` as column `n`, on MySQL and MariaDB. Yields a million rows at most.
 pub fn mysql_series(count: i64) -> String {
     // Both limit recursion to 1,000 levels by default.
     format!(
@@ -55,8 +55,8 @@ pub fn mysql_series(count: i64) -> String {
     )
 }
 
-/// `MariaDB` has its own words for the types that a value may be cast to.
-pub fn in_words_of(backend: DbBackend, sql: &str) -> Cow<'_, str> {
+/// Rewrites the target types of `CAST` expressions for MySQL and MariaDB.
+pub fn adapt_casts(backend: DbBackend, sql: &str) -> Cow<'_, str> {
     if backend != DbBackend::MySql {
         return sql.into();
     }
@@ -65,12 +65,12 @@ pub fn in_words_of(backend: DbBackend, sql: &str) -> Cow<'_, str> {
 }
 
 impl TestDb {
-    /// Empty: no tables at all.
+    /// Creates a database without tables.
     pub async fn empty(kind: Kind) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let (url, dir) = match kind {
             Kind::Sqlite => {
-                let dir = tempfile::tempdir().expect("a temporary folder");
+                let dir = tempfile::tempdir().expect("failed to create a temporary directory");
                 (format!("sqlite://{}?mode=rwc", dir.path().join("outbox.db").display()), Some(dir))
             }
             Kind::Postgres => {
@@ -86,7 +86,7 @@ impl TestDb {
         Self { conn, kind, url, _dir: dir }
     }
 
-    /// Empty, on another server than the machine's.
+    /// Creates a database without tables on `server` instead of the shared server.
     pub async fn empty_on(kind: Kind, server: String) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let admin = if kind == Kind::Postgres { format!("{server}/postgres") } else { server.clone() };
@@ -94,7 +94,7 @@ impl TestDb {
         Self { conn: connect(&url, 12).await, kind, url, _dir: None }
     }
 
-    /// With the outbox and inbox tables.
+    /// Creates a database with the outbox and inbox tables.
     pub async fn new(kind: Kind) -> Self {
         let db = Self::empty(kind).await;
         db.migrate().await;
@@ -102,15 +102,15 @@ impl TestDb {
     }
 
     pub async fn migrate(&self) {
-        Migrator::up(&self.conn, None).await.expect("the migrations run");
+        Migrator::up(&self.conn, None).await.expect("failed to run migrations");
     }
 
-    /// The same database once more.
-    pub fn again(&self) -> Self {
+    /// Returns another handle to the same database and pool.
+    pub fn share(&self) -> Self {
         Self { conn: self.conn.clone(), kind: self.kind, url: self.url.clone(), _dir: None }
     }
 
-    /// With the outbox tables in one lane.
+    /// Creates a database with the outbox tables and a single lane.
     pub async fn with_one_lane(kind: Kind) -> Self {
         struct OneLane;
         impl MigratorTrait for OneLane {
@@ -119,16 +119,16 @@ impl TestDb {
             }
         }
         let db = Self::empty(kind).await;
-        OneLane::up(&db.conn, None).await.expect("the migrations run");
+        OneLane::up(&db.conn, None).await.expect("failed to run migrations");
         db
     }
 
-    /// A second pool on the same database.
+    /// Opens another pool on the same database.
     pub async fn connect(&self) -> DatabaseConnection {
         connect(&self.url, 12).await
     }
 
-    /// Another pool with this many connections.
+    /// Opens another pool of the given size.
     pub async fn connect_with(&self, connections: u32) -> DatabaseConnection {
         connect(&self.url, connections).await
     }
@@ -140,72 +140,72 @@ impl TestDb {
         (pool, statements)
     }
 
-    /// `host:port` of the `PostgreSQL` server.
+    /// Returns the server's `host:port`.
     pub fn address(&self) -> &str {
         let (server, _) = self.url.rsplit_once('/').unwrap();
         server.rsplit_once('@').unwrap().1
     }
 
-    /// The same database at another address. Whoever listens there reads along, so `PostgreSQL` does not encrypt.
+    /// Returns the URL of this database through a proxy. Disables TLS on PostgreSQL so that the proxy can parse
+    /// queries.
     pub fn url_at(&self, address: std::net::SocketAddr) -> String {
         let url = self.url.replace(self.address(), &address.to_string());
-        let more = if url.contains('?') { '&' } else { '?' };
-        if self.kind == Kind::Postgres { format!("{url}{more}sslmode=disable") } else { url }
+        let separator = if url.contains('?') { '&' } else { '?' };
+        if self.kind == Kind::Postgres { format!("{url}{separator}sslmode=disable") } else { url }
     }
 
-    /// With the tables of this library and of the models in a schema of this name, which comes first in the
-    /// `search_path` of the pool: a second outbox in the same database.
+    /// Creates a second outbox in a new PostgreSQL schema, with a pool whose `search_path` selects that schema.
     pub async fn schema(&self, name: &str, connections: u32) -> Self {
         self.run(&format!("CREATE SCHEMA {name}")).await;
         let url = format!("{}?options[search_path]={name}", self.url);
         let conn = connect(&url, connections).await;
-        Migrator::up(&conn, None).await.expect("the migrations run");
+        Migrator::up(&conn, None).await.expect("failed to run migrations");
         Self { conn, kind: self.kind, url, _dir: None }
     }
 
-    /// Returns whether the server is `MySQL` rather than `MariaDB` or another database.
+    /// Returns whether the server is MySQL rather than MariaDB or another database.
     pub async fn is_mysql(&self) -> bool {
         self.kind == Kind::MariaDb && !self.texts("SELECT version()").await[0].contains("MariaDB")
     }
 
-    /// Makes the table of an entity.
+    /// Creates the table of an entity.
     pub async fn create_table<E: EntityTrait>(&self, entity: E) {
         let backend = self.conn.get_database_backend();
         let mut table = Schema::new(backend).create_table_from_entity(entity);
         if self.kind == Kind::MariaDb {
-            // Else `a` and `A` are one key.
+            // The default collation treats `a` and `A` as the same key.
             table.collate(if self.is_mysql().await { "utf8mb4_0900_bin" } else { "utf8mb4_nopad_bin" });
         }
-        self.conn.execute(&table).await.expect("the entity's table is made");
+        self.conn.execute(&table).await.expect("failed to create the entity's table");
     }
 
     pub async fn run(&self, sql: &str) {
         self.conn
-            .execute_unprepared(&in_words_of(self.conn.get_database_backend(), sql))
+            .execute_unprepared(&adapt_casts(self.conn.get_database_backend(), sql))
             .await
             .unwrap_or_else(|error| panic!("{sql}: {error}"));
     }
 
-    /// The one number that a query returns.
+    /// Runs a query that returns one integer.
     pub async fn count(&self, sql: &str) -> i64 {
         let backend = self.conn.get_database_backend();
-        let statement = Statement::from_string(backend, in_words_of(backend, sql));
+        let statement = Statement::from_string(backend, adapt_casts(backend, sql));
         let row = self.conn.query_one_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
-        row.expect("a row").try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))
+        row.expect("query returned no rows").try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// One column of text.
+    /// Runs a query that returns one text column.
     pub async fn texts(&self, sql: &str) -> Vec<String> {
         let backend = self.conn.get_database_backend();
-        let statement = Statement::from_string(backend, in_words_of(backend, sql));
+        let statement = Statement::from_string(backend, adapt_casts(backend, sql));
         let rows = self.conn.query_all_raw(statement).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
         rows.iter().map(|row| row.try_get_by_index(0).unwrap_or_else(|error| panic!("{sql}: {error}"))).collect()
     }
 }
 
-/// A new database on a server; its address.
+/// Creates a database on `server` and returns its URL.
 async fn create(server: &str, admin: &str, number: u32) -> String {
-    let admin = Database::connect(admin).await.expect("the server answers: start the tests with `tests/run`");
+    let admin = Database::connect(admin).await.expect("failed to connect to the server; use `tests/run`");
     let name = format!("outbox_test_{}_{number}", process::id());
     admin.execute_unprepared(&format!("DROP DATABASE IF EXISTS {name}")).await.unwrap();
     admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await.unwrap();
@@ -219,13 +219,13 @@ async fn connect(url: &str, connections: u32) -> DatabaseConnection {
     options.map_sqlx_sqlite_opts(|options| {
         options.journal_mode(SqliteJournalMode::Wal).busy_timeout(Duration::from_secs(30))
     });
-    Database::connect(options).await.expect("the database answers")
+    Database::connect(options).await.expect("failed to connect to the database")
 }
 
 /// Defines one test per database.
 ///
 /// The function takes either `db: TestDb`, a migrated database, or `kind: Kind`, to create its own. Start with
-/// `ignore = "reason";` to exclude the `SQLite` test from plain `cargo test` too.
+/// `ignore = "reason";` to exclude the SQLite test from plain `cargo test` too.
 macro_rules! each_database {
     ($(ignore = $reason:literal;)? $(#[$meta:meta])* async fn $name:ident($kind:ident: Kind) $body:block) => {
         mod $name {

@@ -1,4 +1,4 @@
-//! Database servers of a test's own, which may be killed.
+//! Runs a dedicated database server that a test can kill and restart.
 
 use std::{net::Ipv4Addr, path::Path, process::Stdio, sync::Mutex};
 
@@ -30,26 +30,26 @@ impl DatabaseServer {
         format!("{scheme}://{user}@127.0.0.1:{}", self.port)
     }
 
-    /// Returns when it answers.
+    /// Starts the server and waits until it accepts connections.
     pub async fn restart(&self) {
         let software = if self.kind == Kind::Postgres { "postgres" } else { "mysql" };
         let mut server = serve(software, self.dir.path(), self.port);
         server.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
         *self.child.lock().unwrap() = Some(server.spawn().unwrap());
         let url = if self.kind == Kind::Postgres { format!("{}/postgres", self.url()) } else { self.url() };
-        let answers = async {
-            // It says so to nobody but a log.
+        let ready = async {
+            // The server only reports readiness in its log, so poll.
             while Database::connect(&url).await.is_err() {
                 tokio::time::sleep(std::time::Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(std::time::Duration::from_mins(1), answers).await.expect("the server starts");
+        tokio::time::timeout(std::time::Duration::from_mins(1), ready).await.expect("server did not start");
     }
 
-    /// At once: nobody is said good-bye to, and nothing is written down.
+    /// Kills the server without closing sessions or writing a checkpoint.
     pub async fn kill(&self) {
         let mut child = self.child.lock().unwrap().take().unwrap();
-        // PostgreSQL's other processes would outlive a killed one, and the next server would refuse to start beside them.
+        // After SIGKILL, PostgreSQL's child processes would survive and prevent a restart.
         let signal = if self.kind == Kind::Postgres { Signal::QUIT } else { Signal::KILL };
         signal::send(child.id().unwrap(), signal);
         child.wait().await.unwrap();

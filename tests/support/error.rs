@@ -1,4 +1,4 @@
-//! The error of closures in tests.
+//! The error type of transaction closures in tests.
 
 use outbox_runtime::{IdempotencyError, LoadError, SaveError, TxError};
 use sea_orm::DbErr;
@@ -15,7 +15,7 @@ pub enum Failed {
     Request(#[from] IdempotencyError),
     #[error(transparent)]
     Db(#[from] DbErr),
-    /// Nothing is wrong: the caller changed its mind.
+    /// Requests a rollback.
     #[error("rolled back on purpose")]
     OnPurpose,
 }

@@ -1,4 +1,4 @@
-//! A payment gateway that speaks HTTP, counts what it charges, and fails as it is told.
+//! A fake HTTP payment gateway that counts charges and supports fault injection.
 
 use std::{
     collections::HashMap,
@@ -20,37 +20,37 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
-/// What the gateway answers to a charge.
+/// The response to a successful charge.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
     pub number: u32,
     pub cents: i64,
 }
 
-/// What becomes of the next order.
+/// A fault that affects one charge request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// It is charged, and the connection breaks.
-    HangsUp,
-    /// It is charged, and the answer comes when [`Gateway::release`] says so.
+    /// Applies the charge, then breaks the connection.
+    Disconnects,
+    /// Applies the charge, then withholds the response until [`Gateway::release`].
     Hangs,
-    /// It is declined.
+    /// Declines the charge.
     Declines,
 }
 
 #[derive(Debug, Default)]
-struct Books {
-    /// By key, each with its number of charges.
+struct Ledger {
+    /// The receipt and the number of charges per idempotency key.
     charges: HashMap<Uuid, (Receipt, u32)>,
     faults: Vec<Fault>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Gateway {
-    books: Arc<Mutex<Books>>,
-    orders: watch::Sender<u32>,
-    questions: watch::Sender<u32>,
-    held: Arc<Semaphore>,
+    ledger: Arc<Mutex<Ledger>>,
+    requests: watch::Sender<u32>,
+    lookups: watch::Sender<u32>,
+    response_permits: Arc<Semaphore>,
     pub url: String,
 }
 
@@ -58,10 +58,10 @@ impl Gateway {
     pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let gateway = Self {
-            books: Arc::default(),
-            orders: watch::Sender::new(0),
-            questions: watch::Sender::new(0),
-            held: Arc::new(Semaphore::new(0)),
+            ledger: Arc::default(),
+            requests: watch::Sender::new(0),
+            lookups: watch::Sender::new(0),
+            response_permits: Arc::new(Semaphore::new(0)),
             url: format!("http://{}", listener.local_addr().unwrap()),
         };
         let routes = Router::new()
@@ -76,60 +76,60 @@ impl Gateway {
         Client::new(&self.url)
     }
 
-    pub fn next(&self, fault: Fault) {
-        self.books.lock().unwrap().faults.push(fault);
+    pub fn inject(&self, fault: Fault) {
+        self.ledger.lock().unwrap().faults.push(fault);
     }
 
     pub fn release(&self) {
-        self.held.add_permits(100);
+        self.response_permits.add_permits(100);
     }
 
-    /// How often it was charged under this key.
+    /// Returns the number of charges applied under `key`.
     pub fn charges(&self, key: Uuid) -> u32 {
-        self.books.lock().unwrap().charges.get(&key).map_or(0, |(_, times)| *times)
+        self.ledger.lock().unwrap().charges.get(&key).map_or(0, |(_, times)| *times)
     }
 
-    /// All charges under all keys.
+    /// Returns the number of charges applied under all keys.
     pub fn total(&self) -> u32 {
-        self.books.lock().unwrap().charges.values().map(|(_, times)| times).sum()
+        self.ledger.lock().unwrap().charges.values().map(|(_, times)| times).sum()
     }
 
-    /// Orders and questions that have reached it.
-    pub fn heard(&self) -> (u32, u32) {
-        (*self.orders.borrow(), *self.questions.borrow())
+    /// Returns the numbers of charge requests and lookups received.
+    pub fn request_counts(&self) -> (u32, u32) {
+        (*self.requests.borrow(), *self.lookups.borrow())
     }
 
-    pub async fn wait_for_orders(&self, count: u32) {
-        self.orders.subscribe().wait_for(|orders| *orders >= count).await.unwrap();
+    pub async fn wait_for_requests(&self, count: u32) {
+        self.requests.subscribe().wait_for(|requests| *requests >= count).await.unwrap();
     }
 }
 
-/// With the header `honour` it knows a key again; without, it charges each time.
+/// Applies a charge. Repeated keys are only deduplicated if the `deduplicate` header is present.
 async fn charge(State(gateway): State<Gateway>, headers: HeaderMap, cents: String) -> Response {
     let key = headers["idempotency-key"].to_str().unwrap().parse().unwrap();
     let (receipt, fault) = {
-        let mut books = gateway.books.lock().unwrap();
-        let fault = books.faults.pop();
+        let mut ledger = gateway.ledger.lock().unwrap();
+        let fault = ledger.faults.pop();
         if fault == Some(Fault::Declines) {
-            gateway.orders.send_modify(|orders| *orders += 1);
+            gateway.requests.send_modify(|requests| *requests += 1);
             return StatusCode::PAYMENT_REQUIRED.into_response();
         }
-        let number = u32::try_from(books.charges.len()).unwrap() + 1;
+        let number = u32::try_from(ledger.charges.len()).unwrap() + 1;
         let fresh = (Receipt { number, cents: cents.parse().unwrap() }, 0);
-        let (receipt, times) = books.charges.entry(key).or_insert(fresh);
-        if *times == 0 || !headers.contains_key("honour") {
+        let (receipt, times) = ledger.charges.entry(key).or_insert(fresh);
+        if *times == 0 || !headers.contains_key("deduplicate") {
             *times += 1;
         }
         (receipt.clone(), fault)
     };
-    gateway.orders.send_modify(|orders| *orders += 1);
+    gateway.requests.send_modify(|requests| *requests += 1);
     match fault {
-        Some(Fault::HangsUp) => {
-            Body::from_stream(stream::iter([Ok(Bytes::from_static(b"{")), Err(io::Error::other("gone"))]))
+        Some(Fault::Disconnects) => {
+            Body::from_stream(stream::iter([Ok(Bytes::from_static(b"{")), Err(io::Error::other("disconnected"))]))
                 .into_response()
         }
         Some(Fault::Hangs) => {
-            gateway.held.acquire().await.unwrap().forget();
+            gateway.response_permits.acquire().await.unwrap().forget();
             serde_json::to_string(&receipt).unwrap().into_response()
         }
         _ => serde_json::to_string(&receipt).unwrap().into_response(),
@@ -137,14 +137,14 @@ async fn charge(State(gateway): State<Gateway>, headers: HeaderMap, cents: Strin
 }
 
 async fn find(State(gateway): State<Gateway>, Path(key): Path<Uuid>) -> Response {
-    gateway.questions.send_modify(|questions| *questions += 1);
-    match gateway.books.lock().unwrap().charges.get(&key) {
+    gateway.lookups.send_modify(|lookups| *lookups += 1);
+    match gateway.ledger.lock().unwrap().charges.get(&key) {
         Some((receipt, _)) => serde_json::to_string(receipt).unwrap().into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }
 
-/// As a program calls it.
+/// An HTTP client for the gateway.
 #[derive(Clone, Debug)]
 pub struct Client {
     http: reqwest::Client,
@@ -156,14 +156,14 @@ impl Client {
         Self { http: reqwest::Client::new(), url: format!("{url}/charges") }
     }
 
-    /// Under a key that the gateway knows again.
+    /// Charges at most once per key.
     pub async fn charge(&self, key: Uuid, cents: i64) -> Result<Receipt, CallError> {
-        self.send(self.order(key, cents).header("honour", "yes")).await
+        self.send(self.request(key, cents).header("deduplicate", "yes")).await
     }
 
-    /// Once more each time.
-    pub async fn charge_anew(&self, key: Uuid, cents: i64) -> Result<Receipt, CallError> {
-        self.send(self.order(key, cents)).await
+    /// Charges on every call, even if the key was used before.
+    pub async fn charge_always(&self, key: Uuid, cents: i64) -> Result<Receipt, CallError> {
+        self.send(self.request(key, cents)).await
     }
 
     pub async fn find(&self, key: Uuid) -> Result<Option<Receipt>, CallError> {
@@ -174,12 +174,12 @@ impl Client {
         Ok(Some(serde_json::from_str(&response.text().await?)?))
     }
 
-    fn order(&self, key: Uuid, cents: i64) -> reqwest::RequestBuilder {
+    fn request(&self, key: Uuid, cents: i64) -> reqwest::RequestBuilder {
         self.http.post(&self.url).header("idempotency-key", key.to_string()).body(cents.to_string())
     }
 
-    async fn send(&self, order: reqwest::RequestBuilder) -> Result<Receipt, CallError> {
-        let response = order.send().await?;
+    async fn send(&self, request: reqwest::RequestBuilder) -> Result<Receipt, CallError> {
+        let response = request.send().await?;
         if response.status() == reqwest::StatusCode::PAYMENT_REQUIRED {
             return Err(CallError::rejected("declined"));
         }

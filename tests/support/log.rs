@@ -1,9 +1,9 @@
-//! What stands in the outbox tables, read by plain SQL.
+//! Helpers that inspect the outbox tables with plain SQL.
 
 use outbox_runtime::{EventSet, RawEvent};
 use sea_orm::{ConnectionTrait as _, Statement};
 
-use super::{Kind, TestDb, in_words_of};
+use super::{Kind, TestDb, adapt_casts};
 
 /// One row of `outbox_events`.
 #[derive(Clone, Debug, PartialEq)]
@@ -15,7 +15,7 @@ pub struct Logged {
     pub event_type: String,
     pub version: i32,
     pub payload: serde_json::Value,
-    /// Its lane, while it waits for the relay.
+    /// The event's lane, or `None` if it is no longer pending.
     pub lane: Option<i32>,
 }
 
@@ -27,14 +27,14 @@ impl Logged {
 }
 
 impl TestDb {
-    /// The log by aggregate and sequence.
+    /// Returns all events, ordered by aggregate and sequence.
     pub async fn log(&self) -> Vec<Logged> {
-        let sql = "SELECT CAST(e.event_id AS text), e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, \
-             CAST(e.schema_version AS integer), CAST(e.payload AS text), CAST(p.lane AS integer) \
+        let sql = "SELECT CAST(e.event_id AS text), e.aggregate_type, e.aggregate_id, e.aggregate_sequence, \
+             e.event_type, CAST(e.schema_version AS integer), CAST(e.payload AS text), CAST(p.lane AS integer) \
              FROM outbox_events e LEFT JOIN outbox_pending p ON p.event_id = e.event_id \
              ORDER BY e.aggregate_type, e.aggregate_id, e.aggregate_sequence";
         let backend = self.conn.get_database_backend();
-        let statement = Statement::from_string(backend, in_words_of(backend, sql));
+        let statement = Statement::from_string(backend, adapt_casts(backend, sql));
         let rows = self.conn.query_all_raw(statement).await.unwrap();
         let logged = rows.iter().map(|row| Logged {
             event_id: row.try_get_by_index(0).unwrap(),
@@ -49,7 +49,7 @@ impl TestDb {
         logged.collect()
     }
 
-    /// Rows of a table.
+    /// Counts the rows of a table.
     pub async fn rows(&self, table: &str) -> i64 {
         self.count(&format!("SELECT count(*) FROM {table}")).await
     }
@@ -70,22 +70,22 @@ impl TestDb {
         self.run(&format!("{sql}; SELECT pg_stat_force_next_flush()")).await;
     }
 
-    /// Asks until the count is that. For what gives no signal.
-    pub async fn until(&self, sql: &str, wanted: i64) {
-        let asking = async {
-            // MariaDB looks at its transactions anew only when nobody on the server has asked for a tenth of a second:
-            // two tests that ask at a steady pace could keep the old answer for ever.
+    /// Polls `sql` until it returns `expected`, and panics after 30 seconds. Use it when there is no signal to await.
+    pub async fn until(&self, sql: &str, expected: i64) {
+        let polling = async {
+            // MariaDB only refreshes its transaction tables after 100 ms without a read from any session. The pause
+            // grows because two tests that poll at a fixed rate could keep the result stale indefinitely.
             let mut pause = std::time::Duration::from_millis(150);
-            while self.count(sql).await != wanted {
+            while self.count(sql).await != expected {
                 tokio::time::sleep(pause).await;
                 pause = (pause + std::time::Duration::from_millis(50)).min(std::time::Duration::from_secs(1));
             }
         };
-        let in_time = tokio::time::timeout(std::time::Duration::from_secs(30), asking).await;
-        in_time.unwrap_or_else(|_| panic!("{sql} never became {wanted}"));
+        let result = tokio::time::timeout(std::time::Duration::from_secs(30), polling).await;
+        result.unwrap_or_else(|_| panic!("{sql} never became {expected}"));
     }
 
-    /// Rows of a table, events in the log, events in the queue, aggregates that have a sequence.
+    /// Counts the rows of `table`, `outbox_events`, `outbox_pending` and `outbox_sequences`.
     pub async fn stored(&self, table: &str) -> [i64; 4] {
         [
             self.rows(table).await,
@@ -95,8 +95,8 @@ impl TestDb {
         ]
     }
 
-    /// Text that differs between the databases.
-    pub fn either<'t>(&self, sqlite: &'t str, postgres: &'t str, mariadb: &'t str) -> &'t str {
+    /// Returns the argument that matches this database.
+    pub fn by_kind<'t>(&self, sqlite: &'t str, postgres: &'t str, mariadb: &'t str) -> &'t str {
         match self.kind {
             Kind::Sqlite => sqlite,
             Kind::Postgres => postgres,
@@ -104,8 +104,8 @@ impl TestDb {
         }
     }
 
-    /// `PostgreSQL` looks for deadlocks after a second by itself, and waits for the disk at each commit. New
-    /// connections do neither: a test that meets many deadlocks would take minutes. Nothing on `SQLite`.
+    /// Shortens the deadlock timeout and disables synchronous commits for new PostgreSQL connections. With the
+    /// defaults, a test with many deadlocks takes minutes. Does nothing on other databases.
     pub async fn find_deadlocks_quickly(&self) {
         if self.kind == Kind::Postgres {
             self.run(
@@ -117,19 +117,19 @@ impl TestDb {
         }
     }
 
-    /// Statements may be dropped half-way. Not on `MariaDB`: a pooled connection may then take the answer to one statement
-    /// for the answer to another (sqlx issue 563).
-    pub fn can_be_cut_off(&self) -> bool {
+    /// Returns whether a running statement can be dropped safely. On MariaDB, the pooled connection may afterwards
+    /// return that statement's response to another query (sqlx issue 563).
+    pub fn is_cancel_safe(&self) -> bool {
         self.kind != Kind::MariaDb
     }
 
-    /// A transaction of the user's own that may write.
+    /// Begins a plain SeaORM write transaction.
     pub async fn begin(&self) -> sea_orm::DatabaseTransaction {
         begin_writing(&self.conn).await.unwrap()
     }
 }
 
-/// `BEGIN IMMEDIATE` on `SQLite`, as the book tells users of raw transactions.
+/// Begins a write transaction. Uses `BEGIN IMMEDIATE` on SQLite, as the book recommends for plain transactions.
 pub async fn begin_writing(db: &sea_orm::DatabaseConnection) -> Result<sea_orm::DatabaseTransaction, sea_orm::DbErr> {
     use sea_orm::{SqliteTransactionMode, TransactionOptions, TransactionTrait as _};
     let sqlite_transaction_mode = Some(SqliteTransactionMode::Immediate);

@@ -1,4 +1,4 @@
-//! What every test stands on: a fresh database, publishers that record, a proxy that listens in.
+//! Shared test infrastructure: databases, servers, proxies and publishers.
 
 #[cfg(feature = "brokers")]
 pub mod broker_server;
@@ -17,7 +17,7 @@ pub mod signal;
 
 pub use cancellation::drop_after;
 pub(crate) use database::each_database;
-pub use database::{Kind, TestDb, in_words_of, mysql_series};
+pub use database::{Kind, TestDb, adapt_casts, mysql_series};
 pub use error::Failed;
 pub use log::begin_writing;
 

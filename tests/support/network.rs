@@ -1,4 +1,4 @@
-//! A way to a server that can be cut, slowed down, or closed in one direction.
+//! A TCP proxy that injects disconnects, latency and half-closed connections.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -9,37 +9,37 @@ use tokio::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Weather {
-    Fair,
-    /// Connections are closed, and so is each new one.
-    Cut,
-    /// Whatever is said arrives a little later.
+pub enum LinkState {
+    Up,
+    /// Closes existing and new connections.
+    Down,
+    /// Delays each chunk of data by 10 ms.
     Slow,
-    /// Servers hear that their clients have hung up, who know nothing of it.
+    /// Sends EOF to the server without notifying the client.
     HalfClosed,
 }
 
 #[derive(Debug)]
 pub struct Link {
     pub address: SocketAddr,
-    weather: watch::Sender<Weather>,
+    state: watch::Sender<LinkState>,
 }
 
 impl Link {
     /// Listens on a free port and forwards to `server` (`host:port`).
     pub async fn to(server: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let link = Self { address: listener.local_addr().unwrap(), weather: watch::Sender::new(Weather::Fair) };
-        let weather = link.weather.clone();
+        let link = Self { address: listener.local_addr().unwrap(), state: watch::Sender::new(LinkState::Up) };
+        let state = link.state.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (mut weather, talking) = (weather.subscribe(), talk(client, server.clone(), weather.subscribe()));
+                let (mut state, proxying) = (state.subscribe(), proxy(client, server.clone(), state.subscribe()));
                 tokio::spawn(async move {
                     tokio::select! {
                         biased;
-                        _ = weather.wait_for(|weather| *weather == Weather::Cut) => {}
-                        // Either end has hung up.
-                        _ = talking => {}
+                        _ = state.wait_for(|state| *state == LinkState::Down) => {}
+                        // One side closed the connection.
+                        _ = proxying => {}
                     }
                 });
             }
@@ -47,42 +47,42 @@ impl Link {
         link
     }
 
-    /// What is under way is under the new weather when this returns.
-    pub async fn turns(&self, weather: Weather) {
-        self.weather.send_replace(weather);
-        if weather == Weather::Cut {
+    /// Changes the state of all connections. For [`LinkState::Down`], waits until they are closed.
+    pub async fn set_state(&self, state: LinkState) {
+        self.state.send_replace(state);
+        if state == LinkState::Down {
             // Each connection has a receiver.
-            self.weather.closed().await;
+            self.state.closed().await;
         }
     }
 }
 
-async fn talk(mut client: TcpStream, server: String, weather: watch::Receiver<Weather>) -> io::Result<()> {
+async fn proxy(mut client: TcpStream, server: String, state: watch::Receiver<LinkState>) -> io::Result<()> {
     let mut server = TcpStream::connect(server).await?;
     let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
-    let there = async {
-        let hanging_up = async |mut weather: watch::Receiver<Weather>| {
-            // The sender is gone when the test is over.
-            let _ = weather.wait_for(|weather| *weather == Weather::HalfClosed).await;
+    let upstream = async {
+        let half_closed = async |mut state: watch::Receiver<LinkState>| {
+            // The sender is dropped when the test ends.
+            let _ = state.wait_for(|state| *state == LinkState::HalfClosed).await;
         };
         let mut to_server = to_server;
         tokio::select! {
-            forwarded = forward(from_client, &mut to_server, &weather) => forwarded,
-            () = hanging_up(weather.clone()) => {
+            forwarded = forward(from_client, &mut to_server, &state) => forwarded,
+            () = half_closed(state.clone()) => {
                 to_server.shutdown().await?;
-                let _ = weather.clone().wait_for(|weather| *weather != Weather::HalfClosed).await;
+                let _ = state.clone().wait_for(|state| *state != LinkState::HalfClosed).await;
                 Err(io::ErrorKind::ConnectionReset.into())
             }
         }
     };
     let mut to_client = to_client;
-    tokio::try_join!(there, forward(from_server, &mut to_client, &weather)).map(drop)
+    tokio::try_join!(upstream, forward(from_server, &mut to_client, &state)).map(drop)
 }
 
 async fn forward(
     mut from: impl AsyncRead + Unpin,
     to: &mut (impl AsyncWrite + Unpin),
-    weather: &watch::Receiver<Weather>,
+    state: &watch::Receiver<LinkState>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 16 * 1024];
     loop {
@@ -90,7 +90,7 @@ async fn forward(
         if read == 0 {
             return to.shutdown().await;
         }
-        let is_slow = *weather.borrow() == Weather::Slow;
+        let is_slow = *state.borrow() == LinkState::Slow;
         if is_slow {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -1,4 +1,4 @@
-//! A TCP proxy in front of `PostgreSQL` that writes down what a client asks for.
+//! A PostgreSQL proxy that records statements and injects connection faults.
 
 use std::{
     collections::HashMap,
@@ -15,21 +15,21 @@ use tokio::{
     sync::watch,
 };
 
-/// The statements that went through, in order: simple queries, and executions of prepared ones by their text.
+/// Records the SQL of simple queries and executed prepared statements, in order.
 #[derive(Clone, Debug)]
 pub struct Wiretap {
     pub address: SocketAddr,
     statements: Arc<Mutex<Vec<String>>>,
-    /// How many went through since the start.
-    heard: watch::Sender<usize>,
-    /// How often the connections open by then were cut off in silence.
+    /// The total number of statements recorded.
+    recorded: watch::Sender<usize>,
+    /// Incremented to stall all open connections.
     frozen: watch::Sender<usize>,
-    /// A connection that asks for something with this in it is cut off in silence before the server hears of it.
+    /// A statement that contains this pattern stalls its connection before reaching the server.
     blocked: Arc<Mutex<Option<String>>>,
-    /// Answers to statements with this in them stay here.
-    kept: watch::Sender<Option<String>>,
-    /// How many answers were kept back.
-    answers: watch::Sender<usize>,
+    /// Replies to statements that contain this pattern are withheld.
+    withhold: watch::Sender<Option<String>>,
+    /// The total number of replies withheld.
+    withheld: watch::Sender<usize>,
     /// Makes the next withheld reply close its connection instead of being delivered.
     loses_reply: Arc<AtomicBool>,
 }
@@ -41,33 +41,34 @@ impl Wiretap {
         let tap = Self {
             address: listener.local_addr().unwrap(),
             statements: Arc::default(),
-            heard: watch::Sender::new(0),
+            recorded: watch::Sender::new(0),
             frozen: watch::Sender::new(0),
             blocked: Arc::default(),
-            kept: watch::Sender::new(None),
-            answers: watch::Sender::new(0),
+            withhold: watch::Sender::new(None),
+            withheld: watch::Sender::new(0),
             loses_reply: Arc::default(),
         };
         let loses_reply = Arc::clone(&tap.loses_reply);
-        let (statements, heard, frozen) = (Arc::clone(&tap.statements), tap.heard.clone(), tap.frozen.clone());
-        let (blocked, kept, answers) = (Arc::clone(&tap.blocked), tap.kept.clone(), tap.answers.clone());
+        let (statements, recorded, frozen) = (Arc::clone(&tap.statements), tap.recorded.clone(), tap.frozen.clone());
+        let (blocked, withhold, withheld) = (Arc::clone(&tap.blocked), tap.withhold.clone(), tap.withheld.clone());
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let upstream = TcpStream::connect(&server).await.unwrap();
                 let (mut from_client, mut to_client) = client.into_split();
                 let (mut from_server, mut to_server) = upstream.into_split();
-                let (mut cut, mut cut_too) = (frozen.subscribe(), frozen.subscribe());
-                let is_kept = Arc::new(AtomicBool::new(false));
-                let (keeps, mut kept, answers) = (Arc::clone(&is_kept), kept.subscribe(), answers.clone());
-                let (keep_patterns, loses_reply) = (kept.clone(), Arc::clone(&loses_reply));
-                let answering = async move {
+                let (mut freeze_replies, mut freeze_requests) = (frozen.subscribe(), frozen.subscribe());
+                let matched = Arc::new(AtomicBool::new(false));
+                let (has_match, mut withhold, withheld) =
+                    (Arc::clone(&matched), withhold.subscribe(), withheld.clone());
+                let (withhold_pattern, loses_reply) = (withhold.clone(), Arc::clone(&loses_reply));
+                let forward_replies = async move {
                     let mut chunk = vec![0; 65_536];
                     loop {
                         let read = from_server.read(&mut chunk).await.unwrap_or(0);
-                        if keeps.load(Ordering::SeqCst) && kept.borrow().is_some() {
-                            answers.send_modify(|answers| *answers += 1);
-                            drop(kept.wait_for(Option::is_none).await);
-                            keeps.store(false, Ordering::SeqCst);
+                        if has_match.load(Ordering::SeqCst) && withhold.borrow().is_some() {
+                            withheld.send_modify(|withheld| *withheld += 1);
+                            drop(withhold.wait_for(Option::is_none).await);
+                            has_match.store(false, Ordering::SeqCst);
                             if loses_reply.swap(false, Ordering::SeqCst) {
                                 break;
                             }
@@ -79,32 +80,32 @@ impl Wiretap {
                 };
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = answering => {}
-                        // Neither end is told.
-                        Ok(()) = cut.changed() => std::future::pending().await,
+                        () = forward_replies => {}
+                        // Stall without closing the connection.
+                        Ok(()) = freeze_replies.changed() => std::future::pending().await,
                     }
                 });
-                let (statements, heard, blocked) = (Arc::clone(&statements), heard.clone(), Arc::clone(&blocked));
+                let (statements, recorded, blocked) = (Arc::clone(&statements), recorded.clone(), Arc::clone(&blocked));
                 tokio::spawn(async move {
-                    let mut listener = Listener::default();
+                    let mut parser = FrontendParser::default();
                     let mut chunk = vec![0; 65_536];
                     loop {
                         let read = tokio::select! {
                             read = from_client.read(&mut chunk) => read.unwrap_or(0),
-                            Ok(()) = cut_too.changed() => std::future::pending().await,
+                            Ok(()) = freeze_requests.changed() => std::future::pending().await,
                         };
-                        // Written down first: its answer may reach the test before this task runs again.
-                        let more = listener.hear(&chunk[..read]);
-                        let asks = |pattern: &Option<String>| {
-                            pattern.as_ref().is_some_and(|pattern| more.iter().any(|sql| sql.contains(pattern)))
+                        // Record before forwarding, because the reply may reach the test before this task runs again.
+                        let parsed = parser.parse(&chunk[..read]);
+                        let any_contains = |pattern: &Option<String>| {
+                            pattern.as_ref().is_some_and(|pattern| parsed.iter().any(|sql| sql.contains(pattern)))
                         };
-                        let is_blocked = asks(&blocked.lock().unwrap());
-                        if asks(&keep_patterns.borrow()) {
-                            is_kept.store(true, Ordering::SeqCst);
+                        let is_blocked = any_contains(&blocked.lock().unwrap());
+                        if any_contains(&withhold_pattern.borrow()) {
+                            matched.store(true, Ordering::SeqCst);
                         }
-                        let count = more.len();
-                        statements.lock().unwrap().extend(more);
-                        heard.send_modify(|heard| *heard += count);
+                        let count = parsed.len();
+                        statements.lock().unwrap().extend(parsed);
+                        recorded.send_modify(|recorded| *recorded += count);
                         if is_blocked {
                             std::future::pending::<()>().await;
                         }
@@ -118,7 +119,7 @@ impl Wiretap {
         tap
     }
 
-    /// A pool of one connection to the test's `PostgreSQL` database that goes through here, ready for use.
+    /// Starts a proxy for `db`, and returns it with a pool of one established connection.
     pub async fn on(db: &super::TestDb) -> (Self, sea_orm::DatabaseConnection) {
         let tap = Self::start(db.address().to_owned()).await;
         let mut options = sea_orm::ConnectOptions::new(db.url_at(tap.address));
@@ -129,70 +130,70 @@ impl Wiretap {
         (tap, pool)
     }
 
-    /// A pool of this many connections that goes through here.
+    /// Opens a pool of the given size through the proxy.
     pub async fn pool(&self, db: &super::TestDb, connections: u32) -> sea_orm::DatabaseConnection {
         let mut options = sea_orm::ConnectOptions::new(db.url_at(self.address));
         options.max_connections(connections).sqlx_logging(false).test_before_acquire(false);
         sea_orm::Database::connect(options).await.unwrap()
     }
 
-    /// From now on each connection that asks for something with `pattern` in it is cut off in silence, before the server
-    /// hears of it. `None`: none any more.
+    /// Stalls every connection that sends a statement containing `pattern`, without forwarding the statement. `None`
+    /// clears the pattern.
     pub fn block(&self, pattern: Option<&str>) {
         *self.blocked.lock().unwrap() = pattern.map(str::to_owned);
     }
 
-    /// Answers to statements with `pattern` in them stay here. `None`: what was kept goes on.
-    pub fn keep_answers(&self, pattern: Option<&str>) {
-        self.kept.send_replace(pattern.map(str::to_owned));
+    /// Withholds replies to statements that contain `pattern`. `None` delivers the withheld replies.
+    pub fn withhold_replies(&self, pattern: Option<&str>) {
+        self.withhold.send_replace(pattern.map(str::to_owned));
     }
 
     /// Closes the connection whose reply is being withheld, and stops withholding replies.
     pub fn lose_reply(&self) {
         self.loses_reply.store(true, Ordering::SeqCst);
-        self.keep_answers(None);
+        self.withhold_replies(None);
     }
 
-    /// Returns when so many answers were kept back since the start.
-    pub async fn wait_for_kept(&self, n: usize) {
-        let waiting = self.answers.subscribe().wait_for(|answers| *answers >= n).await.map(drop);
+    /// Waits until a total of `n` replies have been withheld.
+    pub async fn wait_for_withheld(&self, n: usize) {
+        let waiting = self.withheld.subscribe().wait_for(|withheld| *withheld >= n).await.map(drop);
         waiting.unwrap();
     }
 
-    /// Returns what was executed since the last `take`, as soon as it is enough.
-    pub async fn wait_until(&self, enough: impl Fn(&[String]) -> bool) -> Vec<String> {
-        let mut heard = self.heard.subscribe();
+    /// Waits until the statements recorded since the last `take` satisfy `condition`, and returns them.
+    pub async fn wait_until(&self, condition: impl Fn(&[String]) -> bool) -> Vec<String> {
+        let mut recorded = self.recorded.subscribe();
         loop {
-            let so_far = self.statements.lock().unwrap().clone();
-            if enough(&so_far) {
-                return so_far;
+            let statements = self.statements.lock().unwrap().clone();
+            if condition(&statements) {
+                return statements;
             }
-            heard.changed().await.unwrap();
+            recorded.changed().await.unwrap();
         }
     }
 
-    /// Connections open by now stay open, and nothing passes on them any more.
+    /// Stops forwarding on all current connections without closing them.
     pub fn freeze(&self) {
         self.frozen.send_modify(|frozen| *frozen += 1);
     }
 
-    /// What was executed since the last call.
+    /// Returns and clears the recorded statements.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.statements.lock().unwrap())
     }
 }
 
-/// Understands the client's half of `PostgreSQL`'s protocol, version 3.
+/// Parses the frontend messages of the PostgreSQL protocol, version 3.
 #[derive(Default)]
-struct Listener {
+struct FrontendParser {
     started: bool,
     bytes: Vec<u8>,
     prepared: HashMap<String, String>,
     bound: HashMap<String, String>,
 }
 
-impl Listener {
-    fn hear(&mut self, chunk: &[u8]) -> Vec<String> {
+impl FrontendParser {
+    fn parse(&mut self, chunk: &[u8]) -> Vec<String> {
         self.bytes.extend_from_slice(chunk);
         let mut executed = Vec::new();
         loop {
@@ -206,7 +207,7 @@ impl Listener {
             }
             let message: Vec<u8> = self.bytes.drain(..head + length).collect();
             if !self.started {
-                // Start-up and SSL requests have no kind; the start-up message says protocol 3.
+                // Startup and SSL requests have no type byte. The startup message carries the protocol version.
                 self.started = message[4..8] == [0, 3, 0, 0];
                 continue;
             }

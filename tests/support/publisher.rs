@@ -1,4 +1,4 @@
-//! Publishers that record what reached them, fail on demand, and wait for a signal.
+//! Publishers that record events, fail on demand or block until released.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tokio::sync::{Semaphore, watch};
 
 pub use outbox_runtime::testing::RecordingPublisher as Recorder;
 
-/// Calls a function before it records; an error is answered and not recorded.
+/// Records the events for which `decide` returns `Ok`, and returns its error for the others.
 #[derive(Clone)]
 pub struct Failing<F> {
     pub recorder: Recorder,
-    pub judge: F,
+    pub decide: F,
 }
 
 impl<F> Publisher for Failing<F>
@@ -19,13 +19,13 @@ where
     F: Fn(&Envelope) -> Result<(), PublishError> + Send + Sync + 'static,
 {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        (self.judge)(event)?;
+        (self.decide)(event)?;
         self.recorder.record(event);
         Ok(())
     }
 }
 
-/// Holds every event at a gate until permits are given.
+/// Blocks each publish until [`Gated::let_through`] provides a permit.
 #[derive(Clone, Debug)]
 pub struct Gated {
     pub recorder: Recorder,
@@ -42,7 +42,7 @@ impl Gated {
         self.gate.add_permits(events);
     }
 
-    /// Returns when at least `n` events have arrived at the gate.
+    /// Waits until at least `n` publishes have started.
     pub async fn wait_for_arrivals(&self, n: usize) {
         let waiting = self.arrived.subscribe().wait_for(|arrived| *arrived >= n).await.map(drop);
         waiting.unwrap();

@@ -1,4 +1,4 @@
-//! Alerts, dashboard and runbooks of `examples/operations` name what there is.
+//! Checks the alerts and dashboard in `examples/operations`, and the book's runbooks, against the library.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 const RUNBOOKS: [&str; 2] = ["runbooks", "runbooks-consumers"];
 
-/// What Prometheus adds to each series.
-const OF_TARGET: [&str; 3] = ["job", "instance", "pod"];
+/// Labels that Prometheus adds to every series.
+const TARGET_LABELS: [&str; 3] = ["job", "instance", "pod"];
 
 fn path(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(file)
@@ -24,9 +24,10 @@ fn read(file: &str) -> String {
 }
 
 fn promtool(arguments: &[&str], file: &PathBuf) {
-    let told = Command::new("promtool").args(arguments).arg(file).output().expect("`promtool` is there: use tests/run");
-    let complaints = String::from_utf8_lossy(&told.stderr);
-    assert!(told.status.success(), "{}{complaints}", String::from_utf8_lossy(&told.stdout));
+    let output =
+        Command::new("promtool").args(arguments).arg(file).output().expect("failed to run `promtool`; use tests/run");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{}{stderr}", String::from_utf8_lossy(&output.stdout));
 }
 
 fn alerts() -> Vec<Value> {
@@ -35,7 +36,7 @@ fn alerts() -> Vec<Value> {
     groups.iter().flat_map(|group| group["rules"].as_array().unwrap()).cloned().collect()
 }
 
-/// Queries of the dashboard, each with what it writes beside its lines.
+/// Returns the expression and legend template of each dashboard query.
 fn queries() -> Vec<(String, String)> {
     let dashboard: Value = serde_json::from_str(&read("examples/operations/dashboard.json")).unwrap();
     let targets = dashboard["panels"].as_array().unwrap().iter().filter_map(|panel| panel["targets"].as_array());
@@ -43,50 +44,50 @@ fn queries() -> Vec<(String, String)> {
     targets.flatten().map(|target| (text(target, "expr"), text(target, "legendFormat"))).collect()
 }
 
-/// Checks an expression, and the labels that a text beside it names; returns the metrics in it.
-fn metrics_of(expression: &str, beside: &str) -> BTreeSet<&'static str> {
-    let all = |pattern: &str, text: &str| -> Vec<String> {
+/// Asserts that the metrics and labels in `expression` and `template` exist, and returns the metric names.
+fn check_expression(expression: &str, template: &str) -> BTreeSet<&'static str> {
+    let find_all = |pattern: &str, text: &str| -> Vec<String> {
         let pattern = Regex::new(pattern).unwrap();
         pattern.captures_iter(text).map(|found| found[1].to_owned()).collect()
     };
-    let (mut found, mut known) = (BTreeSet::new(), BTreeSet::from(OF_TARGET));
-    // A table's name in quotes looks like a metric.
-    for name in all(r"\b(outbox_\w+)", &Regex::new(r#""[^"]*""#).unwrap().replace_all(expression, "\"\"")) {
+    let (mut found, mut known) = (BTreeSet::new(), BTreeSet::from(TARGET_LABELS));
+    // Strip string literals first, because a quoted table name would match as a metric.
+    for name in find_all(r"\b(outbox_\w+)", &Regex::new(r#""[^"]*""#).unwrap().replace_all(expression, "\"\"")) {
         let metric = metrics::ALL.iter().find(|metric| {
-            let ends: &[&str] = if metric.kind == Kind::Histogram { &["_bucket", "_sum", "_count"] } else { &[""] };
-            ends.iter().any(|end| name.strip_suffix(end) == Some(metric.name))
+            let suffixes: &[&str] = if metric.kind == Kind::Histogram { &["_bucket", "_sum", "_count"] } else { &[""] };
+            suffixes.iter().any(|suffix| name.strip_suffix(suffix) == Some(metric.name))
         });
-        let metric = metric.unwrap_or_else(|| panic!("there is no metric `{name}`: {expression}"));
+        let metric = metric.unwrap_or_else(|| panic!("unknown metric `{name}`: {expression}"));
         known.extend(metric.labels);
         known.extend((metric.kind == Kind::Histogram).then_some("le"));
         found.insert(metric.name);
     }
     assert!(!found.is_empty(), "no metric in {expression}");
-    let mut named = all(r#"(\w+)\s*(?:=~|!~|!=|=)\s*""#, expression);
-    let lists = all(r"\b(?:by|without|on|ignoring)\s*\(([^)]*)\)", expression).join(",");
-    named.extend(lists.split(',').map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()));
-    named.extend(all(r"\$labels\.(\w+)", beside));
-    named.extend(all(r"\{\{\s*(\w+)\s*\}\}", beside).into_iter().filter(|word| word != "end"));
-    for label in named {
-        assert!(known.contains(&*label), "no metric has the label `{label}`: {expression} {beside}");
+    let mut referenced = find_all(r#"(\w+)\s*(?:=~|!~|!=|=)\s*""#, expression);
+    let lists = find_all(r"\b(?:by|without|on|ignoring)\s*\(([^)]*)\)", expression).join(",");
+    referenced.extend(lists.split(',').map(|label| label.trim().to_owned()).filter(|label| !label.is_empty()));
+    referenced.extend(find_all(r"\$labels\.(\w+)", template));
+    referenced.extend(find_all(r"\{\{\s*(\w+)\s*\}\}", template).into_iter().filter(|word| word != "end"));
+    for label in referenced {
+        assert!(known.contains(&*label), "no metric has the label `{label}`: {expression} {template}");
     }
     found
 }
 
 #[test]
 #[ignore = "requires promtool"]
-fn alerts_are_valid_and_name_what_there_is() {
+fn alerts_are_valid_and_use_known_metrics() {
     promtool(&["check", "rules"], &path("examples/operations/alerts.yml"));
     for alert in alerts() {
         let summary = alert["annotations"]["summary"].as_str().unwrap();
-        metrics_of(alert["expr"].as_str().unwrap(), summary);
+        check_expression(alert["expr"].as_str().unwrap(), summary);
         assert!(alert["for"].is_string() && alert["labels"]["severity"].is_string(), "{alert}");
     }
 }
 
-/// A value that is misspelt would make an alert silent for ever.
+/// An alert with a misspelt label value would never fire.
 #[test]
-fn values_of_labels_are_those_that_the_library_writes() {
+fn alerts_use_known_label_values() {
     let files = ["admin/sampler.rs", "store/stats/overview.rs", "store/inbox/parked.rs"];
     let source = files.map(|file| read(&format!("outbox-runtime/src/{file}"))).concat();
     let quoted = Regex::new(r#"[=~]"([^"]+)""#).unwrap();
@@ -94,16 +95,16 @@ fn values_of_labels_are_those_that_the_library_writes() {
         for values in quoted.captures_iter(alert["expr"].as_str().unwrap()) {
             for value in values[1].split('|') {
                 let is_known = source.contains(&format!("\"{value}\"")) || source.contains(&format!("'{value}'"));
-                assert!(is_known, "nothing writes `{value}`: {alert}");
+                assert!(is_known, "unknown label value `{value}`: {alert}");
             }
         }
     }
 }
 
-/// Also those that no program could bring about in a test.
+/// Synthetic series also cover alerts that an integration test cannot trigger.
 #[test]
 #[ignore = "requires promtool"]
-fn each_alert_is_shown_to_fire() {
+fn every_alert_fires_in_a_rule_test() {
     let expected = Regex::new(r#"labels: '[^']*alertname="(\w+)""#).unwrap();
     let mut fired = BTreeSet::new();
     for file in ["alerts.test.yml", "alerts.week.test.yml"] {
@@ -111,12 +112,12 @@ fn each_alert_is_shown_to_fire() {
         promtool(&["test", "rules"], &path(&file));
         fired.extend(expected.captures_iter(&read(&file)).map(|found| found[1].to_owned()));
     }
-    let all: BTreeSet<_> = alerts().iter().map(|alert| alert["alert"].as_str().unwrap().to_owned()).collect();
-    assert_eq!(fired, all);
+    let defined: BTreeSet<_> = alerts().iter().map(|alert| alert["alert"].as_str().unwrap().to_owned()).collect();
+    assert_eq!(fired, defined);
 }
 
 #[test]
-fn each_alert_has_a_section_in_the_runbooks_and_each_section_an_alert() {
+fn alerts_match_runbook_sections() {
     let heading = Regex::new(r"(?m)^## (Outbox\w+)$").unwrap();
     let mut sections = BTreeSet::new();
     for page in RUNBOOKS {
@@ -124,7 +125,7 @@ fn each_alert_has_a_section_in_the_runbooks_and_each_section_an_alert() {
         sections.extend(heading.captures_iter(&text).map(|found| format!("{page}.html#{}", found[1].to_lowercase())));
         assert!(read("book/src/SUMMARY.md").contains(&format!("({page}.md)")), "{page} is not in the summary");
     }
-    let named: BTreeSet<_> = alerts()
+    let referenced: BTreeSet<_> = alerts()
         .iter()
         .map(|alert| {
             let url = alert["annotations"]["runbook_url"].as_str().unwrap();
@@ -135,11 +136,11 @@ fn each_alert_has_a_section_in_the_runbooks_and_each_section_an_alert() {
             url.rsplit_once('/').unwrap().1.to_owned()
         })
         .collect();
-    assert_eq!(named, sections);
+    assert_eq!(referenced, sections);
 }
 
 #[test]
-fn commands_in_the_runbooks_are_understood() {
+fn runbook_commands_parse() {
     let pages = RUNBOOKS.map(|page| read(&format!("book/src/{page}.md"))).concat();
     let lines: Vec<_> = pages.lines().filter(|line| line.starts_with("outbox ")).collect();
     assert!(lines.len() > 20, "{lines:?}");
@@ -153,11 +154,11 @@ fn commands_in_the_runbooks_are_understood() {
 
 #[test]
 #[ignore = "requires promtool"]
-fn the_dashboard_shows_each_metric_and_its_queries_are_valid() {
+fn dashboard_queries_are_valid_and_cover_all_metrics() {
     let mut shown = BTreeSet::new();
     let mut rules = Vec::new();
     for (expression, legend) in queries() {
-        shown.extend(metrics_of(&expression, &legend));
+        shown.extend(check_expression(&expression, &legend));
         let expression = expression.replace("$__rate_interval", "5m").replace("$job", ".*");
         rules.push(json!({ "record": "query", "expr": expression, "labels": { "number": rules.len().to_string() } }));
     }
@@ -165,6 +166,6 @@ fn the_dashboard_shows_each_metric_and_its_queries_are_valid() {
     let file = dir.path().join("queries.json");
     fs::write(&file, json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string()).unwrap();
     promtool(&["check", "rules"], &file);
-    let all: BTreeSet<_> = metrics::ALL.iter().map(|metric| metric.name).collect();
-    assert_eq!(shown, all);
+    let defined: BTreeSet<_> = metrics::ALL.iter().map(|metric| metric.name).collect();
+    assert_eq!(shown, defined);
 }

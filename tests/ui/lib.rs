@@ -1,11 +1,11 @@
-//! What the macros accept: each file of `pass/` is compiled as a module of this crate, and the files of `fail/`
-//! use some of them. The same files are the inputs of the snapshots of generated code.
+//! Valid macro inputs. Each file in `pass/` is compiled as a module of this crate and is an input to the expansion
+//! snapshots in `outbox-macros`. The tests in `fail/` import some of these modules.
 
 #![forbid(unsafe_code)]
 #![allow(
     missing_docs,
     clippy::pedantic,
-    reason = "the entities show a shape and nothing else; `strict_lints` is strict"
+    reason = "these are minimal fixtures; `strict_lints` checks generated code against lints"
 )]
 
 #[path = "pass/changelog.rs"]

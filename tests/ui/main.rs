@@ -1,8 +1,10 @@
-//! The messages for each mistake, one a file. They are compared word by word, so they hold for one compiler
-//! version; `TRYBUILD=overwrite cargo test -p outbox-ui-tests` rewrites them.
+//! Tests for the macros' diagnostics and generated code.
+//!
+//! Diagnostics are compared verbatim, so they depend on the compiler version. Update them with
+//! `TRYBUILD=overwrite cargo test -p outbox-ui-tests`.
 
-mod history;
 mod properties;
+mod upcast;
 
 use std::{fs, path::Path};
 
@@ -13,16 +15,16 @@ use outbox_ui_tests::{
 use serde_json::{Value, json};
 
 #[test]
-fn mistakes_are_explained() {
+fn compile_errors_match_snapshots() {
     trybuild::TestCases::new().compile_fail("fail/*.rs");
 }
 
-/// A file that is not a module of the library would not be compiled at all.
+/// A file in `pass/` is only compiled if `lib.rs` declares it as a module.
 #[test]
 fn every_passing_file_is_compiled() -> std::io::Result<()> {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let library = fs::read_to_string(here.join("lib.rs"))?;
-    for entry in fs::read_dir(here.join("pass"))? {
+    let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let library = fs::read_to_string(manifest_dir.join("lib.rs"))?;
+    for entry in fs::read_dir(manifest_dir.join("pass"))? {
         let name = entry?.file_name();
         let line = format!("#[path = \"pass/{}\"]", name.display());
         assert!(library.contains(&line), "{} is not in lib.rs", name.display());
@@ -35,7 +37,7 @@ fn raw(ty: &str, payload: Value) -> RawEvent {
 }
 
 #[test]
-fn sets_decode_what_they_hold() -> Result<(), DecodeError> {
+fn event_set_decodes_its_members() -> Result<(), DecodeError> {
     let moved = CustomerEvent::decode(&raw("customer.moved", json!({"address": "Rue 1"})))?;
     assert!(matches!(&moved[..], [CustomerEvent::Moved(moved)] if moved.address == "Rue 1"));
     let sent = BillEvent::decode(&raw("bill.sent", json!({})))?;
@@ -46,7 +48,7 @@ fn sets_decode_what_they_hold() -> Result<(), DecodeError> {
 }
 
 #[test]
-fn sets_refuse_what_they_do_not_hold() {
+fn event_set_rejects_unknown_type_and_invalid_payload() {
     let unknown = CustomerEvent::decode(&raw("bill.sent", json!({})));
     assert!(matches!(unknown, Err(DecodeError::UnknownType { event_type }) if event_type == "bill.sent"));
     let broken = CustomerEvent::decode(&raw("customer.moved", json!({"address": 5})));
@@ -54,7 +56,7 @@ fn sets_refuse_what_they_do_not_hold() {
 }
 
 #[test]
-fn splits_give_several_events_or_say_why_not() -> Result<(), DecodeError> {
+fn split_returns_events_or_upcast_error() -> Result<(), DecodeError> {
     let details = |name| raw("customer.details_changed", json!({"name": name, "address": "Rue 1"}));
     let both = CustomerEvent::decode(&details("Ada"))?;
     assert!(matches!(&both[..], [CustomerEvent::Renamed(_), CustomerEvent::Moved(_)]));
@@ -66,14 +68,14 @@ fn splits_give_several_events_or_say_why_not() -> Result<(), DecodeError> {
 }
 
 #[test]
-fn roots_know_their_names() {
+fn aggregates_expose_name_and_sequence_name() {
     assert_eq!((Order::NAME, Order::SEQUENCE_NAME), ("order", "order"));
     assert_eq!((Member::NAME, Member::SEQUENCE_NAME), ("member", "user"));
     assert_eq!(Cart::NAME, "cart");
 }
 
 #[test]
-fn events_are_listed() {
+fn event_descriptors_are_registered() {
     let find = |ty| EventDescriptor::all().find(|event| event.event_type == ty);
     let weighed = find("parcel.weighed-v1.kg_2");
     assert!(weighed.is_some_and(|event| event.retired
@@ -84,7 +86,7 @@ fn events_are_listed() {
 }
 
 #[test]
-fn types_of_events_are_compared() {
+fn overlapping_event_names_are_detected() {
     use outbox_runtime::__private::{names_overlap, same_name};
     assert!(same_name("a.b", "a.b"));
     for (a, b) in [("a", "b"), ("a.b", "a.c"), ("a", "ab"), ("ab", "a"), ("", "a"), ("a", ""), ("", "")] {

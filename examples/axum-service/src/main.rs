@@ -1,14 +1,14 @@
-//! An HTTP service whose clients may ask twice: a request that comes again with its `Idempotency-Key` places no second order.
+//! An idempotent HTTP service: retrying a request with the same `Idempotency-Key` does not place a second order.
 //!
 //! ```text
 //! cargo run -p axum-service
 //!
-//! POST /orders ─► transact_once ── order, order.placed, key and answer: one transaction ─► relay ─► kitchen
+//! POST /orders ─► transact_once ── order, order.placed, key and response: one transaction ─► relay ─► kitchen
 //! ```
 //!
-//! The program sends itself the requests and prints the answers. Where to read: `place` (the route), `Problem` (errors as
-//! status codes), `main` (how it is put together). More in `book/src/requests.md`; `examples/orders` is a larger one.
-#![allow(missing_docs, reason = "entities and roots are `pub`, as in a library")]
+//! The example sends requests to itself and prints the responses. `place` handles the route, and `ApiError` maps errors
+//! to status codes. See `book/src/requests.md` for details and `examples/orders` for a larger application.
+#![allow(missing_docs, reason = "SeaORM entities and aggregate roots are public")]
 
 use axum::{
     Json, Router,
@@ -43,7 +43,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    fn place(Wish { dish }: Wish) -> Self {
+    fn place(OrderRequest { dish }: OrderRequest) -> Self {
         let mut order = Self::new(ActiveModel { dish: Set(dish.clone()), ..Default::default() });
         order.emit(OrderPlaced { dish });
         order
@@ -51,84 +51,87 @@ impl Order {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Wish {
+struct OrderRequest {
     dish: String,
 }
 
-/// `POST /orders`. Clients choose their keys, so a service that knows its customers puts the customer into the key too.
-async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, Problem> {
+/// Handles `POST /orders`.
+///
+/// Clients choose their keys, so a real service should include the authenticated customer in the key.
+async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, ApiError> {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
-    let wish: Wish = serde_json::from_slice(&body).map_err(|error| Problem(StatusCode::BAD_REQUEST, error.into()))?;
+    let request: OrderRequest =
+        serde_json::from_slice(&body).map_err(|error| ApiError(StatusCode::BAD_REQUEST, error.into()))?;
     let id = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
-        Ok::<_, Problem>(Order::place(wish).save(tx).await?.id)
+        Ok::<_, ApiError>(Order::place(request).save(tx).await?.id)
     })
     .await?;
     Ok((StatusCode::CREATED, Json(serde_json::json!({ "order": id }))).into_response())
 }
 
-/// An error in the words of HTTP.
-struct Problem(StatusCode, BoxError);
+/// An error with the HTTP status code to respond with.
+struct ApiError(StatusCode, BoxError);
 
-impl From<IdempotencyError> for Problem {
+impl From<IdempotencyError> for ApiError {
     fn from(error: IdempotencyError) -> Self {
         let status = match error {
             IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
             IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-            // A repeat would fare the same.
+            // A retry would fail in the same way.
             IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key
+            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
         };
         Self(status, error.into())
     }
 }
 
-impl From<SaveError> for Problem {
+impl From<SaveError> for ApiError {
     fn from(error: SaveError) -> Self {
         let status = match &error {
             SaveError::Payload { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-            _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key
+            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
         };
         Self(status, error.into())
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.0, self.1.to_string()).into_response()
     }
 }
 
-/// What a client does: status and text of the answer.
+/// Posts an order and returns the response's status code and body.
 async fn send(url: &str, key: &'static str, body: &'static str) -> Result<(u16, String), reqwest::Error> {
-    let answer = reqwest::Client::new().post(url).header("Idempotency-Key", key).body(body).send().await?;
-    Ok((answer.status().as_u16(), answer.text().await?))
+    let response = reqwest::Client::new().post(url).header("Idempotency-Key", key).body(body).send().await?;
+    Ok((response.status().as_u16(), response.text().await?))
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "this program's output")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Tables::up(&db, None).await?;
+    Migrator::up(&db, None).await?;
     db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(Entity)).await?;
 
     let bus = LocalBus::new(["kitchen"])?;
     let kitchen = Consumer::builder(db.clone(), "kitchen").on(async |event: OrderEvent, _: Delivery, _: &Tx| {
         let OrderEvent::OrderPlaced(OrderPlaced { dish }) = event;
-        println!("the kitchen hears of: {dish}");
+        println!("kitchen received order: {dish}");
         Ok(())
     });
-    let mut heard = kitchen.status();
+    let mut kitchen_status = kitchen.status();
     tokio::spawn(kitchen.run(bus.source("kitchen")?));
     let relay = Relay::builder(db.clone(), bus).start().await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -137,22 +140,22 @@ async fn main() -> Result<(), BoxError> {
     tokio::spawn(async move { axum::serve(listener, app).await });
 
     let (soup, cake) = (r#"{"dish":"soup"}"#, r#"{"dish":"cake"}"#);
-    // The first client does not wait for its answer before it asks again.
-    let (first, again) = tokio::try_join!(send(&url, "8e03978e", soup), send(&url, "8e03978e", soup))?;
-    let other = send(&url, "8e03978e", cake).await?;
-    let without = send(&url, "", soup).await?;
-    for (what, (status, text)) in
-        [("soup", &first), ("soup again", &again), ("cake, same key", &other), ("soup, no key", &without)]
+    // Send a retry while the original request is still in flight.
+    let (first, retry) = tokio::try_join!(send(&url, "8e03978e", soup), send(&url, "8e03978e", soup))?;
+    let reused_key = send(&url, "8e03978e", cake).await?;
+    let missing_key = send(&url, "", soup).await?;
+    for (label, (status, text)) in
+        [("soup", &first), ("soup again", &retry), ("cake, same key", &reused_key), ("soup, no key", &missing_key)]
     {
-        println!("{what}: {status} {text}");
+        println!("{label}: {status} {text}");
     }
-    heard.wait_for(|status| status.applied >= 1).await?;
+    kitchen_status.wait_for(|status| status.applied >= 1).await?;
     relay.stop().await?;
 
     let orders = Entity::find().all(&db).await?;
     println!("orders placed: {}", orders.len());
-    assert_eq!(first, again, "a repeat gets the answer of the first");
-    assert_eq!([first.0, other.0, without.0], [201, 422, 400]);
+    assert_eq!(first, retry, "a retry should return the original response");
+    assert_eq!([first.0, reused_key.0, missing_key.0], [201, 422, 400]);
     assert_eq!(orders.len(), 1);
     Ok(())
 }

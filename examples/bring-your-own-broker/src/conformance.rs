@@ -1,4 +1,4 @@
-//! The folder keeps what a relay and a consumer rely on.
+//! Runs the broker conformance suite against the spool.
 
 use std::fs;
 
@@ -11,14 +11,14 @@ use tempfile::TempDir;
 
 use crate::spool::{Spool, SpoolSource};
 
-/// With the spool in it, or away.
-struct Disk(TempDir);
+/// A spool in a temporary directory. Simulates an outage by renaming the spool.
+struct TestBroker(TempDir);
 
-impl Disk {
+impl TestBroker {
     fn new() -> Result<Self, BoxError> {
-        let disk = Self(tempfile::tempdir()?);
-        fs::create_dir(disk.0.path().join("spool"))?;
-        Ok(disk)
+        let broker = Self(tempfile::tempdir()?);
+        fs::create_dir(broker.0.path().join("spool"))?;
+        Ok(broker)
     }
 
     fn spool(&self) -> Spool {
@@ -26,7 +26,7 @@ impl Disk {
     }
 }
 
-impl Broker for Disk {
+impl Broker for TestBroker {
     type Publisher = Spool;
     type Source = SpoolSource;
 
@@ -39,33 +39,33 @@ impl Broker for Disk {
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
-        fs::rename(self.0.path().join("spool"), self.0.path().join("away"))?;
+        fs::rename(self.0.path().join("spool"), self.0.path().join("offline"))?;
         Ok(true)
     }
 
     async fn restore(&self) -> Result<(), BoxError> {
-        Ok(fs::rename(self.0.path().join("away"), self.0.path().join("spool"))?)
+        Ok(fs::rename(self.0.path().join("offline"), self.0.path().join("spool"))?)
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_keeps_what_is_relied_on() -> Result<(), BoxError> {
+async fn spool_passes_conformance_suite() -> Result<(), BoxError> {
     for case in Case::ALL {
-        check(&Disk::new()?, case).await.map_err(|error| format!("{case:?}: {error}"))?;
+        check(&TestBroker::new()?, case).await.map_err(|error| format!("{case:?}: {error}"))?;
     }
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_run_stands_by() -> Result<(), BoxError> {
-    let disk = Disk::new()?;
-    let spool = disk.spool();
+async fn standby_source_takes_over_unacknowledged_event() -> Result<(), BoxError> {
+    let broker = TestBroker::new()?;
+    let spool = broker.spool();
     spool.publish(&RawEvent::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" })).into()).await?;
     let (mut first, mut second) = (spool.source(), spool.source());
-    let in_hand = first.next().await?;
-    assert!(in_hand.is_some());
+    let unacked = first.next().await?;
+    assert!(unacked.is_some());
     assert!(matches!(second.next().await, Err(SourceError::Unavailable { .. })));
-    drop((first, in_hand));
-    assert!(second.next().await?.is_some(), "what was not acknowledged goes to the next run");
+    drop((first, unacked));
+    assert!(second.next().await?.is_some(), "the unacknowledged event should be redelivered");
     Ok(())
 }

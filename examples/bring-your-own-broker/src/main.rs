@@ -1,16 +1,17 @@
-//! A broker that the library does not know, in two traits: here a folder with one file for each event.
+//! Integrates a custom broker by implementing `Publisher` and `Source`. The broker is a directory with one file per
+//! event.
 //!
 //! ```text
 //! cargo run -p bring-your-own-broker
-//! cargo test -p bring-your-own-broker    # the suite that tells whether it keeps what it owes
+//! cargo test -p bring-your-own-broker    # run the conformance suite
 //!
 //! parcels ─ relay ─► 0000000000000000001-….json ─► tracking
 //!                    0000000000000000002-….json
 //! ```
 //!
-//! `spool.rs` has `Publisher` and `Source`, which is all that there is to write; `conformance.rs` has the test. This program
-//! sends parcels through the folder and looks whether the towns that they pass arrive in order.
-#![allow(missing_docs, unreachable_pub, reason = "entities and roots are `pub`, as in a library")]
+//! `spool.rs` implements both traits, and `conformance.rs` tests them. This program sends parcel tracking events
+//! through the directory and checks that they arrive in order.
+#![allow(missing_docs, unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 #[cfg(test)]
 mod conformance;
@@ -48,7 +49,7 @@ impl Parcel {
     }
 }
 
-/// What the consumer writes: a line for each town.
+/// The read model: one row for each town that a parcel has passed through.
 mod track {
     use sea_orm::entity::prelude::*;
 
@@ -65,33 +66,33 @@ mod track {
     impl ActiveModelBehavior for ActiveModel {}
 }
 
-async fn note(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+async fn record_location(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let ParcelEvent::Passed(Passed { town }) = event;
     let parcel = delivery.aggregate_id().to_owned();
     track::ActiveModel { parcel: Set(parcel), town: Set(town), ..Default::default() }.insert(tx).await?;
     Ok(())
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "this program's output")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Tables::up(&db, None).await?;
+    Migrator::up(&db, None).await?;
     let schema = Schema::new(db.get_database_backend());
     db.execute(&schema.create_table_from_entity(Entity)).await?;
     db.execute(&schema.create_table_from_entity(track::Entity)).await?;
 
-    let folder = tempfile::tempdir()?;
-    let spool = Spool::new(folder.path());
+    let dir = tempfile::tempdir()?;
+    let spool = Spool::new(dir.path());
     let relay = Relay::builder(db.clone(), spool.clone()).start().await?;
     let towns = ["Ghent", "Lille", "Paris", "Lyon"];
     for id in 1..=3 {
@@ -103,18 +104,18 @@ async fn main() -> Result<(), BoxError> {
     }
     relay.status().wait_for(|status| status.published == 12).await?;
     relay.stop().await?;
-    println!("{} events lie in {}", spool.events()?.len(), folder.path().display());
+    println!("published {} events to {}", spool.events()?.len(), dir.path().display());
 
-    let tracking = Consumer::builder(db.clone(), "tracking").on(note);
+    let tracking = Consumer::builder(db.clone(), "tracking").on(record_location);
     let mut status = tracking.status();
     tracking.run_until(spool.source(), status.wait_for(|status| status.applied + status.parked >= 12)).await?;
-    println!("{} are left when the consumer has had them", spool.events()?.len());
+    println!("{} events remain after consuming", spool.events()?.len());
     for parcel in ["1", "2", "3"] {
-        let lines = track::Entity::find().filter(track::Column::Parcel.eq(parcel)).order_by_asc(track::Column::Line);
-        let passed: Vec<String> = lines.all(&db).await?.into_iter().map(|line| line.town).collect();
+        let query = track::Entity::find().filter(track::Column::Parcel.eq(parcel)).order_by_asc(track::Column::Line);
+        let passed: Vec<String> = query.all(&db).await?.into_iter().map(|row| row.town).collect();
         println!("parcel {parcel}: {}", passed.join(", "));
         assert_eq!(passed, towns);
     }
-    assert!(spool.events()?.is_empty(), "what was acknowledged is deleted");
+    assert!(spool.events()?.is_empty(), "acknowledged events should be deleted");
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! A folder as a broker: one file for each event, written whole or not at all, read in order, deleted when it is acknowledged.
+//! A broker backed by a directory. Each event is a file that is written atomically and deleted on acknowledgement.
 //!
-//! Relays and the consumer may be several programs on one machine. There is one consumer; a second run of it stands by.
+//! Relays and the consumer may run in separate processes on one machine. Only one consumer is supported; additional
+//! instances of it wait on standby.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -15,101 +16,102 @@ use outbox_runtime::{Incoming, SourceError, prelude::*};
 use tempfile::NamedTempFile;
 use tokio::{task::block_in_place, time::sleep};
 
-/// A folder tells nobody that it has a new file: so often the source looks.
-const PAUSE: Duration = Duration::from_millis(20);
+/// How often an idle source checks for new files.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The publisher. Clones are the same folder, which must be there.
+/// Publishes events to a directory, which must already exist.
 #[derive(Clone, Debug)]
 pub struct Spool {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Spool {
-    pub fn new(folder: impl Into<PathBuf>) -> Self {
-        Self { folder: folder.into() }
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self { dir: dir.into() }
     }
 
     pub fn source(&self) -> SpoolSource {
-        SpoolSource { spool: self.clone(), place: None, listed: VecDeque::new(), delivered: BTreeSet::new() }
+        SpoolSource { spool: self.clone(), reader_lock: None, queue: VecDeque::new(), delivered: BTreeSet::new() }
     }
 
-    /// What waits. Names begin with the event's number in its aggregate, so an aggregate's events stand in order.
+    /// Lists unacknowledged events. File names start with the sequence number, so each aggregate's events sort in
+    /// order.
     pub fn events(&self) -> io::Result<BTreeSet<PathBuf>> {
-        let _alone = self.alone()?;
-        let files: io::Result<Vec<_>> = fs::read_dir(&self.folder)?.collect();
+        let _guard = self.lock()?;
+        let files: io::Result<Vec<_>> = fs::read_dir(&self.dir)?.collect();
         let paths = files?.into_iter().map(|file| file.path());
-        Ok(paths.filter(|path| path.extension().is_some_and(|ending| ending == "json")).collect())
+        Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "json")).collect())
     }
 
-    /// Until the file is dropped, nobody else lists or adds. A listing during which files are added may have an event and
-    /// lack the one before it.
-    fn alone(&self) -> io::Result<File> {
-        let lock = File::create(self.folder.join("lock"))?;
+    /// Locks the directory until the returned file is dropped. Without the lock, a listing that overlaps with writes
+    /// could include an event but miss its predecessor.
+    fn lock(&self) -> io::Result<File> {
+        let lock = File::create(self.dir.join("lock"))?;
         lock.lock()?;
         Ok(lock)
     }
 
     fn write(&self, event: &Envelope) -> io::Result<()> {
-        let mut file = NamedTempFile::new_in(&self.folder)?;
+        let mut file = NamedTempFile::new_in(&self.dir)?;
         file.write_all(&serde_json::to_vec(event)?)?;
         file.as_file().sync_all()?;
-        // A copy takes the place of the first. What a replay brings is no copy.
+        // A duplicate overwrites the original file. Replayed events have a different deduplication ID.
         let name = format!("{:019}-{}.json", event.context.aggregate_sequence, event.deduplication_id());
-        let alone = self.alone()?;
-        file.persist(self.folder.join(name))?;
-        drop(alone);
-        File::open(&self.folder)?.sync_all() // the name, too, outlives a power cut
+        let guard = self.lock()?;
+        file.persist(self.dir.join(name))?;
+        drop(guard);
+        File::open(&self.dir)?.sync_all() // make the rename durable
     }
 }
 
 impl Publisher for Spool {
-    /// Has no `await`, so it cannot be dropped half-way: nothing is written after the relay has given up.
+    /// Writes the event without awaiting, so the write cannot complete after the relay has cancelled the future.
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         block_in_place(|| self.write(event)).map_err(PublishError::unavailable)
     }
 }
 
-/// What a consumer runs on.
+/// Delivers the events of a [`Spool`] to a consumer.
 #[derive(Debug)]
 pub struct SpoolSource {
     spool: Spool,
-    /// Locked by the run that reads: an aggregate's events go to one run at a time.
-    place: Option<File>,
-    listed: VecDeque<PathBuf>,
-    /// And not deleted yet, when the folder was listed last.
+    /// Held by the active instance, so that an aggregate's events go to one instance at a time.
+    reader_lock: Option<File>,
+    queue: VecDeque<PathBuf>,
+    /// Files that were delivered and still existed at the last listing.
     delivered: BTreeSet<PathBuf>,
 }
 
 impl SpoolSource {
-    fn take(&mut self) -> Result<Option<Incoming>, BoxError> {
-        if self.place.is_none() {
-            let place = File::create(self.spool.folder.join("reader"))?;
-            place.try_lock()?;
-            self.place = Some(place);
+    fn try_next(&mut self) -> Result<Option<Incoming>, BoxError> {
+        if self.reader_lock.is_none() {
+            let reader_lock = File::create(self.spool.dir.join("reader"))?;
+            reader_lock.try_lock()?;
+            self.reader_lock = Some(reader_lock);
         }
-        // After an error the folder is listed anew.
-        let mut listed = mem::take(&mut self.listed);
-        if listed.is_empty() {
+        // Take the queue so that an error discards it and the next call lists the directory again.
+        let mut queue = mem::take(&mut self.queue);
+        if queue.is_empty() {
             let events = self.spool.events()?;
             self.delivered.retain(|path| events.contains(path));
-            listed = events.difference(&self.delivered).cloned().collect();
+            queue = events.difference(&self.delivered).cloned().collect();
         }
-        let Some(path) = listed.pop_front() else { return Ok(None) };
+        let Some(path) = queue.pop_front() else { return Ok(None) };
         let event: Envelope = serde_json::from_slice(&fs::read(&path)?)?;
-        self.listed = listed;
+        self.queue = queue;
         self.delivered.insert(path.clone());
         Ok(Some(Incoming::new(event, async move || fs::remove_file(path).map_err(SourceError::unavailable))))
     }
 }
 
 impl Source for SpoolSource {
-    /// Between taking an event and returning it there is no `await`: if this is dropped, nothing is lost.
+    /// Waits for the next event. Cancel safe, because there is no `await` between dequeuing an event and returning it.
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         loop {
-            if let Some(incoming) = block_in_place(|| self.take()).map_err(SourceError::unavailable)? {
+            if let Some(incoming) = block_in_place(|| self.try_next()).map_err(SourceError::unavailable)? {
                 return Ok(Some(incoming));
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

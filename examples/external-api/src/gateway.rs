@@ -1,5 +1,5 @@
-//! Somebody else's service: `POST /charges` takes money once for each `Idempotency-Key`, and answers a repeat as it has answered
-//! the first. Its very first answer never arrives.
+//! A fake payment gateway. `POST /charges` charges once per `Idempotency-Key` and returns the same receipt for retries.
+//! It never responds to the first request, which simulates a lost response.
 
 use std::{future::pending, io, sync::Arc};
 
@@ -17,12 +17,12 @@ pub struct Gateway(Arc<Mutex<Ledger>>);
 #[derive(Default)]
 struct Ledger {
     calls: usize,
-    /// The key of each charge.
+    /// The idempotency key of each charge.
     charges: Vec<Option<HeaderValue>>,
 }
 
 impl Gateway {
-    /// Listens on a free port; where to send charges.
+    /// Starts the server on a free port and returns the URL of the endpoint.
     pub async fn serve(self) -> io::Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("http://{}/charges", listener.local_addr()?);
@@ -31,22 +31,22 @@ impl Gateway {
         Ok(url)
     }
 
-    /// Calls, and charges.
-    pub async fn count(&self) -> (usize, usize) {
+    /// Returns the number of requests and the number of charges.
+    pub async fn counts(&self) -> (usize, usize) {
         let ledger = self.0.lock().await;
         (ledger.calls, ledger.charges.len())
     }
 }
 
-/// Answers with the number of the receipt.
+/// Records the charge and responds with its receipt number.
 async fn charge(State(gateway): State<Gateway>, headers: HeaderMap) -> String {
     let key = headers.get("idempotency-key").cloned();
     let mut ledger = gateway.0.lock().await;
     ledger.calls += 1;
     let is_first_call = ledger.calls == 1;
-    // Without a key every call is another charge.
-    let known = ledger.charges.iter().position(|charged| key.is_some() && *charged == key);
-    let place = known.unwrap_or_else(|| {
+    // Requests without a key are never deduplicated.
+    let existing = ledger.charges.iter().position(|charged| key.is_some() && *charged == key);
+    let index = existing.unwrap_or_else(|| {
         ledger.charges.push(key);
         ledger.charges.len() - 1
     });
@@ -54,5 +54,5 @@ async fn charge(State(gateway): State<Gateway>, headers: HeaderMap) -> String {
     if is_first_call {
         pending::<()>().await;
     }
-    (place + 1).to_string()
+    (index + 1).to_string()
 }

@@ -1,16 +1,16 @@
-//! A payment gateway is called, its answer is lost on the way, and it is called again: each order is charged once.
+//! Calls a payment gateway from a consumer and retries after a lost response, without charging twice.
 //!
 //! ```text
 //! cargo run -p external-api
 //!
 //! order.placed ─► billing ── Idempotency-Key ─► gateway: one charge for each key
-//!                    └─ the receipt into the order's row, in the transaction of the inbox row
+//!                    └─ stores the receipt on the order, in the inbox transaction
 //! ```
 //!
-//! A payment cannot join a transaction, so the consumer makes it before, through `Effects::idempotent`. That gives the call a
-//! key that stays the same for ever, and writes down what has succeeded, so that it is not called again. `gateway.rs` stands
-//! for the other side. For destinations that know no keys see `book/src/calls.md`.
-#![allow(missing_docs, unreachable_pub, reason = "entities and roots are `pub`, as in a library")]
+//! An HTTP call cannot be rolled back, so the consumer makes it before the transaction. `Effects::idempotent` supplies
+//! a key that is stable across retries, and stores the response so that a successful call is not repeated. For APIs
+//! without idempotency keys, see `book/src/calls.md`.
+#![allow(missing_docs, unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod gateway;
 
@@ -51,15 +51,17 @@ impl Order {
     }
 }
 
-/// The number of the receipt. An error that comes by `?` means that nobody knows whether the money was taken;
-/// `CallError::rejected` would say that it was not.
+/// Charges the amount and returns the receipt number.
+///
+/// Errors converted by `?` mean that the outcome is unknown. Return `CallError::rejected` if the charge definitely did
+/// not happen.
 async fn charge(client: &Client, url: &str, key: Uuid, cents: i64) -> Result<i64, CallError> {
     let request = client.post(url).header("Idempotency-Key", key.to_string()).body(cents.to_string());
     Ok(request.send().await?.error_for_status()?.text().await?.parse()?)
 }
 
-/// Runs after the call, in the consumer's transaction.
-async fn file(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Stores the receipt. Runs in the inbox transaction after the call has succeeded.
+async fn store_receipt(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let id: i64 = delivery.aggregate_id().parse()?;
     let mut order = Order::load(tx, id).await?;
     order.receipt = Set(delivery.response("charge")?);
@@ -67,20 +69,20 @@ async fn file(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerE
     Ok(())
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "this program's output")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Tables::up(&db, None).await?;
+    Migrator::up(&db, None).await?;
     db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(Entity)).await?;
 
     let (gateway, client) = (Gateway::default(), Client::new());
@@ -89,12 +91,12 @@ async fn main() -> Result<(), BoxError> {
         .retries(RetryPolicy::default().delays(Duration::from_millis(100), Duration::from_secs(1)))
         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
             let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
-            let effects = effects.timeout(Duration::from_secs(1)); // an answer that is not there by then is lost
+            let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried
             effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?;
             Ok(())
         })
-        .on(file);
-    let mut billed = billing.status();
+        .on(store_receipt);
+    let mut billing_status = billing.status();
     let bus = LocalBus::new(["billing"])?;
     tokio::spawn(billing.run(bus.source("billing")?));
     let relay = Relay::builder(db.clone(), bus).start().await?;
@@ -102,17 +104,17 @@ async fn main() -> Result<(), BoxError> {
     for cents in [4_200, 990, 15_000] {
         Order::place(cents).save(&db).await?;
     }
-    billed.wait_for(|status| status.applied == 3 || status.quarantined > 0).await?;
+    billing_status.wait_for(|status| status.applied == 3 || status.quarantined > 0).await?;
     relay.stop().await?;
 
     let orders = Entity::find().all(&db).await?;
     for Model { id, cents, receipt } in &orders {
         println!("order {id}, {cents} cents: receipt {}", receipt.unwrap_or_default());
     }
-    let (calls, charges) = gateway.count().await;
-    println!("the gateway was called {calls} times and has charged {charges} times");
+    let (calls, charges) = gateway.counts().await;
+    println!("gateway received {calls} requests and made {charges} charges");
     let receipts: BTreeSet<i64> = orders.iter().filter_map(|order| order.receipt).collect();
-    assert!(calls > 3, "the first answer was lost, so one order needs two calls");
-    assert_eq!((charges, receipts.len()), (3, 3), "each of three orders is charged once");
+    assert!(calls > 3, "the lost response should cause a retry");
+    assert_eq!((charges, receipts.len()), (3, 3), "each order should be charged exactly once");
     Ok(())
 }

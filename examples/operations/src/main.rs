@@ -1,22 +1,22 @@
-//! A relay and a consumer that can be watched: `/metrics` for Prometheus, `/live` and `/ready` for an orchestrator.
+//! Monitors a relay and a consumer: serves Prometheus metrics at `/metrics` and health probes at `/live` and `/ready`.
 //!
 //! ```text
 //! cargo run -p operations                        # SQLite, ./operations.db; http://127.0.0.1:9464/metrics
-//! cargo run -p operations -- --trouble poison    # or `relay`, or `backlog`: something is wrong, what do you see?
+//! cargo run -p operations -- --fault poison      # simulate a fault: `poison`, `relay` or `backlog`
 //! cargo run -p operations -- --database-url postgres://postgres@127.0.0.1/shop
 //! ```
 //!
-//! Beside it lie `dashboard.json` for Grafana and `alerts.yml` for Prometheus. They are for any program with an outbox; for
-//! each alert the book has a section that says what to do (`book/src/runbooks.md`).
+//! `dashboard.json` (Grafana) and `alerts.yml` (Prometheus) work with any application that uses this library. Each
+//! alert has a runbook; see `book/src/runbooks.md`.
 //!
-//! Where to read: `watch` (metrics and probes), `trouble` (what can go wrong), `parcel` and `notice` (an aggregate and a consumer, so that
-//! there is something to watch). `tests/alerts.rs` shows that the alerts fire.
-#![allow(unreachable_pub, reason = "entities and roots are `pub`, as in a library; a program has no outside")]
+//! `monitoring` implements the endpoints, `fault` simulates faults, and `parcel` and `notice` generate traffic.
+//! `tests/alerts.rs` checks that the faults trigger alerts.
+#![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
+mod fault;
+mod monitoring;
 mod notice;
 mod parcel;
-mod trouble;
-mod watch;
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -25,54 +25,54 @@ use outbox_runtime::{Retention, prelude::*};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::trouble::{Broker, Trouble};
+use crate::fault::{Broker, Fault};
 
-/// Sends parcels for ever, and can be watched while it does.
+/// Generate events continuously and serve metrics and health probes.
 #[derive(Debug, Parser)]
-struct Arguments {
-    /// SQLite or PostgreSQL
+struct Args {
+    /// URL of a SQLite or PostgreSQL database
     #[arg(long, value_name = "URL", default_value = "sqlite://operations.db?mode=rwc")]
     database_url: String,
-    /// Where `/metrics`, `/live` and `/ready` are served
+    /// Listen address for `/metrics`, `/live` and `/ready`
     #[arg(long, default_value = "127.0.0.1:9464")]
     address: SocketAddr,
-    /// What is wrong
+    /// Fault to simulate
     #[arg(long, value_enum)]
-    trouble: Option<Trouble>,
+    fault: Option<Fault>,
 }
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
-    let Arguments { database_url, address, trouble } = Arguments::parse();
+    let Args { database_url, address, fault } = Args::parse();
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
-    // Before anything is counted.
-    let metrics = watch::record()?;
+    // Install the recorder first, because metrics recorded before that are lost.
+    let metrics = monitoring::install_recorder()?;
     let db = parcel::open(&database_url).await?;
 
     let bus = LocalBus::new(["notices"])?;
     let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
     let notices =
         Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
-    // The bus outlives the relay: without it the consumer would end.
-    let broker = Broker { bus: bus.clone(), trouble };
+    // Keep a handle to the bus so that the consumer keeps running if the relay stops.
+    let broker = Broker { bus: bus.clone(), fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
-    let watched = watch::Watched::new(metrics, &db, relay.status(), notices.status());
-    let relay = if trouble == Some(Trouble::Relay) {
+    let state = monitoring::AppState::new(metrics, &db, relay.status(), notices.status());
+    let relay = if fault == Some(Fault::Relay) {
         relay.stop().await?;
         None
     } else {
         Some(relay)
     };
 
-    let mut terminated = signal(SignalKind::terminate())?;
+    let mut sigterm = signal(SignalKind::terminate())?;
     tokio::select! {
-        ended = notices.run(source) => ended?,
-        ended = watch::serve(address, watched) => ended?,
-        () = parcel::send(&db, trouble) => {}
-        _ = terminated.recv() => {}
-        pressed = tokio::signal::ctrl_c() => pressed?,
+        result = notices.run(source) => result?,
+        result = monitoring::serve(address, state) => result?,
+        () = parcel::send(&db, fault) => {}
+        _ = sigterm.recv() => {}
+        result = tokio::signal::ctrl_c() => result?,
     }
-    // Its lanes are free at once, and not when their lease ends.
+    // A graceful stop releases the lanes immediately, without waiting for their leases to expire.
     if let Some(relay) = relay {
         relay.stop().await?;
     }

@@ -1,4 +1,4 @@
-//! The consumer: a notice for each parcel that was sent.
+//! A consumer that stores a shipping notice for each parcel.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
@@ -18,7 +18,7 @@ impl ActiveModelBehavior for ActiveModel {}
 
 pub async fn write(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let ParcelEvent::ParcelSent(ParcelSent { town }) = event;
-    let words = format!("parcel {} is on its way to {town}", delivery.aggregate_id());
+    let words = format!("parcel {} was shipped to {town}", delivery.aggregate_id());
     ActiveModel { words: Set(words), ..Default::default() }.insert(tx).await?;
     Ok(())
 }

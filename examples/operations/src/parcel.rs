@@ -1,4 +1,4 @@
-//! Parcels, and somebody who sends them.
+//! The `Parcel` aggregate, a load generator and database setup.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use sea_orm::{ConnectOptions, Database, Schema, Set, entity::prelude::*, sqlx::s
 use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 use crate::{
+    fault::{Fault, INVALID_TOWN},
     notice,
-    trouble::{NOWHERE, Trouble},
 };
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -37,42 +37,42 @@ impl Parcel {
     }
 }
 
-/// Ten a second, or more than the broker takes.
-pub async fn send(db: &DatabaseConnection, trouble: Option<Trouble>) {
-    let at_once = if trouble == Some(Trouble::Backlog) { 20 } else { 1 };
-    let mut town = if trouble == Some(Trouble::Poison) { NOWHERE } else { "Ghent" };
-    let mut pace = tokio::time::interval(Duration::from_millis(100));
+/// Sends 10 parcels per second, or 200 when simulating a backlog.
+pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
+    let batch_size = if fault == Some(Fault::Backlog) { 20 } else { 1 };
+    let mut town = if fault == Some(Fault::Poison) { INVALID_TOWN } else { "Ghent" };
+    let mut ticker = tokio::time::interval(Duration::from_millis(100));
     loop {
-        pace.tick().await;
-        let mut parcels: Vec<_> = (0..at_once).map(|_| Parcel::send(town)).collect();
+        ticker.tick().await;
+        let mut parcels: Vec<_> = (0..batch_size).map(|_| Parcel::send(town)).collect();
         match save_all(&mut parcels, db).await {
             Ok(_) => town = "Ghent",
-            // The database is away: what was not committed was not sent.
+            // Keep running during a database outage, and discard the unsaved events.
             Err(error) => {
-                tracing::warn!(%error, "no parcel was sent");
+                tracing::warn!(%error, "failed to save parcels");
                 parcels.into_iter().for_each(Parcel::discard);
             }
         }
     }
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
-/// Connects, and makes the tables that are missing.
+/// Connects and creates any missing tables.
 pub async fn open(url: &str) -> Result<DatabaseConnection, DbErr> {
     let mut options = ConnectOptions::new(url);
-    // SQLite has one writer at a time: who wants to write waits in the pool's queue, in turn.
+    // SQLite allows only one writer at a time. With a single connection, writers queue fairly in the pool.
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 24 }).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| options.journal_mode(SqliteJournalMode::Wal));
     let db = Database::connect(options).await?;
-    Tables::up(&db, None).await?;
-    // In a real program: a migration of its own.
+    Migrator::up(&db, None).await?;
+    // A real application would use a migration here.
     let schema = Schema::new(db.get_database_backend());
     db.execute(schema.create_table_from_entity(Entity).if_not_exists()).await?;
     db.execute(schema.create_table_from_entity(notice::Entity).if_not_exists()).await?;

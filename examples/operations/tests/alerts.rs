@@ -1,6 +1,6 @@
-//! The alerts fire when they should and are silent when all is well: `promtool` gets what the program itself serves.
+//! Feeds the example's real metrics to `promtool` and checks which alerts fire.
 //!
-//! Between two scrapes a minute passes, for the tables at least. `promtool` comes with Prometheus; `tests/run` installs it.
+//! The tests advance the database clock by one minute between scrapes. `tests/run` installs `promtool`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 use std::{
@@ -20,7 +20,7 @@ use tokio::{
     time::{interval, timeout},
 };
 
-/// Longer than any of the alerts here takes to fire.
+/// Long enough for every alert tested here to fire.
 const MINUTES: usize = 40;
 
 struct Program {
@@ -30,7 +30,7 @@ struct Program {
     _dir: TempDir,
 }
 
-/// Series by name and labels.
+/// Sample values, keyed by metric name and labels.
 type Scrape = BTreeMap<String, String>;
 
 impl Program {
@@ -40,37 +40,39 @@ impl Program {
         let mut command = Command::new(env!("CARGO_BIN_EXE_operations"));
         command.args(["--address", "127.0.0.1:0", "--database-url", &database]).args(arguments);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-        let mut said = BufReader::new(process.stdout.take().unwrap()).lines();
-        let url = said.next_line().await.unwrap().unwrap();
+        let mut stdout = BufReader::new(process.stdout.take().unwrap()).lines();
+        let url = stdout.next_line().await.unwrap().unwrap();
         let mut options = ConnectOptions::new(database);
         options.sqlx_logging(false).map_sqlx_sqlite_opts(|options| options.busy_timeout(Duration::from_secs(30)));
         Self { url, db: Database::connect(options).await.unwrap(), _process: process, _dir: dir }
     }
 
     async fn scrape(&self) -> Scrape {
-        let answer = reqwest::get(&self.url).await.unwrap().error_for_status().unwrap().text().await.unwrap();
-        let lines = answer.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let body = reqwest::get(&self.url).await.unwrap().error_for_status().unwrap().text().await.unwrap();
+        let lines = body.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
         lines
             .map(|line| line.rsplit_once(' ').map(|(name, value)| (name.to_owned(), value.to_owned())).unwrap())
             .collect()
     }
 
-    /// Scrapes until a series has more than this.
-    async fn above(&self, series: &str, least: f64) -> Scrape {
+    /// Scrapes until the value of `series` exceeds `threshold`.
+    async fn wait_until_above(&self, series: &str, threshold: f64) -> Scrape {
         let waiting = async {
-            let mut pace = interval(Duration::from_millis(50));
+            let mut ticker = interval(Duration::from_millis(50));
             loop {
-                pace.tick().await;
+                ticker.tick().await;
                 let scrape = self.scrape().await;
-                if value(&scrape, series) > least {
+                if value(&scrape, series) > threshold {
                     return scrape;
                 }
             }
         };
-        timeout(Duration::from_secs(30), waiting).await.unwrap_or_else(|_| panic!("{series} stays below {least}"))
+        timeout(Duration::from_secs(30), waiting)
+            .await
+            .unwrap_or_else(|_| panic!("{series} did not exceed {threshold}"))
     }
 
-    async fn minute(&self) {
+    async fn advance_one_minute(&self) {
         advance_clock(&self.db, Duration::from_mins(1)).await.unwrap();
     }
 }
@@ -79,7 +81,8 @@ fn value(scrape: &Scrape, series: &str) -> f64 {
     scrape.get(series).map_or(0.0, |value| value.parse().unwrap())
 }
 
-/// One scrape a minute, as Prometheus would have them. `None`: there was no answer.
+/// Asserts that exactly the `expected` alerts are firing at the end. Scrapes are one minute apart, and `None` is a
+/// failed scrape.
 fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
     let all: BTreeSet<&String> = scrapes.iter().flatten().flat_map(BTreeMap::keys).collect();
     let series = all.into_iter().map(|name| {
@@ -108,37 +111,37 @@ fn expect_alerts(scrapes: &[Option<Scrape>], expected: &[&str]) {
         }],
     });
     let dir = tempfile::tempdir().unwrap();
-    let file = dir.path().join("test.json"); // which is YAML, too
+    let file = dir.path().join("test.json"); // JSON is valid YAML
     std::fs::write(&file, test.to_string()).unwrap();
-    let told = std::process::Command::new("promtool").args(["test", "rules"]).arg(&file).output();
-    let told = told.expect("`promtool` is there: it comes with Debian's `prometheus`");
-    let (said, complaints) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
-    assert!(told.status.success(), "{said}{complaints}\nthe last scrape: {:#?}", scrapes.last());
+    let output = std::process::Command::new("promtool").args(["test", "rules"]).arg(&file).output();
+    let output = output.expect("failed to run `promtool`; install Debian's `prometheus` package");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{stderr}\nlast scrape: {:#?}", scrapes.last());
 }
 
 #[tokio::test]
 #[ignore = "requires promtool"]
-async fn no_alert_fires_while_all_is_well() {
+async fn healthy_service_fires_no_alerts() {
     let program = Program::start(&[]).await;
     let mut scrapes = Vec::new();
     for _ in 0..MINUTES {
-        program.minute().await;
-        // Work goes on, also by the program's own clock.
+        program.advance_one_minute().await;
+        // Wait for the consumer to make progress between scrapes.
         let applied = r#"outbox_consumer_applied_events_total{consumer="notices"}"#;
         let before = scrapes.last().and_then(Option::as_ref).map_or(0.0, |scrape| value(scrape, applied));
-        scrapes.push(Some(program.above(applied, before).await));
+        scrapes.push(Some(program.wait_until_above(applied, before).await));
     }
     expect_alerts(&scrapes, &[]);
 }
 
 #[tokio::test]
 #[ignore = "requires promtool"]
-async fn a_stopped_relay_is_told() {
-    let program = Program::start(&["--trouble", "relay"]).await;
+async fn stopped_relay_fires_alerts() {
+    let program = Program::start(&["--fault", "relay"]).await;
     let mut scrapes = Vec::new();
-    program.above("outbox_pending_events", 0.0).await;
+    program.wait_until_above("outbox_pending_events", 0.0).await;
     for _ in 0..MINUTES {
-        program.minute().await;
+        program.advance_one_minute().await;
         scrapes.push(Some(program.scrape().await));
     }
     expect_alerts(&scrapes, &["OutboxEventsNotPublished", "OutboxNoRelay"]);
@@ -146,12 +149,12 @@ async fn a_stopped_relay_is_told() {
 
 #[tokio::test]
 #[ignore = "requires promtool"]
-async fn a_poison_event_is_told_and_nothing_else() {
-    let program = Program::start(&["--trouble", "poison"]).await;
+async fn poison_event_fires_only_quarantine_alert() {
+    let program = Program::start(&["--fault", "poison"]).await;
     let mut scrapes = Vec::new();
-    program.above(r#"outbox_held_aggregates{state="quarantined"}"#, 0.0).await;
+    program.wait_until_above(r#"outbox_held_aggregates{state="quarantined"}"#, 0.0).await;
     for _ in 0..MINUTES {
-        program.minute().await;
+        program.advance_one_minute().await;
         scrapes.push(Some(program.scrape().await));
     }
     expect_alerts(&scrapes, &["OutboxEventsQuarantined"]);
@@ -159,22 +162,23 @@ async fn a_poison_event_is_told_and_nothing_else() {
 
 #[tokio::test]
 #[ignore = "requires promtool"]
-async fn a_backlog_that_grows_is_told() {
-    let program = Program::start(&["--trouble", "backlog"]).await;
-    let mut scrapes = vec![Some(program.above("outbox_pending_events", 1_000.0).await)];
-    // Both fire within 17 minutes. The program's own clock does not jump: if this took long, its consumer would lag, too.
+async fn growing_backlog_fires_alerts() {
+    let program = Program::start(&["--fault", "backlog"]).await;
+    let mut scrapes = vec![Some(program.wait_until_above("outbox_pending_events", 1_000.0).await)];
+    // Both alerts fire within 17 minutes. Keep the test short: consumer lag is measured in real time and would
+    // eventually trigger a third alert.
     for _ in 1..20 {
-        program.minute().await;
+        program.advance_one_minute().await;
         let before =
             scrapes.last().and_then(Option::as_ref).map_or(0.0, |scrape| value(scrape, "outbox_pending_events"));
-        scrapes.push(Some(program.above("outbox_pending_events", before).await));
+        scrapes.push(Some(program.wait_until_above("outbox_pending_events", before).await));
     }
     expect_alerts(&scrapes, &["OutboxBacklogGrows", "OutboxEventsNotPublished"]);
 }
 
 #[tokio::test]
 #[ignore = "requires promtool"]
-async fn a_program_that_has_gone_is_told() {
+async fn killed_process_fires_missing_metrics_alert() {
     let program = Program::start(&[]).await;
     let mut scrapes = vec![Some(program.scrape().await)];
     drop(program);

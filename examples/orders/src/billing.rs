@@ -1,4 +1,4 @@
-//! Writes a bill for each order.
+//! The billing service: creates a bill for each order.
 
 use outbox_runtime::{NatsPublisher, NatsSource, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
@@ -15,7 +15,7 @@ use crate::{
 pub struct Model {
     #[sea_orm(primary_key)]
     pub number: i64,
-    /// Not unique: nothing but the inbox keeps an order from being billed twice.
+    /// Deliberately not unique, to show that the inbox alone prevents double billing.
     pub order_id: Uuid,
     pub cents: i64,
 }
@@ -23,29 +23,32 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Bill {
-    fn write(order: Uuid, cents: i64) -> Self {
+    fn create(order: Uuid, cents: i64) -> Self {
         let mut bill = Self::new(ActiveModel { order_id: Set(order), cents: Set(cents), ..Default::default() });
-        // The database gives the number.
+        // The database generates the bill number, so build the event after the insert.
         bill.emit_with(|row| BillWritten { order: row.order_id, bill: row.number });
         bill
     }
 }
 
 #[derive(Debug, EventSet)]
-enum Heard {
+enum ConsumedEvent {
     Placed(OrderPlaced),
 }
 
-/// Bill, event and inbox row are one transaction: an order that is delivered twice is billed once.
-async fn bill(event: Heard, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let Heard::Placed(OrderPlaced { order, cents, .. }) = event;
-    Bill::write(order, cents).save(tx).await?;
+/// Creates the bill. It commits together with its event and the inbox row, so a redelivered order is not billed again.
+async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let ConsumedEvent::Placed(OrderPlaced { order, cents, .. }) = event;
+    Bill::create(order, cents).save(tx).await?;
     Ok(())
 }
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("billing", Entity).await?, service::nats().await?);
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
-    Consumer::builder(db, "billing").on(bill).run_until(NatsSource::new(nats, "billing"), service::end()).await?;
+    Consumer::builder(db, "billing")
+        .on(bill)
+        .run_until(NatsSource::new(nats, "billing"), service::shutdown_signal())
+        .await?;
     Ok(relay.stop().await?)
 }

@@ -1,9 +1,9 @@
-//! What the services agree on, and all that they know of each other.
+//! The events that form the contract between the services.
 
 use outbox_runtime::prelude::*;
 use uuid::Uuid;
 
-/// What is sold, and for how many cents.
+/// Item names and their prices in cents.
 pub const ITEMS: [(&str, i64); 3] = [("coffee", 900), ("sugar", 120), ("tea", 450)];
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

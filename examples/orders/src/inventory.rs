@@ -1,4 +1,4 @@
-//! Takes each order's pieces out of stock.
+//! The inventory service: reserves stock for each order.
 
 use outbox_runtime::{NatsPublisher, NatsSource, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
@@ -8,8 +8,7 @@ use crate::{
     service,
 };
 
-/// Of each item, in the beginning.
-const PIECES: i32 = 10_000;
+const INITIAL_STOCK: i32 = 10_000;
 
 #[aggregate(root = Stock, name = "stock", events(StockReserved))]
 #[sea_orm::model]
@@ -18,7 +17,7 @@ const PIECES: i32 = 10_000;
 pub struct Model {
     #[sea_orm(primary_key, auto_increment = false)]
     pub item: String,
-    /// Below zero: so many must be bought in.
+    /// The quantity in stock. Negative if the item is on backorder.
     pub pieces: i32,
 }
 
@@ -32,13 +31,13 @@ impl Stock {
 }
 
 #[derive(Debug, EventSet)]
-enum Heard {
+enum ConsumedEvent {
     Placed(OrderPlaced),
 }
 
-async fn reserve(event: Heard, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let Heard::Placed(OrderPlaced { order, item, pieces, .. }) = event;
-    let mut stock = Stock::load(tx, item).await?; // under its lock: orders of one item take turns
+async fn reserve(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let ConsumedEvent::Placed(OrderPlaced { order, item, pieces, .. }) = event;
+    let mut stock = Stock::load(tx, item).await?; // locks the row, which serializes orders for this item
     stock.reserve(order, pieces);
     stock.save(tx).await?;
     Ok(())
@@ -46,12 +45,12 @@ async fn reserve(event: Heard, _: Delivery, tx: &Tx) -> Result<(), HandlerError>
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("inventory", Entity).await?, service::nats().await?);
-    let full = ITEMS.map(|(item, _)| ActiveModel { item: Set(item.into()), pieces: Set(PIECES) });
-    Entity::insert_many(full).on_conflict_do_nothing().exec_without_returning(&db).await?;
+    let rows = ITEMS.map(|(item, _)| ActiveModel { item: Set(item.into()), pieces: Set(INITIAL_STOCK) });
+    Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
     Consumer::builder(db, "inventory")
         .on(reserve)
-        .run_until(NatsSource::new(nats, "inventory"), service::end())
+        .run_until(NatsSource::new(nats, "inventory"), service::shutdown_signal())
         .await?;
     Ok(relay.stop().await?)
 }

@@ -1,4 +1,4 @@
-//! Three services that tell each other what has happened, and that may be killed at any time.
+//! Three services that communicate through events and recover from being killed at any point.
 //!
 //! ```text
 //!  POST /orders ─► ordering ── order.placed ─┬─► inventory ── stock.reserved ─┐
@@ -6,19 +6,19 @@
 //!                     └───────────────────────────────────────────────────────┘
 //! ```
 //!
-//! An order takes stock once and is billed once, and a client that got no answer may send it again. Run it with
+//! Each order reserves stock and is billed exactly once, even if the client retries its request.
 //!
 //! ```text
-//! examples/orders/run          # starts all three, places some orders, prints what became of them
-//! examples/orders/run 1000     # more of them: meanwhile, `kill -9` whichever you like
+//! examples/orders/run          # start the services, place 20 orders and print their final state
+//! examples/orders/run 1000     # run long enough to `kill -9` a service
 //! ```
 //!
-//! It needs `PostgreSQL` (`DATABASE_URL`) and NATS with `JetStream` (`NATS_URL`). Each service has a schema of its own and
-//! sees no other's: row and events are one transaction, a relay publishes, and a consumer applies what it hears.
+//! Requires PostgreSQL (`DATABASE_URL`) and NATS with JetStream (`NATS_URL`). Each service has its own database schema,
+//! relay and consumer.
 //!
-//! Where to read: `events` (what they agree on), `ordering` (the HTTP API, requests that come twice), `billing` (the
-//! shortest), `inventory`, `service` (what all three need).
-#![allow(unreachable_pub, reason = "entities and roots are `pub`, as in a library; a program has no outside")]
+//! Suggested reading order: `events` (the contract), `ordering` (an idempotent HTTP API), `billing`, `inventory` and
+//! `service` (shared setup).
+#![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod billing;
 mod events;
@@ -36,6 +36,6 @@ async fn main() -> Result<(), BoxError> {
         Some("ordering") => ordering::run().await,
         Some("inventory") => inventory::run().await,
         Some("billing") => billing::run().await,
-        _ => Err("which service: `ordering`, `inventory` or `billing`?".into()),
+        _ => Err("usage: orders <ordering|inventory|billing>".into()),
     }
 }

@@ -1,4 +1,4 @@
-//! Takes orders over HTTP, and hears what became of them.
+//! The ordering service: accepts orders over HTTP and tracks their reservation and billing status.
 
 use std::env;
 
@@ -37,7 +37,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    fn place(Wish { item, pieces }: Wish, price: i64) -> Self {
+    fn place(OrderRequest { item, pieces }: OrderRequest, price: i64) -> Self {
         let (id, cents) = (Uuid::now_v7(), price * i64::from(pieces));
         let mut order = Self::new(ActiveModel {
             id: Set(id),
@@ -53,84 +53,88 @@ impl Order {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Wish {
+struct OrderRequest {
     item: String,
     pieces: i32,
 }
 
-/// `POST /orders`: sent twice with the same `Idempotency-Key` it is one order, and both get its id. A service with customers
-/// puts the customer into the key too.
-async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, Problem> {
+/// Handles `POST /orders`. Requests with the same `Idempotency-Key` create one order and return the same ID.
+///
+/// Clients choose their keys, so a real service should include the authenticated customer in the key.
+async fn place(State(db): State<DatabaseConnection>, headers: HeaderMap, body: Bytes) -> Result<Response, ApiError> {
     let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok());
-    let key = key.ok_or_else(|| Problem::new(StatusCode::BAD_REQUEST, "give the request an `Idempotency-Key`"))?;
-    let wish: Wish =
-        serde_json::from_slice(&body).map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, error))?;
-    let price = ITEMS.iter().find(|(item, _)| *item == wish.item).map(|(_, price)| *price);
-    let Some(price) = price.filter(|_| (1..=100).contains(&wish.pieces)) else {
-        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "1 to 100 pieces of coffee, sugar or tea"));
+    let key = key.ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "missing `Idempotency-Key` header"))?;
+    let request: OrderRequest =
+        serde_json::from_slice(&body).map_err(|error| ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, error))?;
+    let price = ITEMS.iter().find(|(item, _)| *item == request.item).map(|(_, price)| *price);
+    let Some(price) = price.filter(|_| (1..=100).contains(&request.pieces)) else {
+        return Err(ApiError::new(
+            StatusCode::UNPROCESSABLE_ENTITY,
+            "expected 1 to 100 pieces of coffee, sugar or tea",
+        ));
     };
     let id = transact_once(&db, IdempotencyKey::new(key, &body), TxPolicy::default(), async move |tx| {
-        Ok::<_, Problem>(Order::place(wish, price).save(tx).await?.id)
+        Ok::<_, ApiError>(Order::place(request, price).save(tx).await?.id)
     })
     .await?;
     Ok((StatusCode::CREATED, Json(serde_json::json!({ "id": id }))).into_response())
 }
 
-/// `GET /orders/{id}`
-async fn show(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Result<Json<Model>, Problem> {
+/// Handles `GET /orders/{id}`.
+async fn show(State(db): State<DatabaseConnection>, Path(id): Path<Uuid>) -> Result<Json<Model>, ApiError> {
     let order = Entity::find_by_id(id).one(&db).await;
-    let order = order.map_err(|error| Problem::new(StatusCode::SERVICE_UNAVAILABLE, error))?;
-    order.map(Json).ok_or_else(|| Problem::new(StatusCode::NOT_FOUND, "there is no such order"))
+    let order = order.map_err(|error| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error))?;
+    order.map(Json).ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "order not found"))
 }
 
-/// An error in the words of HTTP.
-struct Problem(StatusCode, BoxError);
+/// An error with the HTTP status code to respond with.
+struct ApiError(StatusCode, BoxError);
 
-impl Problem {
+impl ApiError {
     fn new(status: StatusCode, error: impl Into<BoxError>) -> Self {
         Self(status, error.into())
     }
 }
 
-impl From<IdempotencyError> for Problem {
+impl From<IdempotencyError> for ApiError {
     fn from(error: IdempotencyError) -> Self {
         let status = match error {
             IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
             IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
-            // A repeat would fare the same.
+            // A retry would fail in the same way.
             IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            _ => StatusCode::SERVICE_UNAVAILABLE, // to be repeated, with the same key
+            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
         };
         Self::new(status, error)
     }
 }
 
-impl From<SaveError> for Problem {
+impl From<SaveError> for ApiError {
     fn from(error: SaveError) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, error)
     }
 }
 
-impl IntoResponse for Problem {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         (self.0, format!("{}\n", self.1)).into_response()
     }
 }
 
 #[derive(Debug, EventSet)]
-enum Heard {
+enum ConsumedEvent {
     Reserved(StockReserved),
     Billed(BillWritten),
 }
 
-async fn mark(event: Heard, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (Heard::Reserved(StockReserved { order }) | Heard::Billed(BillWritten { order, .. })) = &event;
+async fn update_status(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let (ConsumedEvent::Reserved(StockReserved { order }) | ConsumedEvent::Billed(BillWritten { order, .. })) = &event;
     let mut order = Order::load(tx, *order).await?;
     match event {
-        Heard::Reserved(_) => order.reserved = Set(true),
-        Heard::Billed(BillWritten { bill, .. }) => order.bill = Set(Some(bill)),
+        ConsumedEvent::Reserved(_) => order.reserved = Set(true),
+        ConsumedEvent::Billed(BillWritten { bill, .. }) => order.bill = Set(Some(bill)),
     }
     order.save(tx).await?;
     Ok(())
@@ -139,13 +143,13 @@ async fn mark(event: Heard, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("ordering", Entity).await?, service::nats().await?);
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
-    let marking = Consumer::builder(db.clone(), "ordering").on(mark);
+    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status);
     let app = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;
     tokio::select! {
-        ended = marking.run_until(NatsSource::new(nats, "ordering"), service::end()) => ended?,
-        ended = async { axum::serve(listener, app).await } => ended?,
+        result = consumer.run_until(NatsSource::new(nats, "ordering"), service::shutdown_signal()) => result?,
+        result = async { axum::serve(listener, app).await } => result?,
     }
     Ok(relay.stop().await?)
 }

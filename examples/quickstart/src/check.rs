@@ -1,4 +1,4 @@
-//! Compares what should have happened, told from the input file, with what the consumers wrote down.
+//! Verifies the consumers' journals against the events expected from the input file.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -8,88 +8,88 @@ use std::{
 use crate::{input::Purchase, loyalty::Tier};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Kind {
+pub enum EventKind {
     Purchase,
-    Raise,
+    TierRaised,
 }
 
-/// Something that happened to a customer. Of one kind, a customer's numbers rise.
+/// An expected or applied event. For a given customer and kind, `number` increases with each event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Fact {
-    pub kind: Kind,
+pub struct EventRecord {
+    pub kind: EventKind,
     pub customer: i32,
     /// The purchase's number, or the rank of the tier.
     pub number: i32,
     pub cents: i64,
 }
 
-impl Fact {
+impl EventRecord {
     pub fn purchase(customer: i32, number: i32, cents: i64) -> Self {
-        Self { kind: Kind::Purchase, customer, number, cents }
+        Self { kind: EventKind::Purchase, customer, number, cents }
     }
 
-    pub fn raise(customer: i32, tier: Tier, spent_cents: i64) -> Self {
-        Self { kind: Kind::Raise, customer, number: tier.rank(), cents: spent_cents }
+    pub fn tier_raised(customer: i32, tier: Tier, spent_cents: i64) -> Self {
+        Self { kind: EventKind::TierRaised, customer, number: tier.rank(), cents: spent_cents }
     }
 }
 
-/// One consumer's effects, in the order in which they took place.
+/// The events that one consumer applied, in order.
 #[derive(Clone, Debug)]
-pub struct Book {
-    /// The facts that this consumer listens to.
-    pub kind: Kind,
-    pub effects: Vec<Fact>,
+pub struct Journal {
+    /// The kind of event that the consumer handles.
+    pub kind: EventKind,
+    pub effects: Vec<EventRecord>,
 }
 
-impl Book {
-    /// The facts without an effect.
-    pub fn missing(&self, facts: &[Fact]) -> impl Iterator<Item = Fact> {
-        let seen: HashSet<Fact> = self.effects.iter().copied().collect();
-        facts.iter().copied().filter(move |fact| fact.kind == self.kind && !seen.contains(fact))
+impl Journal {
+    /// Returns the events in `records` that this consumer handles but has not applied.
+    pub fn missing(&self, records: &[EventRecord]) -> impl Iterator<Item = EventRecord> {
+        let seen: HashSet<EventRecord> = self.effects.iter().copied().collect();
+        records.iter().copied().filter(move |record| record.kind == self.kind && !seen.contains(record))
     }
 }
 
-/// Every event that the input file asks for: a purchase each, and one whenever a tier is reached.
-pub fn asked_for(purchases: &[Purchase]) -> Vec<Fact> {
+/// Returns the events that the input should produce: one for each purchase and one for each tier upgrade.
+pub fn expected_events(purchases: &[Purchase]) -> Vec<EventRecord> {
     let mut spent: HashMap<i32, i64> = HashMap::new();
-    let mut facts = Vec::new();
+    let mut records = Vec::new();
     for &Purchase { number, customer, cents, .. } in purchases {
-        facts.push(Fact::purchase(customer, number, cents));
+        records.push(EventRecord::purchase(customer, number, cents));
         let spent = spent.entry(customer).or_default();
-        let before = Tier::of(*spent);
+        let before = Tier::for_spending(*spent);
         *spent += cents;
-        if Tier::of(*spent) > before {
-            facts.push(Fact::raise(customer, Tier::of(*spent), *spent));
+        if Tier::for_spending(*spent) > before {
+            records.push(EventRecord::tier_raised(customer, Tier::for_spending(*spent), *spent));
         }
     }
-    facts
+    records
 }
 
-/// The last line of the program.
+/// The result of the check, printed as the last line of output. An effect is one consumer applying one event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
-    /// Events that the file asks for.
+pub struct Summary {
+    /// Events expected from the input file.
     pub events: usize,
-    /// Those with an effect at one consumer or more.
+    /// Expected events that at least one consumer applied.
     pub published: usize,
-    /// Effects that are missing, over all consumers.
+    /// Missing effects, summed over all consumers.
     pub lost: usize,
-    /// Effects that nothing in the file asks for.
+    /// Effects that match no expected event.
     pub phantom: usize,
-    /// Effects that came after one with a higher number of the same customer.
+    /// Effects applied after a later event of the same customer.
     pub inversions: usize,
-    /// Effects beyond one per event and consumer.
+    /// Repeated effects of the same event in the same consumer.
     pub double_effects: usize,
 }
 
-impl Verdict {
+impl Summary {
     pub fn is_clean(&self) -> bool {
         let Self { events, published, lost, phantom, inversions, double_effects } = *self;
         events == published && [lost, phantom, inversions, double_effects] == [0; 4]
     }
 }
 
-impl fmt::Display for Verdict {
+impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { events, published, lost, phantom, inversions, double_effects } = self;
         write!(f, "events={events} published={published} lost={lost} phantom={phantom} ")?;
@@ -97,30 +97,30 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Reads the books of all consumers against the facts of the file.
-pub fn check(facts: &[Fact], books: &[Book]) -> Verdict {
-    let asked: HashSet<Fact> = facts.iter().copied().collect();
+/// Compares each journal with the expected events in `records`.
+pub fn check(records: &[EventRecord], journals: &[Journal]) -> Summary {
+    let expected: HashSet<EventRecord> = records.iter().copied().collect();
     let mut published = HashSet::new();
-    let mut verdict = Verdict { events: asked.len(), ..Verdict::default() };
-    for book in books {
+    let mut summary = Summary { events: expected.len(), ..Summary::default() };
+    for journal in journals {
         let mut seen = HashSet::new();
         let mut highest: HashMap<i32, i32> = HashMap::new();
-        for fact in &book.effects {
-            if !asked.contains(fact) {
-                verdict.phantom += 1;
-            } else if !seen.insert(*fact) {
-                verdict.double_effects += 1;
+        for record in &journal.effects {
+            if !expected.contains(record) {
+                summary.phantom += 1;
+            } else if !seen.insert(*record) {
+                summary.double_effects += 1;
             } else {
-                let highest = highest.entry(fact.customer).or_insert(fact.number);
-                verdict.inversions += usize::from(fact.number < *highest);
-                *highest = fact.number.max(*highest);
+                let highest = highest.entry(record.customer).or_insert(record.number);
+                summary.inversions += usize::from(record.number < *highest);
+                *highest = record.number.max(*highest);
             }
         }
-        verdict.lost += book.missing(facts).count();
+        summary.lost += journal.missing(records).count();
         published.extend(seen);
     }
-    verdict.published = published.len();
-    verdict
+    summary.published = published.len();
+    summary
 }
 
 #[cfg(test)]

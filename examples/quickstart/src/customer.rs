@@ -1,4 +1,4 @@
-//! The aggregate on the producing side: a customer, changed by purchases.
+//! The `Customer` aggregate, which emits an event for each purchase.
 
 use chrono::NaiveDate;
 use outbox_runtime::prelude::*;
@@ -25,7 +25,7 @@ pub struct Model {
     pub id: i32,
     pub purchases: i32,
     pub spent_cents: i64,
-    /// The number of the last purchase: what makes `buy` idempotent, and where a crashed run goes on.
+    /// The number of the latest purchase. Makes `buy` idempotent and lets a run resume after a crash.
     pub last_purchase: i32,
 }
 
@@ -36,7 +36,7 @@ impl Customer {
         Self::new(ActiveModel { id: Set(id), purchases: Set(0), spent_cents: Set(0), last_purchase: Set(0) })
     }
 
-    /// Changes the row and emits. A purchase that was made before changes nothing.
+    /// Updates the totals and emits [`PurchaseMade`]. Ignores purchases that were already recorded.
     pub fn buy(&mut self, purchase: &Purchase) {
         let &Purchase { number, customer, date, discs, cents } = purchase;
         if number <= *self.last_purchase.as_ref() {

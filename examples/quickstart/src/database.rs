@@ -1,4 +1,4 @@
-//! The connection and the tables: the outbox and inbox of the library, and those of this example.
+//! Connection setup and migrations for the outbox, the inbox and the example's tables.
 
 use std::{fs, io, time::Duration};
 
@@ -13,28 +13,28 @@ use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaMana
 
 use crate::{customer, journal, loyalty, revenue, tiers};
 
-/// Connects, and makes the tables that are missing. `fresh` drops what an earlier run left.
+/// Connects and applies pending migrations. If `fresh` is set, first deletes the data of earlier runs.
 pub async fn open(url: &str, fresh: bool) -> Result<DatabaseConnection> {
     if fresh && let Some(file) = sqlite_file(url) {
-        delete(file)?;
+        delete_sqlite_files(file)?;
     }
-    let db = connect(url).await.with_context(|| format!("no connection to {}", shown(url)))?;
+    let db = connect(url).await.with_context(|| format!("failed to connect to {}", display_url(url)))?;
     if fresh {
-        Tables::down(&db, None).await.context("the tables could not be dropped")?;
+        Migrator::down(&db, None).await.context("failed to drop tables")?;
     }
-    Tables::up(&db, None).await.context("the tables could not be made")?;
+    Migrator::up(&db, None).await.context("failed to apply migrations")?;
     Ok(db)
 }
 
 async fn connect(url: &str) -> Result<DatabaseConnection, DbErr> {
     let mut options = ConnectOptions::new(url);
-    // SQLite has one writer at a time. With one connection, who wants to write waits in the pool's queue, in turn;
-    // with several they would poll for the file's lock. PostgreSQL has a connection for each of those at work.
+    // SQLite allows only one writer at a time. With a single connection, writers queue fairly in the pool instead of
+    // polling the file lock.
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 16 });
     options.acquire_timeout(Duration::from_secs(30)).sqlx_logging(false);
-    // WAL with NORMAL: a commit outlives a crash of the program, but the last ones may be lost when the machine
-    // loses power. Rows, events and effects share this file, so they are lost together: it is the state of a moment
-    // ago. Take FULL where a commit has been promised to somebody outside.
+    // In WAL mode with `synchronous = NORMAL`, commits survive a process crash, but a power failure can lose the most
+    // recent ones. Producer and consumers share this file, so they stay consistent. Use `FULL` if other systems rely on
+    // a commit being durable.
     options.map_sqlx_sqlite_opts(|options| {
         options
             .journal_mode(SqliteJournalMode::Wal)
@@ -51,11 +51,11 @@ fn sqlite_file(url: &str) -> Option<&str> {
     (path != ":memory:").then_some(path)
 }
 
-fn delete(file: &str) -> Result<()> {
-    for part in ["", "-wal", "-shm"] {
-        match fs::remove_file(format!("{file}{part}")) {
+fn delete_sqlite_files(file: &str) -> Result<()> {
+    for suffix in ["", "-wal", "-shm"] {
+        match fs::remove_file(format!("{file}{suffix}")) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("{file}{part} could not be deleted"));
+                return Err(error).with_context(|| format!("failed to delete {file}{suffix}"));
             }
             Ok(()) | Err(_) => {}
         }
@@ -63,32 +63,31 @@ fn delete(file: &str) -> Result<()> {
     Ok(())
 }
 
-/// The URL without the part that may hold a password.
-pub fn shown(url: &str) -> &str {
+/// Returns the SQLite path, or the URL without its user name and password.
+pub fn display_url(url: &str) -> &str {
     sqlite_file(url).or_else(|| url.rsplit_once('@').map(|(_, server)| server)).unwrap_or(url)
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        // The library's come first.
-        let mut all = outbox_runtime::migrations();
-        all.push(Box::new(Example));
-        all
+        let mut migrations = outbox_runtime::migrations();
+        migrations.push(Box::new(CreateTables));
+        migrations
     }
 }
 
-struct Example;
+struct CreateTables;
 
-impl MigrationName for Example {
+impl MigrationName for CreateTables {
     fn name(&self) -> &'static str {
         "m20261201_100000_quickstart"
     }
 }
 
 #[async_trait]
-impl MigrationTrait for Example {
+impl MigrationTrait for CreateTables {
     async fn up(&self, manager: &SchemaManager) -> Result<(), DbErr> {
         let schema = Schema::new(manager.get_database_backend());
         let tables: [TableCreateStatement; 5] = [

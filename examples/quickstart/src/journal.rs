@@ -1,12 +1,11 @@
-//! What consumers write down: one line per effect, only ever added, in the transaction of the effect.
+//! An append-only record of the events that each consumer applied, written in the handler's transaction.
 //!
-//! Nothing here is unique on purpose. An effect that happened twice, late, wrongly or never stands in it as such,
-//! and [`crate::check`] finds it.
+//! The table deliberately has no unique constraint on events, so that [`crate::check`] can detect duplicates.
 
 use anyhow::Result;
 use sea_orm::{ActiveValue::NotSet, DatabaseConnection, QueryOrder as _, Set, entity::prelude::*};
 
-use crate::check::{Book, Fact, Kind};
+use crate::check::{EventKind, EventRecord, Journal};
 
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -22,22 +21,22 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Adds one line.
-pub async fn note<C: ConnectionTrait>(db: &C, consumer: &str, fact: Fact) -> Result<(), DbErr> {
-    let Fact { customer, number, cents, .. } = fact;
-    let line = ActiveModel {
+/// Records that `consumer` applied an event.
+pub async fn append<C: ConnectionTrait>(db: &C, consumer: &str, record: EventRecord) -> Result<(), DbErr> {
+    let EventRecord { customer, number, cents, .. } = record;
+    let row = ActiveModel {
         id: NotSet,
         consumer: Set(consumer.to_owned()),
         customer: Set(customer),
         number: Set(number),
         cents: Set(cents),
     };
-    Entity::insert(line).exec_without_returning(db).await.map(drop)
+    Entity::insert(row).exec_without_returning(db).await.map(drop)
 }
 
-/// One consumer's lines, in the order in which they were written.
-pub async fn read(db: &DatabaseConnection, consumer: &str, kind: Kind) -> Result<Book> {
-    let lines = Entity::find().filter(Column::Consumer.eq(consumer)).order_by_asc(Column::Id).all(db).await?;
-    let fact = |line: Model| Fact { kind, customer: line.customer, number: line.number, cents: line.cents };
-    Ok(Book { kind, effects: lines.into_iter().map(fact).collect() })
+/// Returns a consumer's entries in insertion order.
+pub async fn read(db: &DatabaseConnection, consumer: &str, kind: EventKind) -> Result<Journal> {
+    let rows = Entity::find().filter(Column::Consumer.eq(consumer)).order_by_asc(Column::Id).all(db).await?;
+    let to_record = |row: Model| EventRecord { kind, customer: row.customer, number: row.number, cents: row.cents };
+    Ok(Journal { kind, effects: rows.into_iter().map(to_record).collect() })
 }

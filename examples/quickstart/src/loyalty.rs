@@ -1,13 +1,12 @@
-//! The consumer `loyalty`: an account per customer, whose tier rises with what was spent.
+//! The `loyalty` consumer: keeps an account for each customer and raises its tier as spending grows.
 //!
-//! A link of a chain: it consumes the customer's events and saves an aggregate of its own, which emits. Inbox row,
-//! account and new event are one transaction.
+//! This consumer is also a producer. The inbox row, the account and the new event commit in one transaction.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::{
-    check::Fact,
+    check::EventRecord,
     customer::{CustomerEvent, PurchaseMade},
     journal,
 };
@@ -39,8 +38,8 @@ pub enum Tier {
 }
 
 impl Tier {
-    /// The tier of who has spent this much.
-    pub fn of(spent_cents: i64) -> Self {
+    /// Returns the tier for a customer's total spending.
+    pub fn for_spending(spent_cents: i64) -> Self {
         match spent_cents {
             ..10_000 => Self::Basic,
             10_000..50_000 => Self::Silver,
@@ -88,7 +87,7 @@ impl LoyaltyAccount {
     pub fn credit(&mut self, cents: i64) {
         let spent_cents = self.spent_cents.as_ref() + cents;
         self.spent_cents = Set(spent_cents);
-        let tier = Tier::of(spent_cents);
+        let tier = Tier::for_spending(spent_cents);
         if tier > *self.tier.as_ref() {
             let customer = *self.customer.as_ref();
             self.tier = Set(tier);
@@ -97,12 +96,12 @@ impl LoyaltyAccount {
     }
 }
 
-/// Runs inside the inbox transaction, and so does the account's `save`.
-pub async fn reward(event: CustomerEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Credits a purchase to the customer's account. `save` joins the inbox transaction.
+pub async fn handle(event: CustomerEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let CustomerEvent::PurchaseMade(PurchaseMade { number, customer, cents, .. }) = event;
     let mut account = LoyaltyAccount::find(tx, customer).await?.unwrap_or_else(|| LoyaltyAccount::open(customer));
     account.credit(cents);
     account.save(tx).await?;
-    journal::note(tx, delivery.consumer(), Fact::purchase(customer, number, cents)).await?;
+    journal::append(tx, delivery.consumer(), EventRecord::purchase(customer, number, cents)).await?;
     Ok(())
 }

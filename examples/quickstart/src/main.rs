@@ -1,4 +1,5 @@
-//! The whole line on real data: emit, save, outbox, relay, broker, consumers, and a check that nothing is missing.
+//! Runs real purchases through an outbox, a relay and three consumers, then verifies that each consumer applied its
+//! events exactly once and in order.
 //!
 //! ```text
 //! 6,919 purchases ─► Customer::buy ─► purchase.made ─┬─► revenue: totals by month
@@ -7,29 +8,30 @@
 //!                                                        one transaction
 //! ```
 //!
-//! Run it with
+//! Usage:
 //!
 //! ```text
 //! cargo run -p quickstart                              # SQLite, ./quickstart.db
-//! cargo run -p quickstart -- --fresh --crash-after 500 # kill -9 after 500 purchases; run again: it goes on
+//! cargo run -p quickstart -- --fresh --crash-after 500 # kill -9 after 500 purchases; rerun without flags to resume
 //! cargo run -p quickstart -- --database-url postgres://postgres@127.0.0.1/shop
 //! ```
 //!
-//! Where to read: `customer` (an aggregate), `shop` (commands), `revenue` (a consumer), `loyalty` (a consumer that
-//! emits), `line` (how it is put together), `check` (how the last line is computed).
-#![allow(unreachable_pub, reason = "entities and roots are `pub`, as in a library; a program has no outside")]
+//! Suggested reading order: `customer` (an aggregate), `shop` (commands), `revenue` (a consumer), `loyalty` (a consumer
+//! that emits events), `pipeline` (setup), `demo` (the event log and upcasting) and `check` (verification).
+#![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod check;
+mod counter;
 mod customer;
 mod database;
+mod demo;
 mod input;
 mod journal;
-mod line;
 mod loyalty;
+mod pipeline;
 mod revenue;
 mod shop;
 mod tiers;
-mod till;
 mod totals;
 
 use std::{io, process::ExitCode};
@@ -41,82 +43,86 @@ use sea_orm::DatabaseConnection;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::{
-    check::{Book, Kind},
-    line::Missing,
-    till::Till,
+    check::{EventKind, Journal},
+    counter::PurchaseCounter,
+    pipeline::MissingEvents,
     totals::{Table, Totals, thousands},
 };
 
-/// Sends 6,919 real purchases through a transactional outbox and checks what came out.
+/// Send 6,919 real purchases through a transactional outbox and verify the result.
 #[derive(Debug, Parser)]
-struct Arguments {
-    #[arg(
-        help = "SQLite, PostgreSQL, MySQL or MariaDB",
-        long,
-        value_name = "URL",
-        default_value = "sqlite://quickstart.db?mode=rwc"
-    )]
+struct Args {
+    /// URL of a SQLite, PostgreSQL, MySQL or MariaDB database.
+    #[arg(long, value_name = "URL", default_value = "sqlite://quickstart.db?mode=rwc")]
     database_url: String,
-    /// Drop what an earlier run left.
+    /// Start over: delete the SQLite file, or drop the example's tables and the outbox and inbox tables.
     #[arg(long)]
     fresh: bool,
-    /// Kill this process (SIGKILL) after so many purchases.
+    /// Kill the process with SIGKILL after committing this many purchases.
     #[arg(long, value_name = "PURCHASES", value_parser = clap::value_parser!(u32).range(1..))]
     crash_after: Option<u32>,
 }
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "this program's output")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<ExitCode> {
-    let Arguments { database_url, fresh, crash_after } = Arguments::parse();
+    let Args { database_url, fresh, crash_after } = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
 
     let purchases = input::purchases()?;
-    let facts = check::asked_for(&purchases);
+    let records = check::expected_events(&purchases);
     let db = database::open(&database_url, fresh).await?;
-    println!("database: {}", database::shown(&database_url));
+    println!("Sending {} real purchases through a transactional outbox.", thousands(purchases.len()));
+    println!("\n1. Save each purchase and its event in one transaction, and relay the events to three consumers");
+    println!("database: {}", database::display_url(&database_url));
 
-    let todo = shop::left(&db, &purchases).await?;
-    let [revenue, loyalty, tiers] = books(&db).await?;
-    let missing = Missing {
-        revenue: revenue.missing(&facts).count(),
-        loyalty: loyalty.missing(&facts).count(),
-        tiers: tiers.missing(&facts).count(),
+    let remaining = shop::remaining_purchases(&db, &purchases).await?;
+    let [revenue, loyalty, tiers] = read_journals(&db).await?;
+    let missing = MissingEvents {
+        revenue: revenue.missing(&records).count(),
+        loyalty: loyalty.missing(&records).count(),
+        tiers: tiers.missing(&records).count(),
     };
-    match (todo.len(), missing.sum()) {
-        (0, 0) => {
-            println!("finished by an earlier run: nothing to do");
-            println!("(--fresh starts anew)");
+    match (remaining.len(), missing.sum()) {
+        (0, 0) => println!("already completed by an earlier run; use --fresh to start over"),
+        (count, effects) => {
+            println!("remaining: {} purchases, {} consumer updates", thousands(count), thousands(effects));
         }
-        (left, effects) => println!("to do: {} purchases, {} effects", thousands(left), thousands(effects)),
     }
 
-    let bar = progress(missing.sum())?;
-    let till = Till::new(crash_after.map(usize::try_from).transpose()?, bar.clone());
-    line::run(&db, &todo, missing, &till, &bar).await?;
+    let bar = progress_bar(missing.sum())?;
+    let counter = PurchaseCounter::new(crash_after.map(usize::try_from).transpose()?, bar.clone());
+    pipeline::run(&db, &remaining, missing, &counter, &bar).await?;
     bar.finish_and_clear();
 
-    let (tables, file) = (Totals::of_tables(&db).await?, Totals::of_file(&purchases));
-    let verdict = check::check(&facts, &books(&db).await?);
-    println!("\n{}", Table { tables: &tables, file: &file });
-    if tables != file {
-        println!("the tables do not add up to what the file asks for");
+    println!("\n2. Read one stored event from the outbox_events table");
+    demo::print_stored_event(&db).await?;
+
+    println!("\n3. Upcast a sample payload from an old schema version, as consumers do before calling a handler");
+    demo::print_upcast()?;
+
+    println!("\n4. Compare the database with the input file to detect lost, duplicated or reordered events");
+    let (actual, expected) = (Totals::from_database(&db).await?, Totals::from_input(&purchases));
+    let summary = check::check(&records, &read_journals(&db).await?);
+    println!("{}", Table { actual: &actual, expected: &expected });
+    if actual != expected {
+        println!("error: the totals in the database do not match the input file");
     }
-    println!("{verdict}");
-    Ok(if verdict.is_clean() && tables == file { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    println!("{summary}");
+    Ok(if summary.is_clean() && actual == expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// What each consumer has written down.
-async fn books(db: &DatabaseConnection) -> Result<[Book; 3]> {
+/// Reads the journals of all consumers.
+async fn read_journals(db: &DatabaseConnection) -> Result<[Journal; 3]> {
     Ok([
-        journal::read(db, revenue::NAME, Kind::Purchase).await?,
-        journal::read(db, loyalty::NAME, Kind::Purchase).await?,
-        journal::read(db, tiers::NAME, Kind::Raise).await?,
+        journal::read(db, revenue::NAME, EventKind::Purchase).await?,
+        journal::read(db, loyalty::NAME, EventKind::Purchase).await?,
+        journal::read(db, tiers::NAME, EventKind::TierRaised).await?,
     ])
 }
 
-/// On the terminal only: `indicatif` draws nothing into a pipe.
-fn progress(effects: usize) -> Result<ProgressBar> {
-    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} effects, {msg} ({elapsed})")?;
-    Ok(ProgressBar::new(effects.try_into()?).with_style(style).with_message("0 purchases made"))
+/// Creates the progress bar, which is hidden unless stderr is a terminal.
+fn progress_bar(effects: usize) -> Result<ProgressBar> {
+    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} consumer updates, {msg} ({elapsed})")?;
+    Ok(ProgressBar::new(effects.try_into()?).with_style(style).with_message("0 purchases saved"))
 }

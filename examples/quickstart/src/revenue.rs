@@ -1,4 +1,4 @@
-//! The consumer `revenue`: what came in, month by month.
+//! The `revenue` consumer: maintains monthly revenue totals.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{
@@ -8,7 +8,7 @@ use sea_orm::{
 };
 
 use crate::{
-    check::Fact,
+    check::EventRecord,
     customer::{CustomerEvent, PurchaseMade},
     journal,
 };
@@ -19,7 +19,7 @@ pub const NAME: &str = "revenue";
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "monthly_revenue")]
 pub struct Model {
-    /// As in `1997-01`.
+    /// Year and month, such as `1997-01`.
     #[sea_orm(primary_key, auto_increment = false)]
     pub month: String,
     pub purchases: i64,
@@ -28,16 +28,18 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Runs inside the inbox transaction: a duplicate does not get here, an error rolls everything back.
-pub async fn book(event: CustomerEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Adds a purchase to its month's total.
+///
+/// Runs in the inbox transaction: duplicates never reach the handler, and an error rolls back its writes.
+pub async fn handle(event: CustomerEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let CustomerEvent::PurchaseMade(PurchaseMade { number, customer, date, cents, .. }) = event;
-    let first = ActiveModel { month: Set(date.format("%Y-%m").to_string()), purchases: Set(1), cents: Set(cents) };
-    // One statement: customers are handled beside each other, and their purchases meet in one month.
-    let add = OnConflict::column(Column::Month)
+    let row = ActiveModel { month: Set(date.format("%Y-%m").to_string()), purchases: Set(1), cents: Set(cents) };
+    // Use an atomic upsert, because events of different customers are handled concurrently and may update the same row.
+    let increment = OnConflict::column(Column::Month)
         .value(Column::Purchases, Expr::col((Entity, Column::Purchases)).add(1))
         .value(Column::Cents, Expr::col((Entity, Column::Cents)).add(cents))
         .to_owned();
-    Entity::insert(first).on_conflict(add).exec_without_returning(tx).await?;
-    journal::note(tx, delivery.consumer(), Fact::purchase(customer, number, cents)).await?;
+    Entity::insert(row).on_conflict(increment).exec_without_returning(tx).await?;
+    journal::append(tx, delivery.consumer(), EventRecord::purchase(customer, number, cents)).await?;
     Ok(())
 }

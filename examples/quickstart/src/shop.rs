@@ -1,4 +1,4 @@
-//! The writers: every purchase is a command on its customer.
+//! The producer: runs each purchase as a command on its `Customer` aggregate.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,59 +8,60 @@ use sea_orm::{DatabaseConnection, DbBackend, EntityTrait as _};
 use tokio::task::JoinSet;
 
 use crate::{
+    counter::PurchaseCounter,
     customer::{self, Customer},
     input::Purchase,
-    till::Till,
 };
 
-/// What is left to do, told from the customers' rows: they change in the transaction that stores the event.
-pub async fn left(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<Vec<Purchase>> {
+/// Returns the purchases that have not been saved yet. Checking the customer rows is sufficient, because a row and its
+/// events commit together.
+pub async fn remaining_purchases(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<Vec<Purchase>> {
     let customers = customer::Entity::find().all(db).await?;
     let last: HashMap<i32, i32> = customers.into_iter().map(|row| (row.id, row.last_purchase)).collect();
-    let is_left = |purchase: &&Purchase| last.get(&purchase.customer).is_none_or(|last| purchase.number > *last);
-    Ok(purchases.iter().filter(is_left).copied().collect())
+    let is_remaining = |purchase: &&Purchase| last.get(&purchase.customer).is_none_or(|last| purchase.number > *last);
+    Ok(purchases.iter().filter(is_remaining).copied().collect())
 }
 
-/// Makes the purchases: those of one customer by one writer, in their order.
-pub async fn open(db: &DatabaseConnection, purchases: &[Purchase], till: &Till) -> Result<()> {
-    // SQLite has one writer at a time, however many ask.
+/// Saves the purchases concurrently. Partitioning by customer keeps each customer's purchases in order.
+pub async fn run(db: &DatabaseConnection, purchases: &[Purchase], counter: &PurchaseCounter) -> Result<()> {
+    // SQLite allows only one writer at a time.
     let writers = if db.get_database_backend() == DbBackend::Sqlite { 1 } else { 4 };
-    let mut running = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for writer in 0..writers {
-        let mine = purchases.iter().filter(|purchase| purchase.customer % writers == writer).copied().collect();
-        running.spawn(serve(db.clone(), mine, till.clone()));
+        let partition = purchases.iter().filter(|purchase| purchase.customer % writers == writer).copied().collect();
+        tasks.spawn(run_writer(db.clone(), partition, counter.clone()));
     }
-    while let Some(ended) = running.join_next().await {
-        ended??;
+    while let Some(result) = tasks.join_next().await {
+        result??;
     }
     Ok(())
 }
 
-/// One transaction a day.
-async fn serve(db: DatabaseConnection, purchases: Vec<Purchase>, till: Till) -> Result<()> {
-    for day in purchases.chunk_by(|one, next| one.date == next.date) {
+/// Saves each day's purchases in one transaction, which is cut short if it would exceed `--crash-after`.
+async fn run_writer(db: DatabaseConnection, purchases: Vec<Purchase>, counter: PurchaseCounter) -> Result<()> {
+    for day in purchases.chunk_by(|previous, next| previous.date == next.date) {
         let mut rest = day;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(till.admit(rest.len()).await);
-            buy(&db, now).await?;
-            till.made(now.len())?;
-            rest = later;
+            let (batch, tail) = rest.split_at(counter.reserve(rest.len()).await);
+            save_batch(&db, batch).await?;
+            counter.record_commit(batch.len())?;
+            rest = tail;
         }
     }
     Ok(())
 }
 
-/// Several commands in one transaction: each emits its own event, all are stored by one statement.
-async fn buy(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()> {
-    let mut of_customer: BTreeMap<i32, Vec<&Purchase>> = BTreeMap::new();
+/// Runs several commands in one transaction. `save_all` inserts their events with a single statement.
+async fn save_batch(db: &DatabaseConnection, purchases: &[Purchase]) -> Result<()> {
+    let mut by_customer: BTreeMap<i32, Vec<&Purchase>> = BTreeMap::new();
     for purchase in purchases {
-        of_customer.entry(purchase.customer).or_default().push(purchase);
+        by_customer.entry(purchase.customer).or_default().push(purchase);
     }
-    let of_customer = &of_customer;
+    let by_customer = &by_customer;
     transact(db, TxPolicy::default(), async |tx| {
         let mut customers = Vec::new();
-        // Rows are locked in the order of their keys: two transactions never wait for each other.
-        for (id, purchases) in of_customer {
+        // Lock rows in key order to avoid deadlocks.
+        for (id, purchases) in by_customer {
             let mut customer = Customer::find(tx, *id).await?.unwrap_or_else(|| Customer::register(*id));
             for purchase in purchases {
                 customer.buy(purchase);

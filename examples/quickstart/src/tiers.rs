@@ -1,4 +1,4 @@
-//! The consumer `tiers`: how often each tier was reached. The end of the chain.
+//! The `tiers` consumer: counts upgrades to each tier, using the events emitted by the `loyalty` consumer.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{
@@ -8,7 +8,7 @@ use sea_orm::{
 };
 
 use crate::{
-    check::Fact,
+    check::EventRecord,
     journal,
     loyalty::{LoyaltyAccountEvent, Tier, TierRaised},
 };
@@ -26,12 +26,12 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-pub async fn count(event: LoyaltyAccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn handle(event: LoyaltyAccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let LoyaltyAccountEvent::TierRaised(TierRaised { customer, tier, spent_cents }) = event;
-    let add =
+    let increment =
         OnConflict::column(Column::Tier).value(Column::Raised, Expr::col((Entity, Column::Raised)).add(1)).to_owned();
-    let first = ActiveModel { tier: Set(tier), raised: Set(1) };
-    Entity::insert(first).on_conflict(add).exec_without_returning(tx).await?;
-    journal::note(tx, delivery.consumer(), Fact::raise(customer, tier, spent_cents)).await?;
+    let row = ActiveModel { tier: Set(tier), raised: Set(1) };
+    Entity::insert(row).on_conflict(increment).exec_without_returning(tx).await?;
+    journal::append(tx, delivery.consumer(), EventRecord::tier_raised(customer, tier, spent_cents)).await?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What the tables add up to, beside what the input file adds up to.
+//! Computes totals from the database and from the input file, and formats them for comparison.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -12,7 +12,7 @@ use crate::{
     revenue, tiers,
 };
 
-/// Everything in the tables that can be told from the file alone, by table.
+/// The contents of each table that can also be derived from the input file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     customers: BTreeMap<i32, Sum>,
@@ -33,7 +33,7 @@ impl Sum {
         self.cents += other.cents;
     }
 
-    fn over<'s>(sums: impl IntoIterator<Item = &'s Self>) -> Self {
+    fn total<'s>(sums: impl IntoIterator<Item = &'s Self>) -> Self {
         sums.into_iter().fold(Self::default(), |mut all, sum| {
             all.add(*sum);
             all
@@ -42,7 +42,7 @@ impl Sum {
 }
 
 impl Totals {
-    pub fn of_file(purchases: &[Purchase]) -> Self {
+    pub fn from_input(purchases: &[Purchase]) -> Self {
         let mut totals = Self::default();
         for &Purchase { customer, date, cents, .. } in purchases {
             let sum = Sum { purchases: 1, cents };
@@ -50,7 +50,7 @@ impl Totals {
             totals.months.entry(date.format("%Y-%m").to_string()).or_default().add(sum);
             let (tier, spent) = totals.accounts.entry(customer).or_insert((Tier::Basic, 0));
             *spent += cents;
-            let reached = Tier::of(*spent);
+            let reached = Tier::for_spending(*spent);
             if reached > *tier {
                 *tier = reached;
                 *totals.raised.entry(reached).or_default() += 1;
@@ -59,7 +59,7 @@ impl Totals {
         totals
     }
 
-    pub async fn of_tables(db: &DatabaseConnection) -> Result<Self> {
+    pub async fn from_database(db: &DatabaseConnection) -> Result<Self> {
         let customers = customer::Entity::find().all(db).await?.into_iter();
         let months = revenue::Entity::find().all(db).await?.into_iter();
         let accounts = loyalty::Entity::find().all(db).await?.into_iter();
@@ -73,55 +73,55 @@ impl Totals {
         })
     }
 
-    /// What is worth showing; `months` are shown one by one.
-    fn lines(&self, months: &[String]) -> Vec<(String, Amount)> {
-        let (customers, revenue) = (Sum::over(self.customers.values()), Sum::over(self.months.values()));
-        let mut lines = vec![
-            ("shop: customers".to_owned(), Amount::of(self.customers.len())),
+    /// Returns the labelled rows to print, including one for each of `months`.
+    fn rows(&self, months: &[String]) -> Vec<(String, Amount)> {
+        let (customers, revenue) = (Sum::total(self.customers.values()), Sum::total(self.months.values()));
+        let mut rows = vec![
+            ("shop: customers".to_owned(), Amount::from_len(self.customers.len())),
             ("shop: purchases".to_owned(), Amount::Count(customers.purchases)),
             ("shop: spent".to_owned(), Amount::Money(customers.cents)),
-            ("revenue: months".to_owned(), Amount::of(self.months.len())),
+            ("revenue: months".to_owned(), Amount::from_len(self.months.len())),
             ("revenue: purchases".to_owned(), Amount::Count(revenue.purchases)),
             ("revenue: sum".to_owned(), Amount::Money(revenue.cents)),
         ];
         for month in months {
             let cents = self.months.get(month).map_or(0, |sum| sum.cents);
-            lines.push((format!("revenue: {month}"), Amount::Money(cents)));
+            rows.push((format!("revenue: {month}"), Amount::Money(cents)));
         }
-        lines.push(("loyalty: accounts".to_owned(), Amount::of(self.accounts.len())));
-        lines.push(("loyalty: sum".to_owned(), Amount::Money(self.accounts.values().map(|(_, spent)| spent).sum())));
+        rows.push(("loyalty: accounts".to_owned(), Amount::from_len(self.accounts.len())));
+        rows.push(("loyalty: sum".to_owned(), Amount::Money(self.accounts.values().map(|(_, spent)| spent).sum())));
         for tier in [Tier::Silver, Tier::Gold, Tier::Platinum] {
-            let members = self.accounts.values().filter(|(of, _)| *of == tier).count();
-            lines.push((format!("loyalty: now {tier:?}"), Amount::of(members)));
+            let members = self.accounts.values().filter(|(current, _)| *current == tier).count();
+            rows.push((format!("loyalty: now {tier:?}"), Amount::from_len(members)));
         }
         for tier in [Tier::Silver, Tier::Gold, Tier::Platinum] {
             let raised = self.raised.get(&tier).copied().unwrap_or_default();
-            lines.push((format!("tiers: raised to {tier:?}"), Amount::Count(raised)));
+            rows.push((format!("tiers: raised to {tier:?}"), Amount::Count(raised)));
         }
-        lines
+        rows
     }
 
-    /// The three best months.
-    fn best_months(&self) -> Vec<String> {
+    /// Returns the three months with the highest revenue.
+    fn top_months(&self) -> Vec<String> {
         let mut months: Vec<_> = self.months.iter().collect();
         months.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.cents));
         months.into_iter().take(3).map(|(month, _)| month.clone()).collect()
     }
 }
 
-/// Two columns, side by side.
+/// Displays actual and expected totals side by side.
 pub struct Table<'t> {
-    pub tables: &'t Totals,
-    pub file: &'t Totals,
+    pub actual: &'t Totals,
+    pub expected: &'t Totals,
 }
 
 impl fmt::Display for Table<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let months = self.file.best_months();
-        let (tables, file) = (self.tables.lines(&months), self.file.lines(&months));
-        writeln!(f, "{:26}{:>16}{:>16}", "totals", "in the tables", "from the file")?;
-        for ((label, found), (_, asked)) in tables.into_iter().zip(file) {
-            writeln!(f, "{label:26}{:>16}{:>16}", found.to_string(), asked.to_string())?;
+        let months = self.expected.top_months();
+        let (actual, expected) = (self.actual.rows(&months), self.expected.rows(&months));
+        writeln!(f, "{:26}{:>16}{:>16}", "totals", "database", "input file")?;
+        for ((label, actual), (_, expected)) in actual.into_iter().zip(expected) {
+            writeln!(f, "{label:26}{:>16}{:>16}", actual.to_string(), expected.to_string())?;
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ enum Amount {
 }
 
 impl Amount {
-    fn of(count: usize) -> Self {
+    fn from_len(count: usize) -> Self {
         Self::Count(i64::try_from(count).unwrap_or(i64::MAX))
     }
 }
@@ -147,7 +147,7 @@ impl fmt::Display for Amount {
     }
 }
 
-/// `1234567` as `1,234,567`.
+/// Formats an integer with thousands separators, such as `1,234,567`.
 pub fn thousands(number: impl fmt::Display) -> String {
     let digits = number.to_string();
     let mut text = String::new();

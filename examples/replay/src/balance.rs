@@ -1,4 +1,4 @@
-//! The read model: what each account holds, added up from its events by the consumer `balances`.
+//! The read model: account balances, maintained by the `balances` consumer.
 
 use std::collections::BTreeMap;
 
@@ -22,13 +22,13 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// Wrong: what was paid out is added.
-pub async fn first_version(event: AccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Updates a balance, with a deliberate bug: withdrawals are added instead of subtracted.
+pub async fn buggy_handler(event: AccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let (AccountEvent::PaidIn(PaidIn { cents }) | AccountEvent::PaidOut(PaidOut { cents })) = event;
     add(delivery.aggregate_id().parse()?, cents, tx).await
 }
 
-pub async fn second_version(event: AccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+pub async fn fixed_handler(event: AccountEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     let cents = match event {
         AccountEvent::PaidIn(PaidIn { cents }) => cents,
         AccountEvent::PaidOut(PaidOut { cents }) => -cents,
@@ -38,19 +38,19 @@ pub async fn second_version(event: AccountEvent, delivery: Delivery, tx: &Tx) ->
 
 async fn add(account: i64, cents: i64, tx: &Tx) -> Result<(), HandlerError> {
     let sum = Expr::col((Entity, Column::Cents)).add(cents);
-    let known = OnConflict::column(Column::Account).value(Column::Cents, sum).to_owned();
+    let increment = OnConflict::column(Column::Account).value(Column::Cents, sum).to_owned();
     let new = ActiveModel { account: Set(account), cents: Set(cents) };
-    Entity::insert(new).on_conflict(known).exec_without_returning(tx).await?;
+    Entity::insert(new).on_conflict(increment).exec_without_returning(tx).await?;
     Ok(())
 }
 
-/// What the rebuild begins with, in the transaction that clears the consumer's inbox.
+/// Resets the read model. The rebuild calls this in the transaction that clears the consumer's inbox.
 pub async fn delete_all(tx: &Tx) -> Result<(), HandlerError> {
     Entity::delete_many().exec(tx).await?;
     Ok(())
 }
 
-/// By account.
+/// Returns the balances in cents by account ID.
 pub async fn all(db: &DatabaseConnection) -> Result<BTreeMap<i64, i64>, DbErr> {
     Ok(Entity::find().all(db).await?.into_iter().map(|row| (row.account, row.cents)).collect())
 }

@@ -1,16 +1,17 @@
-//! A read model was computed wrongly. It is built anew from the log, while new events come in.
+//! Rebuilds an incorrect read model from the event log while new events arrive.
 //!
 //! ```text
 //! cargo run -p replay
 //!
-//! accounts ── paid_in, paid_out ─► log ─► balances: first version adds everything, second version subtracts what went out
-//!                                   └──── Replay::rebuild ─► balances, from the first event on
+//! accounts ── paid_in, paid_out ─► log ─► balances (buggy handler, then fixed handler)
+//!                                   └──── Replay::rebuild ─► balances, starting at the first event
 //! ```
 //!
-//! A new version of a consumer does right what comes from now on, and what the former has written stays wrong.
-//! `Replay::rebuild` deletes it and applies the log once more. The consumer need not be stopped: what comes meanwhile is
-//! parked and follows in sequence. Where to read: `balance` (the read model), then `main`. More in `book/src/replay.md`.
-#![allow(missing_docs, unreachable_pub, reason = "entities and roots are `pub`, as in a library")]
+//! Fixing a handler does not correct the data that it has already written. `Replay::rebuild` resets the read model and
+//! applies the log again. The live consumer keeps running: it parks new events and applies them in order afterwards.
+//!
+//! See `balance` for the read model and `book/src/replay.md` for details.
+#![allow(missing_docs, unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod balance;
 
@@ -49,7 +50,7 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// The payment of this number: 5.00 into one of three accounts, or 2.00 out of it.
+/// Deposits 5.00 into one of three accounts if `number` is even, and withdraws 2.00 otherwise.
 async fn pay(db: &DatabaseConnection, number: i64) -> Result<(), BoxError> {
     transact(db, TxPolicy::default(), async move |tx| {
         let id = number % 3 + 1;
@@ -68,69 +69,69 @@ async fn pay(db: &DatabaseConnection, number: i64) -> Result<(), BoxError> {
     .await
 }
 
-/// What the accounts themselves say.
-async fn truth(db: &DatabaseConnection) -> Result<BTreeMap<i64, i64>, DbErr> {
+/// Returns the correct balances from the `accounts` table.
+async fn expected_balances(db: &DatabaseConnection) -> Result<BTreeMap<i64, i64>, DbErr> {
     Ok(Entity::find().all(db).await?.into_iter().map(|account| (account.id, account.cents)).collect())
 }
 
-struct Tables;
+struct Migrator;
 
-impl MigratorTrait for Tables {
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         outbox_runtime::migrations()
     }
 }
 
 #[tokio::main]
-#[expect(clippy::print_stdout, reason = "this program's output")]
+#[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Tables::up(&db, None).await?;
+    Migrator::up(&db, None).await?;
     let schema = Schema::new(db.get_database_backend());
     db.execute(&schema.create_table_from_entity(Entity)).await?;
     db.execute(&schema.create_table_from_entity(balance::Entity)).await?;
 
-    // The first version runs until it has applied all that there is.
+    // Let the buggy handler process the first 90 payments.
     for number in 0..90 {
         pay(&db, number).await?;
     }
     let bus = LocalBus::new(["balances"])?;
     let source = bus.source("balances")?;
     let relay = Relay::builder(db.clone(), bus.clone()).start().await?;
-    let first = Consumer::builder(db.clone(), "balances").on(balance::first_version);
-    let mut status = first.status();
-    first.run_until(source, status.wait_for(|status| status.applied == 90)).await?;
+    let buggy = Consumer::builder(db.clone(), "balances").on(balance::buggy_handler);
+    let mut status = buggy.status();
+    buggy.run_until(source, status.wait_for(|status| status.applied == 90)).await?;
     let wrong = balance::all(&db).await?;
-    println!("first version:  {wrong:?}, and right is {:?}", truth(&db).await?);
-    assert_ne!(wrong, truth(&db).await?);
+    println!("before rebuild: {wrong:?}, expected {:?}", expected_balances(&db).await?);
+    assert_ne!(wrong, expected_balances(&db).await?);
 
-    // The second is deployed under the same name, and customers go on paying while the log is applied.
-    let second = || Consumer::builder(db.clone(), "balances").on(balance::second_version);
-    let live = second();
+    // Deploy the fix under the same consumer name, and keep making payments during the rebuild.
+    let fixed = || Consumer::builder(db.clone(), "balances").on(balance::fixed_handler);
+    let live = fixed();
     let mut status = live.status();
     tokio::spawn(live.run(bus.source("balances")?));
-    let rebuild = tokio::spawn(Replay::rebuild(db.clone(), Selection::all(), second(), balance::delete_all).run());
+    let rebuild = tokio::spawn(Replay::rebuild(db.clone(), Selection::all(), fixed(), balance::delete_all).run());
     let mut number = 90;
     while !rebuild.is_finished() {
         pay(&db, number).await?;
         number += 1;
     }
-    println!("rebuilt from {} events of the log, while {} came in", rebuild.await??.sent, number - 90);
+    println!("rebuilt from {} stored events while {} new events arrived", rebuild.await??.sent, number - 90);
 
-    // The last of those are still on their way. If they take too long, the comparison says what is missing.
+    // Wait for the live consumer to catch up. After a timeout, the assertion below reports the difference.
     let caught_up = async {
-        while balance::all(&db).await? != truth(&db).await? {
+        while balance::all(&db).await? != expected_balances(&db).await? {
             status.changed().await?;
         }
         Ok::<_, BoxError>(())
     };
-    if let Ok(ended) = timeout(Duration::from_secs(30), caught_up).await {
-        ended?;
+    if let Ok(result) = timeout(Duration::from_secs(30), caught_up).await {
+        result?;
     }
     relay.stop().await?;
-    let (balances, right) = (balance::all(&db).await?, truth(&db).await?);
-    println!("second version: {balances:?}, and right is {right:?}");
-    assert_eq!(balances, right);
+    let (balances, expected) = (balance::all(&db).await?, expected_balances(&db).await?);
+    println!("after rebuild:  {balances:?}, expected {expected:?}");
+    assert_eq!(balances, expected);
     Ok(())
 }

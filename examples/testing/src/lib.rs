@@ -1,7 +1,7 @@
-//! Loans of a library, with a reminder before they end, and a desk that counts what each reader has at home.
+//! A lending library with scheduled reminders and a consumer that counts each reader's borrowed books.
 //!
-//! The tests beside it show what `outbox_runtime::testing` is for: `cargo test -p testing`.
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "an example, read as a whole")]
+//! `tests/loans.rs` tests it with `outbox_runtime::testing`. Run `cargo test -p testing`.
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "example code")]
 
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// How long a book may be kept before its reader hears of it.
-pub const REMINDER: TimeDelta = TimeDelta::days(21);
+/// Time from the start of a loan to its reminder.
+pub const REMINDER_DELAY: TimeDelta = TimeDelta::days(21);
 
 impl Loan {
     pub fn begin(id: i64, reader: &str, book: &str) -> Self {
@@ -57,11 +57,11 @@ impl Loan {
             is_out: Set(true),
         });
         loan.emit(Begun { reader: reader.to_owned(), book: book.to_owned() });
-        loan.emit_at(Utc::now() + REMINDER, EndsSoon { reader: reader.to_owned() });
+        loan.emit_at(Utc::now() + REMINDER_DELAY, EndsSoon { reader: reader.to_owned() });
         loan
     }
 
-    /// Once only.
+    /// Ends the loan. Does nothing if it has already ended.
     pub fn end(&mut self) {
         if *self.is_out.as_ref() {
             self.is_out = Set(false);
@@ -79,7 +79,7 @@ impl MigratorTrait for Migrator {
     }
 }
 
-/// Makes what is missing.
+/// Creates any missing tables.
 pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
     Migrator::up(db, None).await?;
     let schema = Schema::new(db.get_database_backend());
@@ -88,28 +88,28 @@ pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
     Ok(())
 }
 
-/// Counts what each reader has at home.
-pub async fn count(event: LoanEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let (reader, more) = match event {
+/// Updates the reader's count of borrowed books.
+pub async fn update_loan_count(event: LoanEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let (reader, delta) = match event {
         LoanEvent::Begun(begun) => (begun.reader, 1),
         LoanEvent::Ended(ended) => (ended.reader, -1),
         LoanEvent::EndsSoon(_) => return Ok(()),
     };
-    let values = [Value::from(reader), Value::from(more)];
+    let values = [Value::from(reader), Value::from(delta)];
     let sql = "INSERT INTO readers VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET books = books + excluded.books";
     tx.execute_raw(Statement::from_sql_and_values(tx.get_database_backend(), sql, values)).await?;
     Ok(())
 }
 
-/// How many books a reader has at home.
-pub async fn books(db: &DatabaseConnection, reader: &str) -> Result<i64, DbErr> {
+/// Returns the number of books that the reader has on loan.
+pub async fn loan_count(db: &DatabaseConnection, reader: &str) -> Result<i64, DbErr> {
     let sql = "SELECT books FROM readers WHERE name = ?";
-    let asked = Statement::from_sql_and_values(db.get_database_backend(), sql, [reader.into()]);
-    db.query_one_raw(asked).await?.map_or(Ok(0), |row| row.try_get("", "books"))
+    let statement = Statement::from_sql_and_values(db.get_database_backend(), sql, [reader.into()]);
+    db.query_one_raw(statement).await?.map_or(Ok(0), |row| row.try_get("", "books"))
 }
 
-/// A relay that gives up soon, since a desk cannot wait.
-pub async fn relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> Result<Relay, BoxError> {
+/// Starts a relay with a short lease, so that crash tests recover quickly.
+pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> Result<Relay, BoxError> {
     let relay = Relay::builder(db.clone(), publisher)
         .lease(Duration::from_millis(1_500))
         .publish_timeout(Duration::from_secs(1))

@@ -1,4 +1,4 @@
-//! One test for each tool.
+//! Demonstrates `assert_emitted!`, `RecordingPublisher`, `advance_clock` and `crash_test`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -10,7 +10,9 @@ use outbox_runtime::{
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
-use testing::{Begun, Ended, EndsSoon, Entity, Loan, REMINDER, books, count, migrate, relay};
+use testing::{
+    Begun, Ended, EndsSoon, Entity, Loan, REMINDER_DELAY, loan_count, migrate, start_relay, update_loan_count,
+};
 
 async fn open(url: &str) -> DatabaseConnection {
     let db = Database::connect(ConnectOptions::new(url)).await.unwrap();
@@ -18,35 +20,35 @@ async fn open(url: &str) -> DatabaseConnection {
     db
 }
 
-/// The file, and its address.
-fn file() -> (TempDir, String) {
+/// Returns a temporary directory and the URL of a SQLite database in it.
+fn temp_database() -> (TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let url = format!("sqlite://{}/loans.db?mode=rwc", dir.path().display());
     (dir, url)
 }
 
 #[test]
-fn a_loan_says_what_has_happened() {
+fn loan_emits_lifecycle_events() {
     let mut loan = Loan::begin(1, "Ada", "Emma");
     let begun = Begun { reader: "Ada".into(), book: "Emma".into() };
     let ends_soon = EndsSoon { reader: "Ada".into() };
     assert_emitted!(loan, [begun, ends_soon]);
     loan.end();
-    // Once more says nothing more.
+    // Ending the loan again emits nothing.
     loan.end();
     assert_emitted!(loan, [begun, ends_soon, Ended { reader: "Ada".into() }]);
     loan.discard();
 }
 
 #[tokio::test]
-async fn the_reminder_comes_when_it_is_time() {
-    let (_dir, url) = file();
+async fn reminder_is_published_when_due() {
+    let (_dir, url) = temp_database();
     let (db, publisher) = (open(&url).await, RecordingPublisher::new());
-    let relay = relay(&db, publisher.clone()).await.unwrap();
+    let relay = start_relay(&db, publisher.clone()).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     publisher.wait_for(1).await;
-    let almost = (REMINDER - TimeDelta::hours(1)).to_std().unwrap();
-    advance_clock(&db, almost).await.unwrap();
+    let almost_due = (REMINDER_DELAY - TimeDelta::hours(1)).to_std().unwrap();
+    advance_clock(&db, almost_due).await.unwrap();
     let early = tokio::time::timeout(Duration::from_secs(1), publisher.wait_for(2)).await;
     assert!(early.is_err(), "{:?}", publisher.log());
     advance_clock(&db, Duration::from_hours(1)).await.unwrap();
@@ -56,21 +58,21 @@ async fn the_reminder_comes_when_it_is_time() {
 }
 
 #[tokio::test]
-async fn what_the_broker_refuses_is_sent_again() {
-    let (_dir, url) = file();
+async fn rejected_event_is_retried() {
+    let (_dir, url) = temp_database();
     let (db, publisher) = (open(&url).await, RecordingPublisher::new());
-    publisher.fail_next(PublishError::rejected_retryable("not now"));
-    let relay = relay(&db, publisher.clone()).await.unwrap();
+    publisher.fail_next(PublishError::rejected_retryable("quota exceeded"));
+    let relay = start_relay(&db, publisher.clone()).await.unwrap();
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
     relay.status().wait_for(|status| status.rejected == 1 && status.in_memory == 0).await.unwrap();
-    // Ten minutes are the longest wait between two tries.
+    // Skip ahead by the maximum retry delay.
     advance_clock(&db, Duration::from_mins(10)).await.unwrap();
     publisher.wait_for(1).await;
     relay.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_loan_counts_once_wherever_the_program_dies() {
+async fn loan_is_counted_once_after_crash() {
     let points = [
         FaultPoint::BeforeCommit,
         FaultPoint::AfterCommit,
@@ -79,25 +81,25 @@ async fn each_loan_counts_once_wherever_the_program_dies() {
         FaultPoint::AfterApply,
     ];
     let dir = tempfile::tempdir().unwrap();
-    let nth = std::cell::Cell::new(0);
-    let place = async || {
-        nth.set(nth.get() + 1);
-        format!("sqlite://{}/{}.db?mode=rwc", dir.path().display(), nth.get())
+    let runs = std::cell::Cell::new(0);
+    let setup = async || {
+        runs.set(runs.get() + 1);
+        format!("sqlite://{}/{}.db?mode=rwc", dir.path().display(), runs.get())
     };
     let program = async |url: String| {
         let db = open(&url).await;
         let bus = LocalBus::new(["desk"]).unwrap();
-        let consumer = Consumer::builder(db.clone(), "desk").on(count);
-        let mut desk = consumer.status();
+        let consumer = Consumer::builder(db.clone(), "desk").on(update_loan_count);
+        let mut status = consumer.status();
         tokio::spawn(consumer.run(bus.source("desk").unwrap()));
-        let relay = relay(&db, bus).await.unwrap();
+        let relay = start_relay(&db, bus).await.unwrap();
         if Entity::find_by_id(1).one(&db).await.unwrap().is_none() {
             Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
         }
-        // The second process may be told what the first has counted.
-        desk.wait_for(|desk| desk.applied + desk.duplicates > 0).await.unwrap();
+        // After a restart, the event arrives as a duplicate if it was applied before the crash.
+        status.wait_for(|status| status.applied + status.duplicates > 0).await.unwrap();
         relay.stop().await.unwrap();
     };
-    let check = async |url: String| assert_eq!(books(&open(&url).await, "Ada").await.unwrap(), 1);
-    crash_test("each_loan_counts_once_wherever_the_program_dies", &points, place, program, check).await.unwrap();
+    let check = async |url: String| assert_eq!(loan_count(&open(&url).await, "Ada").await.unwrap(), 1);
+    crash_test("loan_is_counted_once_after_crash", &points, setup, program, check).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! A field was added: old payloads get the default.
+//! Adding a field. Old payloads get the default value.
 
 use outbox_runtime::prelude::*;
 
@@ -24,7 +24,7 @@ pub struct OrderShipped {
     pub carrier: String,
 }
 
-/// What one consumer reads. Versions belong to the payloads, not to the enum.
+/// The events that a consumer handles. Each event is versioned separately; the enum has no version.
 #[derive(Debug, PartialEq, Eq, EventSet)]
 pub enum OrderEvent {
     Placed(OrderPlaced),

@@ -1,10 +1,11 @@
-//! Six ways in which an event changes, one a module. Each struct is today's shape; the lines above it say how it came to be.
+//! Six kinds of event schema change, one per module. Each struct defines the current version, and its `#[changed]`
+//! attributes describe the history.
 //!
-//! `schemas/` holds what was written at each time, and `tests/schemas.rs` compares it with the code.
-#![allow(missing_docs, reason = "the modules say what they show")]
+//! `schemas/` holds the locked schema of every version, and `tests/schemas.rs` checks the code against it.
+#![allow(missing_docs, reason = "example code")]
 
 pub mod added;
-pub mod by_hand;
+pub mod custom;
 pub mod removed;
 pub mod renamed;
 pub mod retyped;
@@ -13,10 +14,10 @@ pub mod split;
 use outbox_runtime::{BoxError, EventSet, RawEvent};
 use serde_json::Value;
 
-/// Reads a payload as it was stored, in today's shape.
+/// Decodes a stored payload and upcasts it to the current version.
 ///
 /// # Errors
-/// As [`EventSet::decode`].
-pub fn read<E: EventSet>(event_type: &str, version: u16, payload: &Value) -> Result<Vec<E>, BoxError> {
+/// Returns any error from [`EventSet::decode`].
+pub fn decode<E: EventSet>(event_type: &str, version: u16, payload: &Value) -> Result<Vec<E>, BoxError> {
     Ok(E::decode(&RawEvent::new(event_type, version, payload.clone()))?)
 }

@@ -1,20 +1,20 @@
-//! Reads payloads of every age and prints what today's code sees.
+//! Decodes payloads of old and current versions and prints the resulting events.
 //!
 //! Run with `cargo run -p versioning`.
-#![allow(clippy::print_stdout, reason = "it is there to be read")]
+#![allow(clippy::print_stdout, reason = "the example prints its results")]
 
 use std::fmt::Debug;
 
 use outbox_runtime::{BoxError, EventSet};
 use serde_json::{Value, json};
 use versioning::{
-    added::OrderEvent, by_hand::DeskEvent, read, removed::BasketEvent, renamed::PaymentEvent, retyped::InvoiceEvent,
+    added::OrderEvent, custom::DeskEvent, decode, removed::BasketEvent, renamed::PaymentEvent, retyped::InvoiceEvent,
     split::CustomerEvent,
 };
 
 fn main() -> Result<(), BoxError> {
     show::<OrderEvent>(
-        "a field was added",
+        "added field",
         "order.placed",
         &[
             (1, json!({ "order_id": 7, "amount": 4_200 })),
@@ -22,24 +22,24 @@ fn main() -> Result<(), BoxError> {
         ],
     )?;
     show::<PaymentEvent>(
-        "a field was renamed",
+        "renamed field",
         "payment.received",
         &[(1, json!({ "order_id": 7, "amount": 4_200 })), (2, json!({ "order_id": 7, "total": 4_200 }))],
     )?;
-    show::<BasketEvent>("a field was removed", "basket.filled", &[(1, json!({ "pieces": 3, "coupon": "SPRING" }))])?;
+    show::<BasketEvent>("removed field", "basket.filled", &[(1, json!({ "pieces": 3, "coupon": "SPRING" }))])?;
     show::<InvoiceEvent>(
-        "fields have another type",
+        "changed field types",
         "invoice.paid",
         &[(1, json!({ "total": 4_200, "days": 14 })), (3, json!({ "total": { "minor": 4_200 }, "days": 14 }))],
     )?;
     show::<CustomerEvent>(
-        "one event became two",
+        "split event",
         "customer.details_changed",
         &[(1, json!({ "name": "Ada" })), (2, json!({ "name": "Ada", "address": "London" }))],
     )?;
-    show::<DeskEvent>("converted by hand", "guest.registered", &[(1, json!({ "name": "Ada Lovelace" }))])?;
+    show::<DeskEvent>("custom upcaster", "guest.registered", &[(1, json!({ "name": "Ada Lovelace" }))])?;
     show::<DeskEvent>(
-        "a struct written by hand",
+        "explicit struct for an old version",
         "receipt.sent",
         &[
             (1, json!({ "lines": "tea;scones" })),
@@ -49,12 +49,12 @@ fn main() -> Result<(), BoxError> {
     )
 }
 
-fn show<E: EventSet + Debug>(what: &str, event_type: &str, stored: &[(u16, Value)]) -> Result<(), BoxError> {
-    println!("{what}: {event_type}");
+fn show<E: EventSet + Debug>(title: &str, event_type: &str, stored: &[(u16, Value)]) -> Result<(), BoxError> {
+    println!("{title}: {event_type}");
     for (version, payload) in stored {
         println!("  version {version}  {payload}");
-        for event in read::<E>(event_type, *version, payload)? {
-            println!("      today  {event:?}");
+        for event in decode::<E>(event_type, *version, payload)? {
+            println!("    decoded  {event:?}");
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! A field was removed. The line keeps its type, which the older shape needs.
+//! Removing a field. The attribute records its type, which is needed to decode old payloads.
 
 use outbox_runtime::prelude::*;
 

@@ -1,4 +1,4 @@
-//! A field was renamed.
+//! Renaming a field.
 
 use outbox_runtime::prelude::*;
 

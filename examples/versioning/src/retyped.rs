@@ -1,4 +1,4 @@
-//! A field has another type, made by `From` or by a function.
+//! Changing a field's type. Old values are converted with `From` or a custom function.
 
 use outbox_runtime::prelude::*;
 

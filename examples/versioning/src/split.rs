@@ -1,4 +1,4 @@
-//! One event became two. The old one may still be read, and is not emitted any more.
+//! Splitting an event in two. The retired event can still be decoded, but not emitted.
 
 use outbox_runtime::{BoxError, EventContext, prelude::*};
 
@@ -30,7 +30,7 @@ pub enum CustomerEvent {
     Renamed(CustomerRenamed),
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "the signature of a split")]
+#[allow(clippy::unnecessary_wraps, reason = "required signature of a split function")]
 fn split_details(old: CustomerDetailsChanged, _: &EventContext) -> Result<Vec<CustomerEvent>, BoxError> {
     let mut new = vec![CustomerRenamed { name: old.name }.into()];
     new.extend(old.address.map(|address| CustomerMoved { address }.into()));

@@ -1,4 +1,4 @@
-//! A consumer, whose inbox may stand in a database of its own.
+//! Privileges of the `outbox_consumer` role.
 
 use std::time::Duration;
 
@@ -6,25 +6,25 @@ use outbox_runtime::{
     CallError, CleanupConfig, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
 };
 
-use super::{Login, Stage, assert_enough, assert_exact};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
-    consumer::fixture::{Added, Broker, add, event, parked, soon, until, within},
+    consumer::fixture::{Added, Broker, add, event, fast_retries, parked, until, within},
     relay::age,
 };
 
 const HOUR: Duration = Duration::from_hours(1);
 
-/// Refuses 13.
-async fn book(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Adds a ledger row, or fails if the amount is 13.
+async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     if added.amount == 13 {
         return Err("unlucky".into());
     }
     add(added, delivery, tx).await
 }
 
-/// Applies, tells duplicates, waits for what is missing, tries again, gives up, and takes many at once.
-async fn applies(stage: &Stage, Login { db, .. }: &Login) {
-    let consumer = Consumer::builder(db.clone(), "billing").retries(soon()).batch(10).on(book);
+/// Exercises delivery, deduplication, gaps, retries, quarantine and batching.
+async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch(10).on(handle);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
@@ -39,12 +39,13 @@ async fn applies(stage: &Stage, Login { db, .. }: &Login) {
         broker.acknowledged().await;
     }
     until(&mut status, |status| status.applied == 12 && status.quarantined == 1).await;
-    assert_eq!(parked(&stage.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
+    assert_eq!(parked(&fixture.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
     drop(broker);
     within(running).await.unwrap().unwrap();
 
-    // In any order.
-    let consumer = Consumer::builder(db.clone(), "search").order(OrderPolicy::Ignore).retries(soon()).on(book);
+    // Repeat without ordering.
+    let consumer =
+        Consumer::builder(db.clone(), "search").order(OrderPolicy::Ignore).retries(fast_retries()).on(handle);
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
     for event in events.iter().rev() {
@@ -55,13 +56,13 @@ async fn applies(stage: &Stage, Login { db, .. }: &Login) {
     Sampler::new(db.clone()).sample().await.unwrap();
 }
 
-/// Makes a call before an event is applied, and forgets what is old.
-async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
+/// Exercises the effect journal and inbox cleanup.
+async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "mail")
         .redelivery_window(HOUR)
         .inbox_retention(HOUR)
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0))
-        .retries(soon())
+        .retries(fast_retries())
         .effects(async |event: Added, _: Delivery, effects: Effects| {
             let send = async || match event.amount {
                 2 => Err(CallError::rejected("no such address")),
@@ -70,14 +71,14 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
             effects.at_least_once("mail", send).await?;
             Ok(())
         })
-        .on(book);
+        .on(handle);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
     broker.settle(&event("b", 1)).await;
     broker.settle(&event("b", 2)).await;
     until(&mut status, |status| status.quarantined == 1).await;
-    age(&stage.db, "processed_events", "processed_at", 2, "consumer_name = 'mail'").await;
+    age(&fixture.db, "processed_events", "processed_at", 2, "consumer_name = 'mail'").await;
     until(&mut status, |status| status.cleaned == 1).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
@@ -85,11 +86,11 @@ async fn calls_and_forgets(stage: &Stage, Login { db, .. }: &Login) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn a_consumer_has_the_rights_that_it_needs() {
-    assert_enough("outbox_consumer", applies, &["DELETE FROM processed_events"]).await;
-    let all = async |stage: &Stage, program: &Login| {
-        applies(stage, program).await;
-        calls_and_forgets(stage, program).await;
+async fn consumer_privileges_are_sufficient_and_minimal() {
+    assert_sufficient("outbox_consumer", consume, &["DELETE FROM processed_events"]).await;
+    let full_workload = async |fixture: &RoleFixture, client: &Client| {
+        consume(fixture, client).await;
+        run_effects_and_cleanup(fixture, client).await;
     };
     let denied = [
         "INSERT INTO outbox_events (event_id) VALUES ('00000000-0000-7000-8000-000000000000')",
@@ -104,5 +105,5 @@ async fn a_consumer_has_the_rights_that_it_needs() {
         "DELETE FROM consumer_repairs",
         "DROP TABLE processed_events",
     ];
-    assert_exact("outbox_consumer", all, &denied).await;
+    assert_minimal("outbox_consumer", full_workload, &denied).await;
 }

@@ -1,7 +1,7 @@
-//! The page's roles in a database of the test's own, and programs that log in with them.
+//! Creates the book's roles for a test database and connects with them.
 //!
-//! Roles belong to the whole server, so they bear the name of the database. They go when the test ends; what a killed run has left
-//! keeps nobody from making them anew.
+//! Roles are server-wide, so their names are prefixed with the database name. They are dropped after the test, and also
+//! before it in case a killed run left them behind.
 
 use std::{
     collections::BTreeMap,
@@ -20,67 +20,71 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-/// Tables of the user's own, on which each login has every right.
-const BUSINESS: [&str; 3] = ["orders", "accounts", "ledger"];
+/// Application tables, which every test user can read and write.
+const APPLICATION_TABLES: [&str; 3] = ["orders", "accounts", "ledger"];
 
 const PASSWORD: &str = "secret";
 
 #[derive(Debug)]
-pub struct Stage {
+pub struct RoleFixture {
     pub db: TestDb,
-    /// The database's name, abbreviated because `MySQL` limits role names to 32 characters.
+    /// The database name, abbreviated because MySQL limits role names to 32 characters.
     name: String,
 }
 
-/// A program with the rights of some roles.
+/// A connection pool with restricted privileges that records its statements.
 #[derive(Clone, Debug)]
-pub struct Login {
+pub struct Client {
     pub db: DatabaseConnection,
-    asked: Arc<Mutex<BTreeMap<String, Statement>>>,
+    executed: Arc<Mutex<BTreeMap<String, Statement>>>,
 }
 
-impl Login {
-    /// Counts what another program has asked as its own.
-    pub fn hear(&self, other: &Self) {
-        self.asked.lock().unwrap().extend(std::mem::take(&mut *other.asked.lock().unwrap()));
+impl Client {
+    /// Moves the statements recorded by `other` into this client.
+    pub fn merge_statements(&self, other: &Self) {
+        self.executed.lock().unwrap().extend(std::mem::take(&mut *other.executed.lock().unwrap()));
     }
 
-    /// What it has asked the database so far, each text once.
-    pub fn asked(&self) -> Vec<Statement> {
-        self.asked.lock().unwrap().values().cloned().collect()
+    /// Returns the distinct statements executed so far.
+    pub fn executed(&self) -> Vec<Statement> {
+        self.executed.lock().unwrap().values().cloned().collect()
     }
 }
 
-/// Runs a test on both databases, side by side.
-pub async fn on_both<T>(with_optional: bool, test: impl AsyncFn(&Stage) -> T) -> [T; 2] {
-    let on = |kind| Box::pin(on_stage(kind, with_optional, &test));
-    // Both to their ends, before one says that it has failed.
-    let (postgres, mariadb) = tokio::join!(on(Kind::Postgres), on(Kind::MariaDb));
+/// Runs `test` on PostgreSQL and MariaDB concurrently.
+pub async fn on_both_databases<T>(with_optional: bool, test: impl AsyncFn(&RoleFixture) -> T) -> [T; 2] {
+    let run_on = |kind| Box::pin(with_fixture(kind, with_optional, &test));
+    // Let both runs drop their roles before propagating a panic.
+    let (postgres, mariadb) = tokio::join!(run_on(Kind::Postgres), run_on(Kind::MariaDb));
     [postgres, mariadb].map(|outcome| outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
 }
 
-/// Takes the roles away whatever becomes of the test.
-async fn on_stage<T>(kind: Kind, with_optional: bool, test: impl AsyncFnOnce(&Stage) -> T) -> std::thread::Result<T> {
+/// Creates the roles, runs `test`, and drops the roles even if it panics.
+async fn with_fixture<T>(
+    kind: Kind,
+    with_optional: bool,
+    test: impl AsyncFnOnce(&RoleFixture) -> T,
+) -> std::thread::Result<T> {
     let db = TestDb::new(kind).await;
     fixtures::create_tables(&db).await;
     make_ledger(&db.conn).await;
     let name = db.url.rsplit('/').next().unwrap().replace("outbox_test_", "ot");
-    let stage = Stage { db, name };
-    stage.drop_roles().await;
+    let fixture = RoleFixture { db, name };
+    fixture.drop_roles().await;
     let statements = grants::statements(grants::PRIVILEGES, with_optional);
-    // All of it, and the rights once more, as after an upgrade.
-    let again = statements.iter().filter(|statement| statement.starts_with("GRANT "));
-    for statement in statements.iter().chain(again) {
-        stage.db.run(&stage.named(statement)).await;
+    // Run the grants twice, as an operator would after an upgrade.
+    let repeated = statements.iter().filter(|statement| statement.starts_with("GRANT "));
+    for statement in statements.iter().chain(repeated) {
+        fixture.db.run(&fixture.prefix_roles(statement)).await;
     }
-    let outcome = AssertUnwindSafe(test(&stage)).catch_unwind().await;
-    stage.drop_roles().await;
+    let outcome = AssertUnwindSafe(test(&fixture)).catch_unwind().await;
+    fixture.drop_roles().await;
     outcome
 }
 
-impl Stage {
-    /// With the names that roles have here.
-    pub fn named(&self, sql: &str) -> String {
+impl RoleFixture {
+    /// Adds this fixture's prefix to the role names in `sql`.
+    pub fn prefix_roles(&self, sql: &str) -> String {
         let name = |word: &str| {
             let bare = word.trim_end_matches(',');
             let roles = ["outbox_writer", "outbox_relay", "outbox_consumer", "outbox_operator", "shop", "shop_rights"];
@@ -89,34 +93,34 @@ impl Stage {
         sql.split(' ').map(name).collect::<Vec<_>>().join(" ")
     }
 
-    /// Logs in with the rights of these roles and no others, but for the tables of the user's own.
-    pub async fn login(&self, roles: &[&str]) -> Login {
+    /// Connects as a new user that has only `roles` and access to the application tables.
+    pub async fn login_as(&self, roles: &[&str]) -> Client {
         let initials: String = roles.iter().map(|role| &role["outbox_".len()..][..1]).collect();
-        let login = format!("{}_as_{initials}", self.name);
+        let user = format!("{}_as_{initials}", self.name);
         if self.db.kind == Kind::Postgres {
-            self.db.run(&format!("CREATE ROLE {login} LOGIN PASSWORD '{PASSWORD}'")).await;
+            self.db.run(&format!("CREATE ROLE {user} LOGIN PASSWORD '{PASSWORD}'")).await;
         } else {
-            self.db.run(&format!("CREATE USER {login} IDENTIFIED BY '{PASSWORD}'")).await;
-            self.db.run(&format!("CREATE ROLE {login}_all")).await;
+            self.db.run(&format!("CREATE USER {user} IDENTIFIED BY '{PASSWORD}'")).await;
+            self.db.run(&format!("CREATE ROLE {user}_all")).await;
         }
-        let holder = if self.db.kind == Kind::Postgres { login.clone() } else { format!("{login}_all") };
+        let grantee = if self.db.kind == Kind::Postgres { user.clone() } else { format!("{user}_all") };
         for role in roles {
-            self.db.run(&format!("GRANT {} TO {holder}", self.named(role))).await;
+            self.db.run(&format!("GRANT {} TO {grantee}", self.prefix_roles(role))).await;
         }
-        for table in BUSINESS {
-            self.db.run(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {holder}")).await;
+        for table in APPLICATION_TABLES {
+            self.db.run(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {grantee}")).await;
         }
         if self.db.kind == Kind::Postgres {
-            self.db.run(&format!("GRANT USAGE ON SEQUENCE ledger_id_seq TO {holder}")).await;
+            self.db.run(&format!("GRANT USAGE ON SEQUENCE ledger_id_seq TO {grantee}")).await;
         } else {
-            self.db.run(&format!("GRANT {holder} TO {login}")).await;
-            self.db.run(&format!("SET DEFAULT ROLE {holder} /*M! FOR */ /*!80000 TO */ {login}")).await;
+            self.db.run(&format!("GRANT {grantee} TO {user}")).await;
+            self.db.run(&format!("SET DEFAULT ROLE {grantee} /*M! FOR */ /*!80000 TO */ {user}")).await;
         }
-        self.connect(&login).await
+        self.connect(&user).await
     }
 
-    /// The program of the book's example.
-    pub async fn shop(&self) -> Login {
+    /// Creates the book's example user, `shop`, and connects as it.
+    pub async fn login_as_shop(&self) -> Client {
         let heading = if self.db.kind == Kind::Postgres {
             "\n### On PostgreSQL\n"
         } else if self.db.is_mysql().await {
@@ -125,27 +129,27 @@ impl Stage {
             "\n### On MariaDB\n"
         };
         for statement in grants::statements(heading, true) {
-            self.db.run(&self.named(&statement)).await;
+            self.db.run(&self.prefix_roles(&statement)).await;
         }
-        self.connect(&self.named("shop")).await
+        self.connect(&self.prefix_roles("shop")).await
     }
 
-    /// A pool that is small enough to be a relay's own, so that all that is asked is heard.
-    async fn connect(&self, login: &str) -> Login {
+    /// Opens a pool small enough that a relay uses it directly, so that the relay's statements are recorded too.
+    async fn connect(&self, user: &str) -> Client {
         let (scheme, server) = self.db.url.split_once("://").unwrap();
         let (_, address) = server.split_once('@').unwrap();
-        let mut options = ConnectOptions::new(format!("{scheme}://{login}:{PASSWORD}@{address}"));
+        let mut options = ConnectOptions::new(format!("{scheme}://{user}:{PASSWORD}@{address}"));
         options.max_connections(3).acquire_timeout(Duration::from_secs(30)).sqlx_logging(false);
-        let mut db = Database::connect(options).await.expect("the login is let in");
-        let asked = Arc::new(Mutex::new(BTreeMap::new()));
-        let hears = Arc::clone(&asked);
-        db.set_metric_callback(move |asked| {
-            hears.lock().unwrap().entry(asked.statement.sql.clone()).or_insert_with(|| asked.statement.clone());
+        let mut db = Database::connect(options).await.expect("the user should be able to connect");
+        let executed = Arc::new(Mutex::new(BTreeMap::new()));
+        let recorded = Arc::clone(&executed);
+        db.set_metric_callback(move |info| {
+            recorded.lock().unwrap().entry(info.statement.sql.clone()).or_insert_with(|| info.statement.clone());
         });
-        Login { db, asked }
+        Client { db, executed }
     }
 
-    /// Roles and logins of this database, also those of a run that had its name before.
+    /// Drops all roles and users with this fixture's prefix.
     async fn drop_roles(&self) {
         let name = &self.name;
         if self.db.kind == Kind::Postgres {

@@ -1,74 +1,74 @@
-//! Whether a role could do with less, and what it is refused.
+//! Checks for unneeded privileges and denied statements.
 
 use std::collections::BTreeSet;
 
 use sea_orm::{ConnectionTrait as _, DbBackend, DbErr, RuntimeErr, Statement};
 
 use super::{
-    fixture::{Login, Stage},
+    fixture::{Client, RoleFixture},
     grants,
-    grants::Right,
+    grants::Grant,
 };
 
-/// The rights of a role without which all that the program has asked would still be allowed.
+/// Returns the grants of `role` that none of the client's recorded statements needs.
 ///
-/// Each is taken away for a moment, and the statements that name its table are prepared again, which needs the same rights as
-/// running them.
-pub async fn unneeded(stage: &Stage, role: &str, program: &Login) -> BTreeSet<Right> {
-    let mut asked = Vec::new();
-    for statement in program.asked() {
-        // What another role does is of no matter here.
-        let is_ours = ["outbox_", "consumer_", "processed_"].iter().any(|name| statement.sql.contains(name));
-        if is_ours && !is_denied(program, &statement).await {
-            asked.push(statement);
+/// Revokes each grant in turn and prepares the statements that mention its table. Preparing a statement requires the
+/// same privileges as executing it.
+pub async fn unneeded_grants(fixture: &RoleFixture, role: &str, client: &Client) -> BTreeSet<Grant> {
+    let mut executed = Vec::new();
+    for statement in client.executed() {
+        // Ignore statements that need the privileges of another role.
+        let uses_library_table = ["outbox_", "consumer_", "processed_"].iter().any(|name| statement.sql.contains(name));
+        if uses_library_table && !is_denied(client, &statement).await {
+            executed.push(statement);
         }
     }
-    assert!(asked.len() > 5, "{role} was not heard");
+    assert!(executed.len() > 5, "too few statements recorded for {role}");
     let mut unneeded = BTreeSet::new();
-    for right in grants::statements(grants::PRIVILEGES, true).iter().flat_map(|statement| grants::rights(statement)) {
-        if right.role != role {
+    for grant in grants::statements(grants::PRIVILEGES, true).iter().flat_map(|statement| grants::parse(statement)) {
+        if grant.role != role {
             continue;
         }
-        stage.db.run(&stage.named(&right.taken())).await;
+        fixture.db.run(&fixture.prefix_roles(&grant.revoke_sql())).await;
         let mut is_needed = false;
-        for statement in asked.iter().filter(|statement| names(&statement.sql, &right.table)) {
-            is_needed = is_denied(program, statement).await;
+        for statement in executed.iter().filter(|statement| mentions_table(&statement.sql, &grant.table)) {
+            is_needed = is_denied(client, statement).await;
             if is_needed {
                 break;
             }
         }
-        stage.db.run(&stage.named(&right.given())).await;
+        fixture.db.run(&fixture.prefix_roles(&grant.grant_sql())).await;
         if !is_needed {
-            unneeded.insert(right);
+            unneeded.insert(grant);
         }
     }
     unneeded
 }
 
-fn names(sql: &str, table: &str) -> bool {
+fn mentions_table(sql: &str, table: &str) -> bool {
     sql.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == table)
 }
 
-async fn is_denied(program: &Login, statement: &Statement) -> bool {
-    let asked = if statement.db_backend == DbBackend::Postgres {
-        // There rights are looked at when a plan is started, which EXPLAIN does.
+async fn is_denied(client: &Client, statement: &Statement) -> bool {
+    let result = if statement.db_backend == DbBackend::Postgres {
+        // PostgreSQL checks privileges at executor startup, which EXPLAIN performs.
         let explained = Statement { sql: format!("EXPLAIN {}", statement.sql), ..statement.clone() };
-        program.db.query_all_raw(explained).await.map(drop)
+        client.db.query_all_raw(explained).await.map(drop)
     } else {
         let text = statement.sql.replace('\\', "\\\\").replace('\'', "''");
-        program.db.execute_unprepared(&format!("PREPARE asked FROM '{text}'")).await.map(drop)
+        client.db.execute_unprepared(&format!("PREPARE asked FROM '{text}'")).await.map(drop)
     };
-    match asked {
+    match result {
         Ok(()) => false,
         Err(error) if is_permission_denied(&error) => true,
         Err(error) => panic!("{}: {error}", statement.sql),
     }
 }
 
-/// Not for a fault of the statement's.
-pub async fn assert_denied(program: &Login, statements: &[&str]) {
+/// Asserts that each statement fails with a permission error.
+pub async fn assert_denied(client: &Client, statements: &[&str]) {
     for sql in statements {
-        match program.db.execute_unprepared(sql).await {
+        match client.db.execute_unprepared(sql).await {
             Err(error) if is_permission_denied(&error) => {}
             other => panic!("{sql}: {other:?}"),
         }
@@ -80,7 +80,7 @@ fn is_permission_denied(error: &DbErr) -> bool {
         return false;
     };
     let Some(error) = error.as_database_error() else { return false };
-    // MariaDB's 1142 and 1143 share a SQLSTATE with faults of syntax.
+    // MariaDB errors 1142 and 1143 share their SQLSTATE with syntax errors, so match them by number.
     error.code().is_some_and(|code| code == "42501")
         || error
             .try_downcast_ref::<sea_orm::sqlx::mysql::MySqlDatabaseError>()

@@ -1,4 +1,4 @@
-//! Whoever looks after the outbox: counts, repairs, replays, cleans.
+//! Privileges of the `outbox_operator` role.
 
 use std::time::Duration;
 
@@ -13,29 +13,29 @@ use outbox_runtime::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::json;
 
-use super::{Login, Stage, assert_enough, assert_exact};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     consumer::fixture::{Broker, event_of, until, within},
     fixtures::order::{OrderEvent, OrderRaised},
-    relay::{age, orders, quick},
+    relay::{age, fast_relay, save_orders},
     support::publisher::{Failing, Recorder},
 };
 
 const HOUR: Duration = Duration::from_hours(1);
 const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "it brings bad luck" };
 
-/// Looks, and repairs what the broker refuses.
-async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
-    let owner = &stage.db;
-    orders(owner, 5, 15).await;
+/// Exercises outbox repairs and the inspection queries.
+async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let owner = &fixture.db;
+    save_orders(owner, 5, 15).await;
     let publisher = Failing {
         recorder: Recorder::new(),
-        judge: |event: &Envelope| match event.payload["by_cents"].as_i64() {
+        decide: |event: &Envelope| match event.payload["by_cents"].as_i64() {
             Some(13) => Err(PublishError::rejected("unlucky")),
             _ => Ok(()),
         },
     };
-    let relay = quick(&owner.conn, publisher).start().await.unwrap();
+    let relay = fast_relay(&owner.conn, publisher).start().await.unwrap();
     let mut status = relay.status();
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::backlog(db).await.unwrap().quarantined, 5);
@@ -54,10 +54,10 @@ async fn repairs_events(stage: &Stage, db: &DatabaseConnection) {
     assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
     relay.stop().await.unwrap();
-    looks(db).await;
+    inspect(db).await;
 }
 
-async fn looks(db: &DatabaseConnection) {
+async fn inspect(db: &DatabaseConnection) {
     Sampler::new(db.clone()).sample().await.unwrap();
     assert_eq!(admin::status(db).await.unwrap().lanes.len(), 64);
     let listed = events::list(db, &events::EventFilter::default(), 1).await.unwrap();
@@ -71,8 +71,8 @@ async fn looks(db: &DatabaseConnection) {
     assert!(unreadable.is_none_or(|finding| !finding.found.contains("cannot be read")), "{findings:?}");
 }
 
-/// Refuses 13 cents.
-async fn book(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+/// Adds a ledger row, or fails if `by_cents` is 13.
+async fn handle(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     if matches!(event, OrderEvent::OrderRaised(OrderRaised { by_cents: 13 })) {
         return Err("unlucky".into());
     }
@@ -89,10 +89,10 @@ fn raised(aggregate: &str, sequence: i64, by_cents: i64) -> Envelope {
     event
 }
 
-/// Repairs what a consumer has parked.
-async fn repairs_parked_events(stage: &Stage, db: &DatabaseConnection) {
+/// Exercises repairs of parked events.
+async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     let once = RetryPolicy::default().max_attempts(1);
-    let consumer = Consumer::builder(stage.db.conn.clone(), "billing").retries(once).on(book);
+    let consumer = Consumer::builder(fixture.db.conn.clone(), "billing").retries(once).on(handle);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));
@@ -110,7 +110,7 @@ async fn repairs_parked_events(stage: &Stage, db: &DatabaseConnection) {
     assert_eq!(repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default()).await.unwrap(), 1);
     until(&mut status, |status| status.quarantined == 6).await;
 
-    // The second never came; and then it does.
+    // Accept the gap at sequence 2, then skip that event when it arrives late.
     broker.settle(&raised("e", 1, 1)).await;
     let third = raised("e", 3, 1);
     broker.settle(&third).await;
@@ -123,36 +123,36 @@ async fn repairs_parked_events(stage: &Stage, db: &DatabaseConnection) {
     within(running).await.unwrap().unwrap();
 }
 
-/// To a publisher, while an event is pending; and into a consumer's tables, for which it needs the consumer's rights too.
-async fn replays(stage: &Stage, operator: &Login) {
-    let (owner, db) = (&stage.db, &operator.db);
-    orders(owner, 1, 3).await;
+/// Exercises a replay that waits for pending events, then a redelivery and rebuilds, which also need the consumer role.
+async fn run_replays(fixture: &RoleFixture, operator: &Client) {
+    let (owner, db) = (&fixture.db, &operator.db);
+    save_orders(owner, 1, 3).await;
     let replay = tokio::spawn(Replay::to_publisher(db.clone(), Selection::of("order"), Recorder::new()).run());
     owner.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
-    let relay = quick(&owner.conn, Recorder::new()).start().await.unwrap();
+    let relay = fast_relay(&owner.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);
     relay.stop().await.unwrap();
 
-    let both = stage.login(&["outbox_operator", "outbox_consumer"]).await;
-    let books = || Consumer::builder(both.db.clone(), "books").on(book);
+    let combined = fixture.login_as(&["outbox_operator", "outbox_consumer"]).await;
+    let books = || Consumer::builder(combined.db.clone(), "books").on(handle);
     let outcome = within(Replay::redeliver(db.clone(), Selection::all(), books()).run()).await.unwrap();
     assert_eq!(outcome.sent, 78);
     let reset = async |tx: &Tx| {
         tx.execute_unprepared("DELETE FROM ledger").await?;
         Ok(())
     };
-    let broken = Consumer::builder(both.db.clone(), "books")
+    let broken = Consumer::builder(combined.db.clone(), "books")
         .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::from("not today")));
-    let former = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
-    let former_id = former.id();
-    assert!(matches!(within(former.run()).await, Err(ReplayError::Failed { .. })));
-    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).replaces(former_id);
+    let previous = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
+    let previous_id = previous.id();
+    assert!(matches!(within(previous.run()).await, Err(ReplayError::Failed { .. })));
+    let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).replaces(previous_id);
     assert_eq!(within(rebuild.run()).await.unwrap().sent, 78);
-    operator.hear(&both);
+    operator.merge_statements(&combined);
 }
 
-async fn cleans(stage: &Stage, db: &DatabaseConnection) {
-    let owner = &stage.db;
+async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let owner = &fixture.db;
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
     assert_eq!(Cleanup::older_than(HOUR).run(db).await.unwrap().deleted, 78);
     owner
@@ -164,17 +164,17 @@ async fn cleans(stage: &Stage, db: &DatabaseConnection) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn an_operator_has_the_rights_that_it_needs() {
-    let repairs = async |stage: &Stage, operator: &Login| {
-        repairs_events(stage, &operator.db).await;
-        repairs_parked_events(stage, &operator.db).await;
+async fn operator_privileges_are_sufficient_and_minimal() {
+    let repairs = async |fixture: &RoleFixture, operator: &Client| {
+        repair_outbox(fixture, &operator.db).await;
+        repair_inbox(fixture, &operator.db).await;
     };
     let denied = ["DELETE FROM outbox_events", "DELETE FROM outbox_repairs", "DELETE FROM processed_events"];
-    assert_enough("outbox_operator", repairs, &denied).await;
-    let all = async |stage: &Stage, operator: &Login| {
-        repairs(stage, operator).await;
-        replays(stage, operator).await;
-        cleans(stage, &operator.db).await;
+    assert_sufficient("outbox_operator", repairs, &denied).await;
+    let full_workload = async |fixture: &RoleFixture, operator: &Client| {
+        repairs(fixture, operator).await;
+        run_replays(fixture, operator).await;
+        run_cleanup(fixture, &operator.db).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
@@ -187,5 +187,5 @@ async fn an_operator_has_the_rights_that_it_needs() {
         "UPDATE consumer_repairs SET actor = 'x'",
         "DROP TABLE outbox_events",
     ];
-    assert_exact("outbox_operator", all, &denied).await;
+    assert_minimal("outbox_operator", full_workload, &denied).await;
 }

@@ -1,4 +1,4 @@
-//! A program that saves aggregates.
+//! Privileges of the `outbox_writer` role.
 
 use std::time::Duration;
 
@@ -8,20 +8,20 @@ use outbox_runtime::{
     save_all, transact, transact_once,
 };
 
-use super::{Login, Stage, assert_enough, assert_exact};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     fixtures::{account::Account, order::Order},
     support::{Failed, Kind},
 };
 
-async fn saves(stage: &Stage, Login { db, .. }: &Login) {
-    let notifier = (stage.db.kind == Kind::Postgres).then(|| Notifier::start(db).unwrap());
+async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let notifier = (fixture.db.kind == Kind::Postgres).then(|| Notifier::start(db).unwrap());
     let mut order = Order::place(4_200);
     order.raise(100);
-    let mut again = order.clone();
+    let mut duplicate = order.clone();
     let id = order.save(db).await.unwrap().id;
-    let known = again.save(db).await;
-    assert!(matches!(known, Err(SaveError::AlreadyCommitted { .. })), "{known:?}");
+    let result = duplicate.save(db).await;
+    assert!(matches!(result, Err(SaveError::AlreadyCommitted { .. })), "{result:?}");
     transact(db, TxPolicy::default(), async |tx: &Tx| {
         let mut order = Order::load(tx, id).await?;
         order.raise(1);
@@ -36,7 +36,7 @@ async fn saves(stage: &Stage, Login { db, .. }: &Login) {
     account.save(db).await.unwrap();
     account.credit(6);
     account.delete(db).await.unwrap();
-    assert_eq!(stage.db.rows("outbox_events").await, 7);
+    assert_eq!(fixture.db.rows("outbox_events").await, 7);
     if let Some(notifier) = notifier {
         let status = notifier.status();
         notifier.stop().await.unwrap();
@@ -44,10 +44,10 @@ async fn saves(stage: &Stage, Login { db, .. }: &Login) {
     }
 }
 
-async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
+async fn use_idempotency_key(_: &RoleFixture, Client { db, .. }: &Client) {
     let place = async || {
-        let request = IdempotencyKey::new("key", "5");
-        let placed = transact_once(db, request, TxPolicy::default(), async |tx: &Tx| {
+        let key = IdempotencyKey::new("key", "5");
+        let placed = transact_once(db, key, TxPolicy::default(), async |tx: &Tx| {
             let saved = Order::place(5).save(tx).await?;
             Ok::<_, Failed>(saved.events[0].event_id)
         });
@@ -60,13 +60,13 @@ async fn answers_requests(_: &Stage, Login { db, .. }: &Login) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn a_writer_has_the_rights_that_it_needs() {
-    assert_enough("outbox_writer", saves, &["SELECT response FROM outbox_idempotency_keys"]).await;
-    let all = async |stage: &Stage, program: &Login| {
-        saves(stage, program).await;
-        answers_requests(stage, program).await;
-        // "Nothing waits" would be a lie.
-        admin::status(&program.db).await.unwrap_err();
+async fn writer_privileges_are_sufficient_and_minimal() {
+    assert_sufficient("outbox_writer", save_aggregates, &["SELECT response FROM outbox_idempotency_keys"]).await;
+    let full_workload = async |fixture: &RoleFixture, client: &Client| {
+        save_aggregates(fixture, client).await;
+        use_idempotency_key(fixture, client).await;
+        // Without the privileges, `status` must fail instead of reporting an empty backlog.
+        admin::status(&client.db).await.unwrap_err();
     };
     let denied = [
         "SELECT payload FROM outbox_events",
@@ -85,5 +85,5 @@ async fn a_writer_has_the_rights_that_it_needs() {
         "DELETE FROM outbox_idempotency_keys",
         "DROP TABLE outbox_events",
     ];
-    assert_exact("outbox_writer", all, &denied).await;
+    assert_minimal("outbox_writer", full_workload, &denied).await;
 }

@@ -1,4 +1,4 @@
-//! A relay.
+//! Privileges of the `outbox_relay` role.
 
 use std::{
     sync::{
@@ -19,10 +19,10 @@ use outbox_runtime::{
     save_all,
 };
 
-use super::{Login, Stage, assert_enough, assert_exact};
+use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     fixtures::order::{Order, OrderRaised},
-    relay::{age, orders, pending, quick, store_in_silence},
+    relay::{age, fast_relay, insert_without_notification, pending, save_orders},
     support::{
         Kind,
         publisher::{Failing, Recorder},
@@ -31,111 +31,118 @@ use crate::{
 
 const HOUR: Duration = Duration::from_hours(1);
 
-async fn until(relay: &Relay, reached: impl FnMut(&RelayStatus) -> bool) {
+async fn wait_for_relay(relay: &Relay, reached: impl FnMut(&RelayStatus) -> bool) {
     let mut status = relay.status();
     let waiting = tokio::time::timeout(Duration::from_secs(20), status.wait_for(reached)).await;
     waiting.unwrap_or_else(|_| panic!("{:?}", relay.status().borrow())).unwrap();
 }
 
-/// Refuses raises by 13 cents while it is told so.
-fn superstitious(is_it: &Arc<AtomicBool>) -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone + use<>> {
-    let is_it = Arc::clone(is_it);
-    let judge = move |event: &Envelope| match event.payload["by_cents"].as_i64() {
-        Some(13) if is_it.load(Ordering::SeqCst) => Err(PublishError::rejected("unlucky")),
+/// Returns a publisher that rejects events with `by_cents == 13` while `rejecting` is set.
+fn rejecting_publisher(
+    rejecting: &Arc<AtomicBool>,
+) -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone + use<>> {
+    let rejecting = Arc::clone(rejecting);
+    let decide = move |event: &Envelope| match event.payload["by_cents"].as_i64() {
+        Some(13) if rejecting.load(Ordering::SeqCst) => Err(PublishError::rejected("unlucky")),
         _ => Ok(()),
     };
-    Failing { recorder: Recorder::new(), judge }
+    Failing { recorder: Recorder::new(), decide }
 }
 
-/// Publishes, holds what is refused or not due, lets it go, and shares lanes with another.
-async fn publishes(stage: &Stage, Login { db, .. }: &Login) {
-    let owner = &stage.db;
-    orders(owner, 5, 15).await;
-    let mut late = Order::place(0);
-    late.emit_at(Utc::now() + Duration::from_millis(300), OrderRaised { by_cents: 1 });
-    save_all(&mut [late], &owner.conn).await.unwrap();
-    let refuses = Arc::new(AtomicBool::new(true));
-    let relay = quick(db, superstitious(&refuses)).start().await.unwrap();
-    until(&relay, |status| status.quarantined == 5 && status.published == 67).await;
-    refuses.store(false, Ordering::SeqCst);
+/// Exercises publishing, holds for rejected and scheduled events, retries and lane rebalancing.
+async fn publish_events(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let owner = &fixture.db;
+    save_orders(owner, 5, 15).await;
+    let mut scheduled = Order::place(0);
+    scheduled.emit_at(Utc::now() + Duration::from_millis(300), OrderRaised { by_cents: 1 });
+    save_all(&mut [scheduled], &owner.conn).await.unwrap();
+    let rejecting = Arc::new(AtomicBool::new(true));
+    let relay = fast_relay(db, rejecting_publisher(&rejecting)).start().await.unwrap();
+    wait_for_relay(&relay, |status| status.quarantined == 5 && status.published == 67).await;
+    rejecting.store(false, Ordering::SeqCst);
     repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default()).await.unwrap();
-    until(&relay, |status| status.published == 77).await;
+    wait_for_relay(&relay, |status| status.published == 77).await;
     owner.until("SELECT count(*) FROM outbox_holds", 0).await;
-    let other = quick(db, Recorder::new()).start().await.unwrap();
-    until(&other, |status| status.lanes == 32).await;
+    let other = fast_relay(db, Recorder::new()).start().await.unwrap();
+    wait_for_relay(&other, |status| status.lanes == 32).await;
     relay.stop().await.unwrap();
-    until(&other, |status| status.lanes == 64).await;
+    wait_for_relay(&other, |status| status.lanes == 64).await;
     other.stop().await.unwrap();
     assert_eq!((pending(owner).await, owner.rows("outbox_holds").await), (0, 0));
     Sampler::new(db.clone()).sample().await.unwrap();
 }
 
-/// Hardly polls, and hears of a commit by another program.
-async fn is_woken(stage: &Stage, Login { db, .. }: &Login) {
-    if stage.db.kind != Kind::Postgres {
+/// Exercises `LISTEN`. The poll interval is so long that only a notification can wake the relay.
+async fn wake_on_notification(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    if fixture.db.kind != Kind::Postgres {
         return;
     }
-    let relay = quick(db, Recorder::new()).lease(HOUR).poll(HOUR, HOUR).listen(true).start().await.unwrap();
-    until(&relay, |status| status.notifications == Notifications::Working && status.caught_up).await;
-    store_in_silence(&stage.db, 1).await;
+    let relay = fast_relay(db, Recorder::new()).lease(HOUR).poll(HOUR, HOUR).listen(true).start().await.unwrap();
+    wait_for_relay(&relay, |status| status.notifications == Notifications::Working && status.caught_up).await;
+    insert_without_notification(&fixture.db, 1).await;
     let channel = "SELECT 'outbox_' || oid::text FROM pg_namespace WHERE nspname = current_schema()";
-    stage.db.run(&format!("NOTIFY {}, 'committed'", stage.db.texts(channel).await[0])).await;
-    until(&relay, |status| status.published == 1).await;
+    fixture.db.run(&format!("NOTIFY {}, 'committed'", fixture.db.texts(channel).await[0])).await;
+    wait_for_relay(&relay, |status| status.published == 1).await;
     relay.stop().await.unwrap();
 }
 
-struct Shredder;
+struct DiscardingSink;
 
-impl ArchiveSink for Shredder {
+impl ArchiveSink for DiscardingSink {
     async fn archive(&self, _: &[ArchivedEvent]) -> Result<(), BoxError> {
         Ok(())
     }
 }
 
-/// Deletes old events, and each with its acknowledgement.
-async fn cleans(stage: &Stage, Login { db, .. }: &Login) {
-    let owner = &stage.db;
-    let pace = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
-    let builder = || quick(db, Recorder::new()).cleanup_config(pace);
-    orders(owner, 2, 2).await;
-    let relay =
-        builder().retention(Retention::For(HOUR)).audit_publications(true).archive(Shredder).start().await.unwrap();
-    until(&relay, |status| status.published == 4).await;
+/// Exercises deletion by age and deletion on acknowledgement.
+async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    let owner = &fixture.db;
+    let config = CleanupConfig::default().interval(Duration::from_millis(20)).pause_factor(0);
+    let builder = || fast_relay(db, Recorder::new()).cleanup_config(config);
+    save_orders(owner, 2, 2).await;
+    let relay = builder()
+        .retention(Retention::For(HOUR))
+        .audit_publications(true)
+        .archive(DiscardingSink)
+        .start()
+        .await
+        .unwrap();
+    wait_for_relay(&relay, |status| status.published == 4).await;
     for (table, column) in [("outbox_events", "recorded_at"), ("outbox_published", "published_at")] {
         age(owner, table, column, 2, "1 = 1").await;
     }
     owner.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
-    orders(owner, 2, 2).await;
+    save_orders(owner, 2, 2).await;
     let relay = builder().retention(Retention::None).start().await.unwrap();
-    until(&relay, |status| status.published == 4).await;
+    wait_for_relay(&relay, |status| status.published == 4).await;
     relay.stop().await.unwrap();
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 
-/// Replaces what is refused by a marker.
-async fn skips(stage: &Stage, Login { db, .. }: &Login) {
-    orders(&stage.db, 1, 15).await;
-    let publisher = superstitious(&Arc::new(AtomicBool::new(true)));
-    let relay = quick(db, publisher).poison(PoisonPolicy::Skip).start().await.unwrap();
-    until(&relay, |status| status.published == 15).await;
+/// Exercises `PoisonPolicy::Skip`.
+async fn skip_poison_event(fixture: &RoleFixture, Client { db, .. }: &Client) {
+    save_orders(&fixture.db, 1, 15).await;
+    let publisher = rejecting_publisher(&Arc::new(AtomicBool::new(true)));
+    let relay = fast_relay(db, publisher).poison(PoisonPolicy::Skip).start().await.unwrap();
+    wait_for_relay(&relay, |status| status.published == 15).await;
     relay.stop().await.unwrap();
-    assert_eq!(stage.db.rows("outbox_repairs").await, 1);
+    assert_eq!(fixture.db.rows("outbox_repairs").await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
-async fn a_relay_has_the_rights_that_it_needs() {
-    let plain = async |stage: &Stage, program: &Login| {
-        publishes(stage, program).await;
-        is_woken(stage, program).await;
+async fn relay_privileges_are_sufficient_and_minimal() {
+    let basic_workload = async |fixture: &RoleFixture, client: &Client| {
+        publish_events(fixture, client).await;
+        wake_on_notification(fixture, client).await;
     };
     let denied = ["DELETE FROM outbox_events", "INSERT INTO outbox_repairs (actor) VALUES ('x')"];
-    assert_enough("outbox_relay", plain, &denied).await;
-    let all = async |stage: &Stage, program: &Login| {
-        publishes(stage, program).await;
-        cleans(stage, program).await;
-        skips(stage, program).await;
+    assert_sufficient("outbox_relay", basic_workload, &denied).await;
+    let full_workload = async |fixture: &RoleFixture, client: &Client| {
+        publish_events(fixture, client).await;
+        run_cleanup(fixture, client).await;
+        skip_poison_event(fixture, client).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",
@@ -149,5 +156,5 @@ async fn a_relay_has_the_rights_that_it_needs() {
         "SELECT last_sequence FROM consumer_positions",
         "DROP TABLE outbox_events",
     ];
-    assert_exact("outbox_relay", all, &denied).await;
+    assert_minimal("outbox_relay", full_workload, &denied).await;
 }

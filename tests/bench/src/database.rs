@@ -1,4 +1,4 @@
-//! A database of the benchmark's own, with a full log and a queue that can be filled again.
+//! Temporary benchmark databases and their test data.
 
 use std::{
     env, process,
@@ -24,9 +24,9 @@ pub(crate) enum DatabaseKind {
 }
 
 impl DatabaseKind {
-    /// The server, and the address to make databases at.
+    /// Returns the server's base URL and the URL used to create and drop databases.
     fn server(self) -> (String, String) {
-        let address = |name, usual: &str| env::var(name).unwrap_or_else(|_| usual.into());
+        let address = |name, fallback: &str| env::var(name).unwrap_or_else(|_| fallback.into());
         match self {
             Self::Postgres => {
                 let server = address("OUTBOX_TEST_POSTGRES", "postgres://postgres@127.0.0.1:5432");
@@ -41,12 +41,14 @@ impl DatabaseKind {
         }
     }
 
-    /// Version and settings that decide about speed.
+    /// Returns the server version and the settings that affect performance.
     pub(crate) async fn describe(self) -> Result<String> {
         let sql = match self {
             Self::Postgres => {
-                "SELECT 'PostgreSQL ' || current_setting('server_version') || ', ' || string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
-                 FROM pg_settings WHERE name IN ('autovacuum', 'fsync', 'full_page_writes', 'shared_buffers', 'synchronous_commit')"
+                "SELECT 'PostgreSQL ' || current_setting('server_version') || ', ' \
+                   || string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
+                 FROM pg_settings \
+                 WHERE name IN ('autovacuum', 'fsync', 'full_page_writes', 'shared_buffers', 'synchronous_commit')"
             }
             Self::MariaDb => {
                 "SELECT CONCAT(VERSION(), ', innodb_flush_log_at_trx_commit=', @@innodb_flush_log_at_trx_commit, \
@@ -54,9 +56,9 @@ impl DatabaseKind {
             }
             Self::Sqlite => "SELECT 'SQLite ' || sqlite_version() || ', journal_mode=wal'",
         };
-        let admin = Database::connect(self.server().1).await.with_context(|| format!("{self:?} does not answer"))?;
+        let admin = Database::connect(self.server().1).await.with_context(|| format!("cannot connect to {self:?}"))?;
         let row = admin.query_one_raw(Statement::from_string(admin.get_database_backend(), sql)).await?;
-        Ok(row.context("one row")?.try_get_by_index(0)?)
+        Ok(row.context("query returned no rows")?.try_get_by_index(0)?)
     }
 }
 
@@ -64,7 +66,7 @@ pub(crate) struct BenchDatabase {
     pub(crate) conn: DatabaseConnection,
     pub(crate) url: String,
     pub(crate) kind: DatabaseKind,
-    /// Its name on the server, to drop it.
+    /// Database name on the server. `None` for SQLite.
     name: Option<String>,
     _dir: Option<tempfile::TempDir>,
 }
@@ -73,8 +75,7 @@ const QUEUE_ALL: &str = "INSERT INTO outbox_pending (lane, event_id) \
     SELECT abs(hashtext(aggregate_id)) % (SELECT lanes FROM outbox_meta), event_id FROM outbox_events \
     WHERE aggregate_type = 'order' ORDER BY event_id";
 
-/// How many this program has made.
-static MADE: AtomicU32 = AtomicU32::new(0);
+static NEXT_DATABASE_ID: AtomicU32 = AtomicU32::new(0);
 
 pub(crate) async fn connect(url: &str) -> Result<DatabaseConnection> {
     connect_with(url, 8).await
@@ -104,20 +105,20 @@ impl<const LANES: u16> MigratorTrait for WithLanes<LANES> {
 }
 
 impl BenchDatabase {
-    pub(crate) async fn make(kind: DatabaseKind) -> Result<Self> {
+    pub(crate) async fn create(kind: DatabaseKind) -> Result<Self> {
         let database = Self::empty(kind).await?;
         Migrator::up(&database.conn, None).await?;
         Ok(database)
     }
 
-    /// With another number of lanes, and without the consumer's tables.
+    /// Creates a database with `LANES` lanes and no inbox tables.
     pub(crate) async fn with_lanes<const LANES: u16>(kind: DatabaseKind) -> Result<Self> {
         let database = Self::empty(kind).await?;
         WithLanes::<LANES>::up(&database.conn, None).await?;
         Ok(database)
     }
 
-    /// Without any tables.
+    /// Creates a database without tables.
     pub(crate) async fn empty(kind: DatabaseKind) -> Result<Self> {
         if kind == DatabaseKind::Sqlite {
             let dir = tempfile::tempdir()?;
@@ -125,14 +126,14 @@ impl BenchDatabase {
             return Ok(Self { conn: connect(&url).await?, url, kind, name: None, _dir: Some(dir) });
         }
         let (server, admin) = kind.server();
-        let name = format!("outbox_bench_{}_{}", process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let admin = Database::connect(admin).await.with_context(|| format!("{kind:?} does not answer"))?;
+        let name = format!("outbox_bench_{}_{}", process::id(), NEXT_DATABASE_ID.fetch_add(1, Ordering::Relaxed));
+        let admin = Database::connect(admin).await.with_context(|| format!("cannot connect to {kind:?}"))?;
         admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await?;
         let url = format!("{server}/{name}");
         Ok(Self { conn: connect(&url).await?, url, kind, name: Some(name), _dir: None })
     }
 
-    /// Writes the log once: event `n` of every aggregate before event `n + 1` of any.
+    /// Fills the event log, assigning events to aggregates round-robin.
     pub(crate) async fn fill_log(&self, events: u32, aggregates: u32) -> Result<()> {
         let sql = match self.kind {
             DatabaseKind::Postgres => format!(
@@ -164,7 +165,7 @@ impl BenchDatabase {
         Ok(())
     }
 
-    /// Queues the whole log again.
+    /// Resets the queue so that every event from `fill_log` is pending.
     pub(crate) async fn fill_queue(&self) -> Result<()> {
         let statements: &[&str] = match self.kind {
             DatabaseKind::Postgres => &[
@@ -189,18 +190,18 @@ impl BenchDatabase {
         for statement in statements {
             queued = self.conn.execute_unprepared(statement).await?.rows_affected().max(queued);
         }
-        self.write_out(queued).await
+        self.checkpoint(queued).await
     }
 
-    /// Has the server write to its files what a slice would pay for. Under `--quick` there is too little to wait for.
-    pub(crate) async fn write_out(&self, events: u64) -> Result<()> {
+    /// Flushes setup writes so that they do not slow down the next measurement. Skipped for small data sets.
+    pub(crate) async fn checkpoint(&self, events: u64) -> Result<()> {
         if self.kind == DatabaseKind::Postgres && events >= 10_000 {
             self.conn.execute_unprepared("CHECKPOINT").await?;
         }
         Ok(())
     }
 
-    /// As deletions and autovacuum leave them. TRUNCATE would take the room that the migrations made. `PostgreSQL`.
+    /// Deletes all rows and vacuums. `TRUNCATE` would also remove the padding added by the migrations. PostgreSQL only.
     pub(crate) async fn clear(&self, tables: &[&str]) -> Result<()> {
         for table in tables {
             self.conn.execute_unprepared(&format!("DELETE FROM {table}")).await?;
@@ -209,13 +210,13 @@ impl BenchDatabase {
         Ok(())
     }
 
-    /// Queues the whole log by one commit, without tidying up first.
+    /// Queues every event from `fill_log` in one commit, without clearing or vacuuming the queue. PostgreSQL only.
     pub(crate) async fn queue_all(&self) -> Result<()> {
         self.conn.execute_unprepared(QUEUE_ALL).await?;
         Ok(())
     }
 
-    /// So many events that are in the log only: five of each aggregate, older than those to drain. `PostgreSQL`.
+    /// Inserts already published events, five per aggregate. PostgreSQL only.
     pub(crate) async fn fill_published(&self, events: u32) -> Result<()> {
         let sql = format!(
             "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
@@ -228,10 +229,10 @@ impl BenchDatabase {
         Ok(())
     }
 
-    /// Published events, each a little older than the one before, all of them older than a day.
-    pub(crate) async fn fill_old(&self, events: u32) -> Result<()> {
-        let columns = "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, \
-                       headers, occurred_at, recorded_at";
+    /// Inserts published events with distinct timestamps that are more than a day old.
+    pub(crate) async fn fill_expired(&self, events: u32) -> Result<()> {
+        let columns = "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, \
+                       payload, headers, occurred_at, recorded_at";
         let sql = match self.kind {
             DatabaseKind::Postgres => format!(
                 "INSERT INTO outbox_events ({columns}) \
@@ -244,25 +245,26 @@ impl BenchDatabase {
                 "WITH RECURSIVE s (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n + 1 < {events}) \
                  INSERT INTO outbox_events ({columns}) \
                  SELECT printf('%08x-0000-7000-8000-%012d', n * 7919 % 4294967296, n), 'published', n / 5, n % 5 + 1, \
-                   'bench.raised', 1, json_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', 0, n FROM s"
+                   'bench.raised', 1, json_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', 0, n \
+                 FROM s"
             ),
-            DatabaseKind::MariaDb => return not_there(),
+            DatabaseKind::MariaDb => return unsupported_database(),
         };
         self.conn.execute_unprepared(&sql).await?;
         if self.kind == DatabaseKind::Postgres {
             self.conn.execute_unprepared("VACUUM ANALYZE outbox_events").await?;
         }
-        self.write_out(events.into()).await
+        self.checkpoint(events.into()).await
     }
 
-    /// Quarantined aggregates whose followers have been met and flagged. `PostgreSQL`.
-    pub(crate) async fn fill_holds(&self, aggregates: u32, waiting: u32) -> Result<()> {
+    /// Inserts quarantined aggregates, each with `blocked` further events already flagged as held. PostgreSQL only.
+    pub(crate) async fn fill_holds(&self, aggregates: u32, blocked: u32) -> Result<()> {
         let sql = format!(
             "WITH log AS ( \
                INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                  schema_version, payload, headers, occurred_at) \
                SELECT gen_random_uuid(), 'held', a::text, s, 'bench.raised', 1, '{{}}', '{{}}', now() \
-               FROM generate_series(1, {aggregates}) AS a, generate_series(1, {waiting} + 1) AS s \
+               FROM generate_series(1, {aggregates}) AS a, generate_series(1, {blocked} + 1) AS s \
                RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence \
              ), queue AS ( \
                INSERT INTO outbox_pending (lane, event_id, held) \
@@ -277,7 +279,7 @@ impl BenchDatabase {
         Ok(())
     }
 
-    /// One event of an aggregate of its own, in a commit of its own. `PostgreSQL`.
+    /// Inserts one pending event for a new aggregate. PostgreSQL only.
     pub(crate) const EMIT: &str = "WITH log AS ( \
           INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
             schema_version, payload, headers, occurred_at) \
@@ -287,7 +289,7 @@ impl BenchDatabase {
         ) \
         INSERT INTO outbox_pending (lane, event_id) SELECT abs(hashtext(aggregate_id)) % 64, event_id FROM log";
 
-    /// As many such events by one commit. `PostgreSQL`.
+    /// Inserts pending events in one commit, each for a new aggregate. PostgreSQL only.
     pub(crate) async fn add_backlog(&self, events: u32) -> Result<()> {
         let sql = format!(
             "WITH log AS ( \
@@ -303,11 +305,11 @@ impl BenchDatabase {
         Ok(())
     }
 
-    /// Row versions of the queue that no vacuum has removed. `PostgreSQL`, by its statistics.
+    /// Returns PostgreSQL's estimate of the number of dead rows in the queue.
     pub(crate) async fn dead_rows(&self) -> Result<i64> {
         let sql = "SELECT n_dead_tup FROM pg_stat_user_tables WHERE relname = 'outbox_pending'";
         let row = self.conn.query_one_raw(Statement::from_string(DbBackend::Postgres, sql)).await?;
-        Ok(row.context("no statistics of the queue")?.try_get("", "n_dead_tup")?)
+        Ok(row.context("no statistics for outbox_pending")?.try_get("", "n_dead_tup")?)
     }
 
     pub(crate) async fn drop(self) -> Result<()> {
@@ -321,6 +323,6 @@ impl BenchDatabase {
     }
 }
 
-fn not_there<T>() -> Result<T> {
-    bail!("this suite measures on PostgreSQL and SQLite")
+fn unsupported_database<T>() -> Result<T> {
+    bail!("this suite supports only PostgreSQL and SQLite")
 }

@@ -1,7 +1,7 @@
-//! Measures the framework beside the same work written by hand, and beside others.
+//! Benchmarks that compare the library with handwritten code and other outbox crates.
 //!
 //! Run with `cargo run --release -p outbox-bench -- relay`.
-#![allow(clippy::print_stdout, reason = "the figures are its output")]
+#![allow(clippy::print_stdout, reason = "results are printed to stdout")]
 
 #[cfg(feature = "brokers")]
 mod brokers;
@@ -28,7 +28,7 @@ use clap::{Parser, Subcommand};
 use self::database::DatabaseKind;
 
 #[derive(Parser)]
-#[command(about = "Measures outbox-runtime beside the same work written by hand")]
+#[command(about = "Benchmarks outbox-runtime against equivalent handwritten code")]
 struct Arguments {
     #[command(subcommand)]
     suite: Suite,
@@ -36,40 +36,40 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Suite {
-    /// What it costs to save events with a row.
+    /// Measures the throughput of saving rows with events.
     Producer(producer::ProducerArguments),
-    /// Drains a full queue with a publisher that acknowledges at once.
+    /// Measures relay throughput while draining a backlog.
     Relay(relay::RelayArguments),
-    /// How long after a commit the publisher is called.
+    /// Measures the latency from commit to publish.
     Latency(latency::LatencyArguments),
-    /// Applies events: inbox and handler in one transaction.
+    /// Measures consumer throughput with and without batching.
     Consumer(consumer::ConsumerArguments),
-    /// Reads payloads of an old version.
+    /// Measures the time to decode and upcast an old payload.
     Upcast(upcast::UpcastArguments),
-    /// From a commit through a broker to the effect.
+    /// Measures end-to-end throughput through real brokers.
     #[cfg(feature = "brokers")]
     Brokers(brokers::BrokersArguments),
-    /// Emits while old events are deleted.
+    /// Measures save latency while cleanup deletes expired events.
     Cleanup(cleanup::CleanupArguments),
-    /// What growing tables cost: backlog, published events, holds, lanes, relays, memory, an open transaction.
+    /// Measures how the relay scales with table size, holds, lanes, relay count and long transactions.
     Growth(growth::GrowthArguments),
-    /// What a history of events costs: reading old payloads, compiling their versions.
+    /// Measures the decoding and compile-time cost of versioned events.
     Evolution(evolution::EvolutionArguments),
-    /// What one sample of all gauges costs beside a long backlog.
+    /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
     /// Measures idle CPU use and the delay caused by slow or scheduled events.
     Overhead(overhead::OverheadArguments),
-    /// A steady stream of events for a long time, while relays are killed: does anything grow?
+    /// Runs a steady load while killing relays, to detect lost events, duplicates and resource leaks.
     Soak(soak::SoakArguments),
     #[command(hide = true)]
-    SoakPart(soak::PartArguments),
-    /// Relays for `latency` until it is killed.
+    SoakChild(soak::ChildArguments),
+    /// Child process of `latency`. Runs a relay until killed.
     #[command(hide = true)]
-    LatencyPart {
+    LatencyChild {
         #[arg(long)]
         url: String,
     },
-    /// Drains a queue and prints the most memory it took, in kB: a part of `growth`.
+    /// Child process of `growth`. Drains a queue and prints its peak memory use in kB.
     #[command(hide = true)]
     Drain {
         #[arg(long)]
@@ -80,24 +80,24 @@ enum Suite {
 }
 
 impl Suite {
-    /// What to say of the machine, and whether beside JSON. `None`: it is a part of another run.
+    /// Returns the database to describe in the header and whether the output is JSON, or `None` for a child process.
     fn header(&self) -> Option<(Option<DatabaseKind>, bool)> {
         let postgres = Some(DatabaseKind::Postgres);
         Some(match self {
-            Self::Producer(arguments) => (postgres, arguments.rounds.json),
-            Self::Relay(arguments) => (Some(arguments.database), arguments.rounds.json),
-            Self::Latency(arguments) => (Some(arguments.database), arguments.rounds.json),
-            Self::Consumer(arguments) => (postgres, arguments.rounds.json),
-            Self::Upcast(arguments) => (None, arguments.rounds.json),
+            Self::Producer(arguments) => (postgres, arguments.options.json),
+            Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Consumer(arguments) => (postgres, arguments.options.json),
+            Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
-            Self::Brokers(arguments) => (postgres, arguments.rounds.json),
-            Self::Cleanup(arguments) => (Some(arguments.database), arguments.rounds.json),
-            Self::Growth(arguments) => (postgres, arguments.rounds.json),
-            Self::Evolution(arguments) => (None, arguments.rounds.json),
-            Self::Sample(arguments) => (Some(arguments.database), arguments.rounds.json),
-            Self::Overhead(arguments) => (postgres, arguments.rounds.json),
+            Self::Brokers(arguments) => (postgres, arguments.options.json),
+            Self::Cleanup(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Growth(arguments) => (postgres, arguments.options.json),
+            Self::Evolution(arguments) => (None, arguments.options.json),
+            Self::Sample(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Overhead(arguments) => (postgres, arguments.options.json),
             Self::Soak(_) => (postgres, false),
-            Self::SoakPart(_) | Self::LatencyPart { .. } | Self::Drain { .. } => return None,
+            Self::SoakChild(_) | Self::LatencyChild { .. } | Self::Drain { .. } => return None,
         })
     }
 }
@@ -105,16 +105,16 @@ impl Suite {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let suite = Arguments::parse().suite;
-    if let Some((database, beside_json)) = suite.header() {
-        // With what was not given.
-        machine::describe(database, &format!("{suite:?}"), beside_json).await?;
+    if let Some((database, json_output)) = suite.header() {
+        // Print the parsed arguments so that defaults are included.
+        machine::describe(database, &format!("{suite:?}"), json_output).await?;
     }
     match suite {
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
-        Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.rounds).await,
+        Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,
         Suite::Cleanup(arguments) => Box::pin(cleanup::run(&arguments)).await,
@@ -123,8 +123,8 @@ async fn main() -> anyhow::Result<()> {
         Suite::Sample(arguments) => Box::pin(sample::run(&arguments)).await,
         Suite::Overhead(arguments) => Box::pin(overhead::run(&arguments)).await,
         Suite::Soak(arguments) => Box::pin(soak::run(&arguments)).await,
-        Suite::SoakPart(arguments) => Box::pin(soak::run_part(&arguments)).await,
-        Suite::LatencyPart { url } => Box::pin(latency::relay(&url)).await,
+        Suite::SoakChild(arguments) => Box::pin(soak::run_child(&arguments)).await,
+        Suite::LatencyChild { url } => Box::pin(latency::relay(&url)).await,
         Suite::Drain { url, events } => Box::pin(growth::drain_once(&url, events)).await,
     }
 }

@@ -1,5 +1,5 @@
-//! An aggregate to be saved.
-#![allow(unreachable_pub, reason = "SeaORM's derives ask for a public model")]
+//! The aggregate used by the benchmarks.
+#![allow(unreachable_pub, reason = "SeaORM's derives require a public model")]
 
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};

@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    report::{Case, GIVEN, Goal, Rounds, Side},
+    report::{Case, Goal, IS_SET, RunOptions, Side},
 };
 
 /// Number of publishable events queued behind the blocked ones.
@@ -21,20 +21,20 @@ const READY: u32 = 1_000;
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct OverheadArguments {
     /// Duration of each idle measurement, in seconds.
-    #[arg(long, default_value_t = 15, default_value_if("quick", GIVEN, "1"))]
+    #[arg(long, default_value_t = 15, default_value_if("quick", IS_SET, "1"))]
     seconds: u64,
     /// Number of blocked events. Half belong to one slow aggregate and half are scheduled for later.
-    #[arg(long, default_value_t = 40_000, default_value_if("quick", GIVEN, "2000"))]
+    #[arg(long, default_value_t = 40_000, default_value_if("quick", IS_SET, "2000"))]
     blocked: u32,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 /// Takes 100 ms per event of the aggregate `slow`, and counts all other events.
 #[derive(Clone, Default)]
-struct Counting(watch::Sender<u32>);
+struct CountingPublisher(watch::Sender<u32>);
 
-impl Publisher for Counting {
+impl Publisher for CountingPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         if event.context.aggregate_id == "slow" {
             sleep(Duration::from_millis(100)).await;
@@ -46,25 +46,25 @@ impl Publisher for Counting {
 }
 
 pub(crate) async fn run(arguments: &OverheadArguments) -> Result<()> {
-    let OverheadArguments { seconds, blocked, rounds } = arguments;
-    let mut case = Case::of_two("overhead", "idle".into(), "CPU µs", "relay", "one core", Goal::AtMost(0.01));
-    let db = BenchDatabase::make(DatabaseKind::Postgres).await?;
-    let relay = Relay::builder(db.conn.clone(), Counting::default()).start().await?;
+    let OverheadArguments { seconds, blocked, options } = arguments;
+    let mut case = Case::pair("overhead", "idle".into(), "CPU µs", "relay", "one core", Goal::AtMost(0.01));
+    let db = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    let relay = Relay::builder(db.conn.clone(), CountingPublisher::default()).start().await?;
     relay.status().wait_for(|status| status.caught_up).await?;
-    for _ in 0..rounds.number {
-        let (began, used) = (Instant::now(), cpu_micros()?);
+    for _ in 0..options.round_count {
+        let (started, used) = (Instant::now(), cpu_micros()?);
         sleep(Duration::from_secs(*seconds)).await;
         case.record(Side::Ours, cpu_micros()? - used);
-        case.record(Side::Rival, began.elapsed().as_secs_f64() * 1e6);
+        case.record(Side::Baseline, started.elapsed().as_secs_f64() * 1e6);
     }
-    case.print(rounds);
+    case.print(options);
     relay.stop().await?;
     db.drop().await?;
 
     let name = format!("{READY} events behind {blocked} others in one lane");
-    let mut case = Case::of_two("overhead", name, "ms", "others blocked", "others publishable", Goal::Stated);
-    case.measure(rounds, async |side| drain_millis(*blocked, side == Side::Ours).await).await?;
-    case.print(rounds);
+    let mut case = Case::pair("overhead", name, "ms", "others blocked", "others publishable", Goal::ReportOnly);
+    case.measure(options, async |side| drain_millis(*blocked, side == Side::Ours).await).await?;
+    case.print(options);
     Ok(())
 }
 
@@ -90,10 +90,10 @@ async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
          ANALYZE outbox_events, outbox_pending"
     );
     db.conn.execute_unprepared(&queue).await?;
-    let (publisher, began) = (Counting::default(), Instant::now());
+    let (publisher, started) = (CountingPublisher::default(), Instant::now());
     let relay = Relay::builder(db.conn.clone(), publisher.clone()).start().await?;
     publisher.0.subscribe().wait_for(|count| *count >= total - blocked).await?;
-    let elapsed = began.elapsed();
+    let elapsed = started.elapsed();
     relay.stop().await?;
     db.drop().await?;
     Ok(elapsed.as_secs_f64() * 1e3)

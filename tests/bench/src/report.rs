@@ -1,4 +1,4 @@
-//! Figures of several sides, round by round: medians, their ratio, and how far it spreads.
+//! Collects measurements over several rounds and reports their medians and ratios.
 
 use anyhow::Result;
 use clap::builder::ArgPredicate;
@@ -6,37 +6,37 @@ use serde_json::json;
 
 use crate::cost::Cost;
 
-/// For sizes that are smaller under `--quick`.
-pub(crate) const GIVEN: ArgPredicate = ArgPredicate::IsPresent;
+/// Predicate for defaults that change when `--quick` is set.
+pub(crate) const IS_SET: ArgPredicate = ArgPredicate::IsPresent;
 
-/// What every suite takes.
+/// Options shared by the suites.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Rounds {
-    /// Alternating rounds.
-    #[arg(long = "rounds", default_value_t = 5, default_value_if("quick", GIVEN, "1"))]
-    pub(crate) number: u32,
-    /// Small sizes and one round: shows that the suite works, and no figure to go by.
+pub(crate) struct RunOptions {
+    /// Number of times to measure each variant.
+    #[arg(long = "rounds", default_value_t = 5, default_value_if("quick", IS_SET, "1"))]
+    pub(crate) round_count: u32,
+    /// Runs one small round as a smoke test. The results are not meaningful.
     #[arg(long)]
     pub(crate) quick: bool,
-    /// One JSON object a line instead of a table.
+    /// Prints one JSON object per line instead of a table.
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// The ratio to reach.
+/// Target for the ratio of our result to a baseline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Goal {
     AtLeast(f64),
     AtMost(f64),
-    /// It is only stated.
-    Stated,
+    /// The ratio has no target.
+    ReportOnly,
 }
 
 impl Goal {
     fn target(self) -> Option<f64> {
         match self {
             Self::AtLeast(target) | Self::AtMost(target) => Some(target),
-            Self::Stated => None,
+            Self::ReportOnly => None,
         }
     }
 
@@ -44,224 +44,224 @@ impl Goal {
         match self {
             Self::AtLeast(target) => Some(ratio >= target),
             Self::AtMost(target) => Some(ratio <= target),
-            Self::Stated => None,
+            Self::ReportOnly => None,
         }
     }
 }
 
-/// The two sides of a case that has no more.
+/// The variants of a case with a single baseline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     Ours,
-    Rival,
+    Baseline,
 }
 
-/// What was measured once.
+/// The result of running one variant once.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Figure {
+pub(crate) struct Measurement {
     pub(crate) value: f64,
-    /// What it cost the server, per event.
+    /// Resource use per event.
     pub(crate) cost: Option<Cost>,
-    /// Events that came after a later one of their aggregate.
+    /// Number of events published after a later event of the same aggregate.
     pub(crate) out_of_order: Option<u64>,
 }
 
-impl From<f64> for Figure {
+impl From<f64> for Measurement {
     fn from(value: f64) -> Self {
         Self { value, cost: None, out_of_order: None }
     }
 }
 
 #[derive(Debug)]
-struct Column<W> {
-    way: W,
+struct Series<V> {
+    variant: V,
     name: String,
     goal: Goal,
-    figures: Vec<Figure>,
+    measurements: Vec<Measurement>,
 }
 
-impl<W> Column<W> {
+impl<V> Series<V> {
     fn median(&self) -> f64 {
-        median(&self.figures.iter().map(|figure| figure.value).collect::<Vec<_>>())
+        median(&self.measurements.iter().map(|measurement| measurement.value).collect::<Vec<_>>())
     }
 
-    /// Medians of what each event cost.
+    /// Returns the median of each per-event cost.
     fn cost(&self) -> Option<Cost> {
-        let all: Vec<Cost> = self.figures.iter().filter_map(|figure| figure.cost).collect();
-        let middle = |of: fn(&Cost) -> f64| median(&all.iter().map(of).collect::<Vec<_>>());
-        (!all.is_empty()).then(|| Cost {
-            wal_bytes: middle(|cost| cost.wal_bytes),
-            dead_rows: middle(|cost| cost.dead_rows),
-            commits: middle(|cost| cost.commits),
-            program_micros: middle(|cost| cost.program_micros),
-            server_micros: middle(|cost| cost.server_micros),
+        let costs: Vec<Cost> = self.measurements.iter().filter_map(|measurement| measurement.cost).collect();
+        let median_of = |field: fn(&Cost) -> f64| median(&costs.iter().map(field).collect::<Vec<_>>());
+        (!costs.is_empty()).then(|| Cost {
+            wal_bytes: median_of(|cost| cost.wal_bytes),
+            dead_rows: median_of(|cost| cost.dead_rows),
+            commits: median_of(|cost| cost.commits),
+            process_micros: median_of(|cost| cost.process_micros),
+            server_micros: median_of(|cost| cost.server_micros),
         })
     }
 
     fn out_of_order(&self) -> Option<u64> {
-        self.figures.iter().filter_map(|figure| figure.out_of_order).reduce(|one, other| one + other)
+        self.measurements.iter().filter_map(|measurement| measurement.out_of_order).reduce(|one, other| one + other)
     }
 }
 
-/// The same work in several ways `W`, measured in turns. The first way is ours.
+/// A workload measured in several variants `V`. The first variant is compared with each of the others.
 #[derive(Debug)]
-pub(crate) struct Case<W = Side> {
+pub(crate) struct Case<V = Side> {
     suite: &'static str,
     name: String,
     unit: &'static str,
-    columns: Vec<Column<W>>,
+    series: Vec<Series<V>>,
 }
 
 impl Case {
-    /// A case with one rival.
-    pub(crate) fn of_two(
+    /// Creates a case with a single baseline.
+    pub(crate) fn pair(
         suite: &'static str,
         name: String,
         unit: &'static str,
-        us: &str,
-        rival: &str,
+        label: &str,
+        baseline: &str,
         goal: Goal,
     ) -> Self {
-        Self::new(suite, name, unit, Side::Ours, us).beside(Side::Rival, rival, goal)
+        Self::new(suite, name, unit, Side::Ours, label).against(Side::Baseline, baseline, goal)
     }
 }
 
-impl<W: Copy + PartialEq> Case<W> {
-    pub(crate) fn new(suite: &'static str, name: String, unit: &'static str, way: W, us: &str) -> Self {
-        let ours = Column { way, name: us.to_owned(), goal: Goal::Stated, figures: Vec::new() };
-        Self { suite, name, unit, columns: vec![ours] }
+impl<V: Copy + PartialEq> Case<V> {
+    pub(crate) fn new(suite: &'static str, name: String, unit: &'static str, variant: V, label: &str) -> Self {
+        let ours = Series { variant, name: label.to_owned(), goal: Goal::ReportOnly, measurements: Vec::new() };
+        Self { suite, name, unit, series: vec![ours] }
     }
 
-    pub(crate) fn beside(mut self, way: W, rival: &str, goal: Goal) -> Self {
-        self.columns.push(Column { way, name: rival.to_owned(), goal, figures: Vec::new() });
+    pub(crate) fn against(mut self, variant: V, baseline: &str, goal: Goal) -> Self {
+        self.series.push(Series { variant, name: baseline.to_owned(), goal, measurements: Vec::new() });
         self
     }
 
-    /// All ways; who goes first changes from round to round.
-    pub(crate) fn turns(&self, round: u32) -> Vec<W> {
-        let mut ways: Vec<W> = self.columns.iter().map(|column| column.way).collect();
-        let first = round as usize % ways.len();
-        ways.rotate_left(first);
-        ways
+    /// Returns all variants, rotated by `round` to reduce ordering bias.
+    pub(crate) fn run_order(&self, round: u32) -> Vec<V> {
+        let mut variants: Vec<V> = self.series.iter().map(|series| series.variant).collect();
+        let first = round as usize % variants.len();
+        variants.rotate_left(first);
+        variants
     }
 
-    pub(crate) fn record(&mut self, way: W, figure: impl Into<Figure>) {
-        if let Some(column) = self.columns.iter_mut().find(|column| column.way == way) {
-            column.figures.push(figure.into());
+    pub(crate) fn record(&mut self, variant: V, measurement: impl Into<Measurement>) {
+        if let Some(series) = self.series.iter_mut().find(|series| series.variant == variant) {
+            series.measurements.push(measurement.into());
         }
     }
 
-    /// Each way once a round.
-    pub(crate) async fn measure<F: Into<Figure>>(
+    /// Runs every variant once per round and records the results.
+    pub(crate) async fn measure<F: Into<Measurement>>(
         &mut self,
-        rounds: &Rounds,
-        mut once: impl AsyncFnMut(W) -> Result<F>,
+        options: &RunOptions,
+        mut run_once: impl AsyncFnMut(V) -> Result<F>,
     ) -> Result<()> {
-        for round in 0..rounds.number {
-            for way in self.turns(round) {
-                let figure = once(way).await?;
-                self.record(way, figure);
+        for round in 0..options.round_count {
+            for variant in self.run_order(round) {
+                let measurement = run_once(variant).await?;
+                self.record(variant, measurement);
             }
         }
         Ok(())
     }
 
-    pub(crate) fn print(&self, rounds: &Rounds) {
-        let Some((ours, rivals)) = self.columns.split_first() else { return };
-        if rounds.json {
-            for rival in rivals {
-                println!("{}", self.line(ours, rival, rounds.quick));
+    pub(crate) fn print(&self, options: &RunOptions) {
+        let Some((ours, baselines)) = self.series.split_first() else { return };
+        if options.json {
+            for baseline in baselines {
+                println!("{}", self.json_line(ours, baseline, options.quick));
             }
             return;
         }
         println!("{}: {} ({})", self.suite, self.name, self.unit);
-        print!("{:32} {:>10} {:>6} {:>13}  {:24}", "", "median", "ratio", "least..most", "mark");
+        print!("{:32} {:>10} {:>6} {:>13}  {:24}", "", "median", "ratio", "min..max", "target");
         let (has_cost, has_order) = (ours.cost().is_some(), ours.out_of_order().is_some());
         if has_cost {
-            print!(" {:>9} {:>9} {:>7} {:>10} {:>9}", "WAL bytes", "dead rows", "commits", "program µs", "server µs");
+            print!(" {:>9} {:>9} {:>7} {:>10} {:>9}", "WAL bytes", "dead rows", "commits", "process µs", "server µs");
         }
         println!("{}", if has_order { " out of order" } else { "" });
-        for column in &self.columns {
-            print!("{:32} {:>10}", column.name, shown(column.median()));
-            if rivals.iter().any(|rival| rival.way == column.way) {
-                let Compared { ratio, least, most } = compared(ours, column);
-                let mark = match (column.goal, column.goal.is_met(ratio)) {
-                    (Goal::AtLeast(target), Some(met)) => format!("at least {target:.2}: {}", word(met)),
-                    (Goal::AtMost(target), Some(met)) => format!("at most {target:.2}: {}", word(met)),
+        for series in &self.series {
+            print!("{:32} {:>10}", series.name, format_value(series.median()));
+            if baselines.iter().any(|baseline| baseline.variant == series.variant) {
+                let Comparison { ratio, min, max } = compare(ours, series);
+                let verdict = match (series.goal, series.goal.is_met(ratio)) {
+                    (Goal::AtLeast(target), Some(met)) => format!("at least {target:.2}: {}", outcome_label(met)),
+                    (Goal::AtMost(target), Some(met)) => format!("at most {target:.2}: {}", outcome_label(met)),
                     _ => String::new(),
                 };
-                print!(" {ratio:>6.2} {:>13}  {mark:24}", format!("{least:.2}..{most:.2}"));
+                print!(" {ratio:>6.2} {:>13}  {verdict:24}", format!("{min:.2}..{max:.2}"));
             } else {
                 print!(" {:>6} {:>13}  {:24}", "", "", "");
             }
-            match column.cost() {
+            match series.cost() {
                 Some(cost) => {
                     print!(" {:>9.0} {:>9.2} {:>7.2}", cost.wal_bytes, cost.dead_rows, cost.commits);
-                    print!(" {:>10.0} {:>9.0}", cost.program_micros, cost.server_micros);
+                    print!(" {:>10.0} {:>9.0}", cost.process_micros, cost.server_micros);
                 }
                 None if has_cost => print!(" {:>9} {:>9} {:>7} {:>10} {:>9}", "", "", "", "", ""),
                 None => {}
             }
-            println!("{}", column.out_of_order().map_or_else(String::new, |count| format!(" {count:>12}")));
+            println!("{}", series.out_of_order().map_or_else(String::new, |count| format!(" {count:>12}")));
         }
         println!();
     }
 
-    /// A trial meets no mark and misses none.
-    fn line(&self, ours: &Column<W>, rival: &Column<W>, is_trial: bool) -> serde_json::Value {
-        let Compared { ratio, least, most } = compared(ours, rival);
-        let met = rival.goal.is_met(ratio).filter(|_| !is_trial);
+    /// Formats one comparison as JSON. `met` is null for a `--quick` run.
+    fn json_line(&self, ours: &Series<V>, baseline: &Series<V>, is_quick: bool) -> serde_json::Value {
+        let Comparison { ratio, min, max } = compare(ours, baseline);
+        let met = baseline.goal.is_met(ratio).filter(|_| !is_quick);
         let mut line = json!({
-            "suite": self.suite, "case": self.name, "unit": self.unit, "ours": ours.median(), "rival": rival.name,
-            "theirs": rival.median(), "ratio": ratio, "target": rival.goal.target(), "met": met,
-            "least": least, "most": most, "rounds": ours.figures.len(),
+            "suite": self.suite, "case": self.name, "unit": self.unit, "ours": ours.median(),
+            "baseline_name": baseline.name, "baseline": baseline.median(),
+            "ratio": ratio, "target": baseline.goal.target(), "met": met,
+            "min_ratio": min, "max_ratio": max, "rounds": ours.measurements.len(),
         });
         let Some(fields) = line.as_object_mut() else { return line };
-        for (whose, column) in [("ours", ours), ("theirs", rival)] {
-            if let Some(Cost { wal_bytes, dead_rows, commits, program_micros, server_micros }) = column.cost() {
-                fields.insert(format!("{whose}_wal_bytes"), wal_bytes.into());
-                fields.insert(format!("{whose}_dead_rows"), dead_rows.into());
-                fields.insert(format!("{whose}_commits"), commits.into());
-                fields.insert(format!("{whose}_program_micros"), program_micros.into());
-                fields.insert(format!("{whose}_server_micros"), server_micros.into());
+        for (prefix, series) in [("ours", ours), ("baseline", baseline)] {
+            if let Some(Cost { wal_bytes, dead_rows, commits, process_micros, server_micros }) = series.cost() {
+                fields.insert(format!("{prefix}_wal_bytes"), wal_bytes.into());
+                fields.insert(format!("{prefix}_dead_rows"), dead_rows.into());
+                fields.insert(format!("{prefix}_commits"), commits.into());
+                fields.insert(format!("{prefix}_process_micros"), process_micros.into());
+                fields.insert(format!("{prefix}_server_micros"), server_micros.into());
             }
-            if let Some(count) = column.out_of_order() {
-                fields.insert(format!("{whose}_out_of_order"), count.into());
+            if let Some(count) = series.out_of_order() {
+                fields.insert(format!("{prefix}_out_of_order"), count.into());
             }
         }
         line
     }
 }
 
-struct Compared {
+struct Comparison {
     ratio: f64,
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
 }
 
-/// The ratio of the medians, and the smallest and largest of a round.
-fn compared<W>(ours: &Column<W>, rival: &Column<W>) -> Compared {
-    let rounds = ours.figures.iter().zip(&rival.figures).map(|(ours, theirs)| ours.value / theirs.value);
-    let (least, most) =
-        rounds.fold((f64::INFINITY, 0.0_f64), |(least, most), ratio| (least.min(ratio), most.max(ratio)));
-    Compared { ratio: ours.median() / rival.median(), least, most }
+/// Returns the ratio of the medians and the range of the per-round ratios.
+fn compare<V>(ours: &Series<V>, baseline: &Series<V>) -> Comparison {
+    let ratios = ours.measurements.iter().zip(&baseline.measurements).map(|(ours, theirs)| ours.value / theirs.value);
+    let (min, max) = ratios.fold((f64::INFINITY, 0.0_f64), |(min, max), ratio| (min.min(ratio), max.max(ratio)));
+    Comparison { ratio: ours.median() / baseline.median(), min, max }
 }
 
-fn word(met: bool) -> &'static str {
+fn outcome_label(met: bool) -> &'static str {
     if met { "met" } else { "NOT met" }
 }
 
-fn shown(value: f64) -> String {
+fn format_value(value: f64) -> String {
     if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.2}") }
 }
 
-pub(crate) fn median(figures: &[f64]) -> f64 {
-    percentile(figures, 50)
+pub(crate) fn median(values: &[f64]) -> f64 {
+    percentile(values, 50)
 }
 
-pub(crate) fn percentile(figures: &[f64], percent: usize) -> f64 {
-    let mut sorted = figures.to_vec();
+pub(crate) fn percentile(values: &[f64], percent: usize) -> f64 {
+    let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let nth = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
-    sorted.get(nth).copied().unwrap_or_default()
+    let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
+    sorted.get(index).copied().unwrap_or_default()
 }

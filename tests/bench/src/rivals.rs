@@ -1,11 +1,11 @@
-//! Other crates, measured by a program of their own (`tests/bench/rivals`), which normal builds do not compile.
+//! Measures other outbox crates through a separate binary (`tests/bench/rivals`) that normal builds do not compile.
 
 use anyhow::{Context as _, Result, ensure};
 use tokio::process::Command;
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    report::Figure,
+    report::Measurement,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,11 +17,11 @@ pub(crate) enum Rival {
 impl Rival {
     pub(crate) const ALL: [Self; 2] = [Self::OutboxPostgres, Self::HexeractOutboxSql];
 
-    /// Events of one drain.
-    pub(crate) fn most_drained(self) -> u32 {
+    /// Returns the maximum backlog size to use for this crate.
+    pub(crate) fn max_drain_events(self) -> u32 {
         match self {
             Self::OutboxPostgres => 50_000,
-            // It has a transaction for each.
+            // This crate uses one transaction per event.
             Self::HexeractOutboxSql => 5_000,
         }
     }
@@ -34,34 +34,38 @@ impl Rival {
     }
 }
 
-/// Events per second of a full table, published to a broker that acknowledges at once.
-pub(crate) async fn drain(rival: Rival, events: u32, aggregates: u32) -> Result<Figure> {
+/// Returns events per second while draining a backlog into a broker that acknowledges immediately.
+pub(crate) async fn drain(rival: Rival, events: u32, aggregates: u32) -> Result<Measurement> {
     let per_aggregate = events / aggregates.max(1);
-    let events = events.min(rival.most_drained());
-    // As many events of each, so that their order can go wrong as well.
+    let events = events.min(rival.max_drain_events());
+    // Keep the number of events per aggregate, so that ordering violations remain possible.
     let aggregates = (events / per_aggregate.max(1)).clamp(1, aggregates);
-    let figures =
-        ask(rival, &["drain", "--events", &events.to_string(), "--aggregates", &aggregates.to_string()]).await?;
-    let &[rate, out_of_order] = &*figures else { anyhow::bail!("{} said {figures:?}", rival.name()) };
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a count")]
+    let values =
+        run_task(rival, &["drain", "--events", &events.to_string(), "--aggregates", &aggregates.to_string()]).await?;
+    let &[rate, out_of_order] = &*values else { anyhow::bail!("unexpected output from {}: {values:?}", rival.name()) };
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the value is a non-negative integer")]
     let out_of_order = Some(out_of_order as u64);
-    Ok(Figure { out_of_order, ..rate.into() })
+    Ok(Measurement { out_of_order, ..rate.into() })
 }
 
-/// Transactions per second, each with a row and so many events.
-pub(crate) async fn produce(rival: Rival, connections: u32, events: u32, millis: u32) -> Result<Figure> {
+/// Returns transactions per second. Each transaction writes one row and `events` events.
+pub(crate) async fn produce(rival: Rival, connections: u32, events: u32, millis: u32) -> Result<Measurement> {
     let [connections, events, millis] = [connections, events, millis].map(|number| number.to_string());
     let task = ["produce", "--connections", &connections, "--events", &events, "--millis", &millis];
-    Ok(ask(rival, &task).await?.first().copied().context("it said nothing")?.into())
+    Ok(run_task(rival, &task).await?.first().copied().context("task printed no result")?.into())
 }
 
-/// The median in µs from a commit until the event is handed over, on an idle system.
+/// Returns the median latency from commit to publish on an idle system, in µs.
 pub(crate) async fn latency(rival: Rival, events: u32) -> Result<f64> {
-    ask(rival, &["latency", "--events", &events.to_string()]).await?.first().copied().context("it said nothing")
+    run_task(rival, &["latency", "--events", &events.to_string()])
+        .await?
+        .first()
+        .copied()
+        .context("task printed no result")
 }
 
-/// One figure a line. Each run has a database of its own.
-async fn ask(rival: Rival, task: &[&str]) -> Result<Vec<f64>> {
+/// Runs `task` on a new database and parses its output, one number per line.
+async fn run_task(rival: Rival, task: &[&str]) -> Result<Vec<f64>> {
     let database = BenchDatabase::empty(DatabaseKind::Postgres).await?;
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["run", "--quiet", "--release", "--manifest-path"])
@@ -72,9 +76,9 @@ async fn ask(rival: Rival, task: &[&str]) -> Result<Vec<f64>> {
         .stderr(std::process::Stdio::inherit())
         .output()
         .await
-        .context("cargo does not run")?;
+        .context("cannot run cargo")?;
     ensure!(output.status.success(), "{} failed at {task:?}", rival.name());
-    let figures = String::from_utf8(output.stdout)?.lines().map(str::parse).collect::<Result<_, _>>()?;
+    let values = String::from_utf8(output.stdout)?.lines().map(str::parse).collect::<Result<_, _>>()?;
     database.drop().await?;
-    Ok(figures)
+    Ok(values)
 }

@@ -1,4 +1,4 @@
-//! One look at all tables for metrics, beside counting the queue alone.
+//! Compares the time to sample metrics with a plain count of the queue.
 
 use std::time::Instant;
 
@@ -8,44 +8,44 @@ use sea_orm::{ConnectionTrait as _, Statement};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    report::{Case, GIVEN, Goal, Rounds, Side},
+    report::{Case, Goal, IS_SET, RunOptions, Side},
 };
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct SampleArguments {
-    /// Events in the queue.
-    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", GIVEN, "5000"))]
+    /// Number of pending events.
+    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", IS_SET, "5000"))]
     events: u32,
     #[arg(long, value_enum, default_value = "postgres")]
     pub(crate) database: DatabaseKind,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 pub(crate) async fn run(arguments: &SampleArguments) -> Result<()> {
-    let db = BenchDatabase::make(arguments.database).await?;
+    let db = BenchDatabase::create(arguments.database).await?;
     db.fill_log(arguments.events, arguments.events.div_ceil(5)).await?;
     db.fill_queue().await?;
     let sampler = Sampler::new(db.conn.clone());
     let count = Statement::from_string(db.conn.get_database_backend(), "SELECT count(*) FROM outbox_pending");
     for only_backlog in [false, true] {
-        let once = async |side| {
-            let began = Instant::now();
+        let run_once = async |side| {
+            let started = Instant::now();
             match side {
                 Side::Ours if only_backlog => drop(backlog(&db.conn).await?),
                 Side::Ours => drop(sampler.sample().await?),
-                Side::Rival => drop(db.conn.query_one_raw(count.clone()).await?),
+                Side::Baseline => drop(db.conn.query_one_raw(count.clone()).await?),
             }
-            Ok(began.elapsed().as_secs_f64() * 1e6)
+            Ok(started.elapsed().as_secs_f64() * 1e6)
         };
         // Warm the caches.
-        once(Side::Ours).await?;
-        once(Side::Rival).await?;
+        run_once(Side::Ours).await?;
+        run_once(Side::Baseline).await?;
         let name = format!("{} pending events", arguments.events);
         let ours = if only_backlog { "admin::backlog" } else { "all gauges" };
-        let mut case = Case::of_two("sample", name, "µs", ours, "SELECT count(*)", Goal::AtMost(1.0));
-        case.measure(&arguments.rounds, once).await?;
-        case.print(&arguments.rounds);
+        let mut case = Case::pair("sample", name, "µs", ours, "SELECT count(*)", Goal::AtMost(1.0));
+        case.measure(&arguments.options, run_once).await?;
+        case.print(&arguments.options);
     }
     db.drop().await
 }

@@ -1,40 +1,40 @@
-//! Runs the checker over all states.
+//! Runs the model checker.
 
 use stateright::{Checker as _, Model as _};
 
-use crate::{flaw::Flaw, promise::Promise, protocol::Protocol, size::Size, words::tell};
+use crate::{config::Config, invariant::Invariant, mutation::Mutation, protocol::Protocol, trace::describe};
 
-/// What was found.
+/// The result of a check.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Different states.
+    /// The number of distinct states visited.
     pub states: usize,
-    /// Steps from the first state to the farthest.
+    /// The maximum search depth, in steps.
     pub depth: usize,
-    /// The first that was met, which for a flaw is the shortest.
+    /// The first violation found. With a mutation, it is also the shortest.
     pub counterexample: Option<Counterexample>,
 }
 
-/// How a promise is broken.
+/// A sequence of steps that violates an invariant.
 #[derive(Clone, Debug)]
 pub struct Counterexample {
-    /// Which.
-    pub promise: Promise,
-    /// What happens, in words.
+    /// The violated invariant.
+    pub invariant: Invariant,
+    /// A description of each step.
     pub steps: Vec<String>,
 }
 
-/// Looks at every state that can be reached, or at all up to the first that breaks a promise.
-pub fn check(size: Size, flaw: Option<Flaw>) -> Outcome {
-    let threads = if flaw.is_some() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
-    let protocol = Protocol { size, flaw };
+/// Explores the reachable states. With a mutation, stops at the first violation.
+pub fn check(config: Config, mutation: Option<Mutation>) -> Outcome {
+    let threads = if mutation.is_some() { 1 } else { std::thread::available_parallelism().map_or(1, usize::from) };
+    let protocol = Protocol { config, mutation };
     let checker = protocol.checker().threads(threads).spawn_bfs().join();
     let counterexample = checker.discoveries().into_values().next().map(|path| {
-        let promise = path.last_state().broken.unwrap_or(Promise::Progress);
+        let invariant = path.last_state().violation.unwrap_or(Invariant::Progress);
         let states = path.clone().into_states();
         let steps = path.into_actions().into_iter().zip(states.windows(2));
-        let told = steps.filter_map(|(step, states)| Some(tell(states.first()?, step, states.last()?)));
-        Counterexample { promise, steps: told.collect() }
+        let descriptions = steps.filter_map(|(step, states)| Some(describe(states.first()?, step, states.last()?)));
+        Counterexample { invariant, steps: descriptions.collect() }
     });
     Outcome { states: checker.unique_state_count(), depth: checker.max_depth(), counterexample }
 }

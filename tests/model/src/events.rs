@@ -1,6 +1,6 @@
-//! Events of one aggregate, by their sequences.
+//! Sets of one aggregate's events, identified by sequence number.
 
-/// A set of sequences from 1 to 7, in order.
+/// A bit set of the sequence numbers 1 to 7.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Events(u8);
 
@@ -9,7 +9,7 @@ impl Events {
         Self(1 << sequence)
     }
 
-    pub(crate) fn has(self, sequence: u8) -> bool {
+    pub(crate) fn contains(self, sequence: u8) -> bool {
         self.0 & (1 << sequence) != 0
     }
 
@@ -21,14 +21,14 @@ impl Events {
         self.0 |= 1 << sequence;
     }
 
-    /// `false`: it was not there.
+    /// Removes `sequence` and returns whether it was present.
     pub(crate) fn remove(&mut self, sequence: u8) -> bool {
-        let was_there = self.has(sequence);
+        let was_present = self.contains(sequence);
         self.0 &= !(1 << sequence);
-        was_there
+        was_present
     }
 
-    pub(crate) fn with(self, others: Self) -> Self {
+    pub(crate) fn union(self, others: Self) -> Self {
         Self(self.0 | others.0)
     }
 
@@ -36,7 +36,7 @@ impl Events {
         Self(self.0 & !others.0)
     }
 
-    pub(crate) fn and(self, others: Self) -> Self {
+    pub(crate) fn intersection(self, others: Self) -> Self {
         Self(self.0 & others.0)
     }
 
@@ -48,8 +48,8 @@ impl Events {
         self.iter().last()
     }
 
-    /// In sequence.
+    /// Iterates in ascending order.
     pub(crate) fn iter(self) -> impl Iterator<Item = u8> {
-        (1..8).filter(move |sequence| self.has(*sequence))
+        (1..8).filter(move |sequence| self.contains(*sequence))
     }
 }

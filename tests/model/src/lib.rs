@@ -1,25 +1,25 @@
-//! The relay's protocol as a model: lanes, leases, fences, holds and marks, of which every reachable state is looked at.
+//! An exhaustively checked model of the relay protocol: lanes, leases, fences, holds and completion.
 //!
-//! Two relays, one lane, two aggregates, a writer, a broker, and a database whose clock ends leases. Other lanes have nothing
-//! in common with this one but the relays, which may therefore have more than their share. `ARCHITECTURE.md` says which
-//! function of the runtime each step stands for, and what is left out.
+//! The model has two relays, one lane, two aggregates, a writer, a broker and a database whose clock expires leases.
+//! Other lanes only matter because they can put a relay above its share. Comments name the corresponding functions of
+//! `outbox-runtime`. See this package's `README.md` for the invariants and limitations.
 
 mod check;
+mod config;
 mod events;
-mod flaw;
-mod normal;
+mod invariant;
+mod mutation;
+mod normalize;
 mod pair;
 mod progress;
-mod promise;
 mod protocol;
 mod relay;
-mod size;
 mod state;
 mod step;
 mod store;
-mod words;
+mod trace;
 
 pub use check::{Counterexample, Outcome, check};
-pub use flaw::Flaw;
-pub use promise::Promise;
-pub use size::Size;
+pub use config::Config;
+pub use invariant::Invariant;
+pub use mutation::Mutation;

@@ -1,30 +1,30 @@
-//! Looks at every state of the relay's protocol, then leaves out one rule after the other.
+//! Checks the large configurations, then prints a counterexample for each mutation.
 //!
 //! Run with `cargo run --release -p outbox-model`.
-#![allow(clippy::print_stdout, reason = "the figures are its output")]
+#![allow(clippy::print_stdout, reason = "this binary prints a report")]
 
-use std::{process::ExitCode, time::Instant};
+use std::{process::ExitCode, version::Instant};
 
-use outbox_model::{Counterexample, Flaw, Outcome, Promise, Size, check};
+use outbox_model::{Config, Counterexample, Invariant, Mutation, Outcome, check};
 
 fn main() -> ExitCode {
-    println!("Promises");
-    for promise in Promise::ALL {
-        println!("  {promise:?}: {promise}");
+    println!("Invariants");
+    for invariant in Invariant::ALL {
+        println!("  {invariant:?}: {invariant}");
     }
-    println!("\nWith all rules");
+    println!("\nUnmodified protocol");
     let mut is_as_expected = true;
-    for size in Size::LARGE {
-        let began = Instant::now();
-        let Outcome { states, depth, counterexample } = check(size, None);
-        println!("  {size}: {states} states, {depth} steps deep, {} s", began.elapsed().as_secs());
+    for config in Config::LARGE {
+        let started = Instant::now();
+        let Outcome { states, depth, counterexample } = check(config, None);
+        println!("  {config}: {states} states, depth {depth}, {} s", started.elapsed().as_secs());
         is_as_expected &= counterexample.is_none();
         print(counterexample);
     }
-    println!("\nWithout one of them");
-    for flaw in Flaw::ALL {
-        let Outcome { states, counterexample, .. } = check(flaw.size(), Some(flaw));
-        println!("\n  {flaw:?}: {flaw} ({states} states)");
+    println!("\nMutations");
+    for mutation in Mutation::ALL {
+        let Outcome { states, counterexample, .. } = check(mutation.config(), Some(mutation));
+        println!("\n  {mutation:?}: {mutation} ({states} states)");
         is_as_expected &= counterexample.is_some();
         print(counterexample);
     }
@@ -32,9 +32,9 @@ fn main() -> ExitCode {
 }
 
 fn print(counterexample: Option<Counterexample>) {
-    let Some(Counterexample { promise, steps }) = counterexample else { return };
+    let Some(Counterexample { invariant, steps }) = counterexample else { return };
     for (number, step) in (1..).zip(steps) {
         println!("    {number:2}. {step}");
     }
-    println!("    Broken: {promise}.");
+    println!("    Violated: {invariant}.");
 }

@@ -1,21 +1,17 @@
-//! Two of a kind, found by their side: two relays, two aggregates.
+//! A pair of relays or aggregates, indexed by [`Side`].
 
 use std::ops::{Index, IndexMut};
 
-/// Which of two.
+/// An index into a [`Pair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Side {
-    /// The first.
     A,
-    /// The second.
     B,
 }
 
 impl Side {
-    /// Both.
     pub(crate) const BOTH: [Self; 2] = [Self::A, Self::B];
 
-    /// The other one.
     pub(crate) fn other(self) -> Self {
         match self {
             Self::A => Self::B,
@@ -24,7 +20,6 @@ impl Side {
     }
 }
 
-/// Two of a kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Pair<T>(pub(crate) T, pub(crate) T);
 

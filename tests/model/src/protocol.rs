@@ -1,153 +1,153 @@
-//! The model as the checker sees it: which steps are possible, what they do, what must hold.
+//! The [`Model`] implementation: enabled steps, transitions and properties.
 
 use stateright::{Model, Property};
 
 use crate::{
-    flaw::Flaw,
+    config::Config,
+    invariant::Invariant,
+    mutation::Mutation,
     pair::Side,
-    promise::Promise,
-    relay::{Relay, Round},
-    size::Size,
+    relay::{Relay, Renewal},
     state::State,
-    step::{Act, Answer, Statement, Step},
+    step::{Action, Response, Statement, Step},
 };
 
-/// The relay's protocol at a size, as it should be or with a flaw.
+/// The relay protocol in one configuration, optionally with a mutation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Protocol {
-    pub(crate) size: Size,
-    pub(crate) flaw: Option<Flaw>,
+    pub(crate) config: Config,
+    pub(crate) mutation: Option<Mutation>,
 }
 
 impl Protocol {
-    /// What a relay can do or hear now.
-    fn acts(&self, state: &State, me: Side, mut add: impl FnMut(Act)) {
+    /// Passes each enabled action of a relay to `add`.
+    fn relay_actions(&self, state: &State, me: Side, mut add: impl FnMut(Action)) {
         let relay = &state.relays[me];
         if *relay != Relay::default() {
-            add(Act::Crash);
-            add(Act::Stop);
+            add(Action::Crash);
+            add(Action::Stop);
         }
-        let answers = [
-            relay.round.filter(|round| matches!(round, Round::Answered { .. })).map(|_| Answer::Round),
-            relay.reading.map(|_| Answer::Read),
-            relay.marking.map(|_| Answer::Mark),
-            relay.question.map(|_| Answer::Holds),
+        let responses = [
+            relay.renewal.filter(|renewal| matches!(renewal, Renewal::Executed { .. })).map(|_| Response::Renewal),
+            relay.scan.map(|_| Response::Scan),
+            relay.completion.map(|_| Response::Complete),
+            relay.hold_request.map(|_| Response::Holds),
         ];
-        for answer in answers.into_iter().flatten() {
-            add(Act::Hear(answer));
-            if self.size.has_lost_answers {
-                add(Act::Miss(answer));
+        for response in responses.into_iter().flatten() {
+            add(Action::Receive(response));
+            if self.config.has_lost_responses {
+                add(Action::Lose(response));
             }
         }
-        if matches!(relay.round, Some(Round::Asked { .. })) {
-            add(Act::Answer);
+        if matches!(relay.renewal, Some(Renewal::Requested { .. })) {
+            add(Action::ExecuteRenewal);
         }
-        if relay.round.is_none() && relay.held.is_some_and(|held| held.is_draining) && relay.is_settled() {
-            add(Act::GiveBack);
+        if relay.renewal.is_none() && relay.owned.is_some_and(|owned| owned.is_draining) && relay.is_drained() {
+            add(Action::ReleaseLane);
         }
-        let under_way = state.relays.iter().map(Relay::answers_under_way).sum::<usize>();
-        let may_wait = under_way < self.size.answers_under_way;
+        let in_flight = state.relays.iter().map(Relay::statements_in_flight).sum::<usize>();
+        let may_delay = in_flight < self.config.max_overlapping;
         for statement in self.statements(relay) {
-            // Whatever is run in one step can be run in several. A flaw is told in as few as possible.
-            if !may_wait || self.flaw.is_some() {
-                add(Act::Run(statement));
+            // `Begin` covers every behaviour of `Run`, but `Run` gives mutations shorter counterexamples.
+            if !may_delay || self.mutation.is_some() {
+                add(Action::Run(statement));
             }
-            if may_wait {
-                add(Act::Begin(statement));
+            if may_delay {
+                add(Action::Begin(statement));
             }
         }
         for aggregate in Side::BOTH {
-            if state.can_send(me, aggregate, self.flaw) {
-                add(Act::Send(aggregate));
+            if state.can_publish(me, aggregate, self.mutation) {
+                add(Action::Publish(aggregate));
             }
-            if relay.lines[aggregate].in_flight.is_some() {
-                add(Act::Acknowledged(aggregate));
-                add(Act::Unanswered(aggregate));
-                if self.size.has_rejections {
-                    add(Act::Rejected { aggregate, is_for_good: false });
-                    add(Act::Rejected { aggregate, is_for_good: true });
+            if relay.queues[aggregate].in_flight.is_some() {
+                add(Action::Acknowledged(aggregate));
+                add(Action::Unavailable(aggregate));
+                if self.config.has_rejections {
+                    add(Action::Rejected { aggregate, is_permanent: false });
+                    add(Action::Rejected { aggregate, is_permanent: true });
                 }
             }
         }
     }
 
-    /// What a relay may ask of the database now.
+    /// Returns the statements that the relay may start.
     fn statements(&self, relay: &Relay) -> impl Iterator<Item = Statement> {
-        let may_begin_round = relay.round.is_none();
-        let may_have_surplus = may_begin_round && self.size.has_surplus && relay.held.is_some();
+        let may_renew = relay.renewal.is_none();
+        let may_have_surplus = may_renew && self.config.has_rebalancing && relay.owned.is_some();
         let statements = [
-            may_begin_round.then_some(Statement::Round { is_surplus: false }),
-            may_have_surplus.then_some(Statement::Round { is_surplus: true }),
-            (relay.reading.is_none() && relay.open().is_some()).then_some(Statement::Read),
-            relay.has_to_mark().then_some(Statement::Mark),
+            may_renew.then_some(Statement::Renewal { is_surplus: false }),
+            may_have_surplus.then_some(Statement::Renewal { is_surplus: true }),
+            (relay.scan.is_none() && relay.active_lane().is_some()).then_some(Statement::Scan),
+            relay.can_complete().then_some(Statement::Complete),
             relay.next_operation().map(Statement::Holds),
         ];
         statements.into_iter().flatten()
     }
 
-    pub(crate) fn after(&self, state: &State, step: Step) -> State {
+    pub(crate) fn apply(&self, state: &State, step: Step) -> State {
         let mut next = *state;
         match step {
             Step::Commit(aggregate) => next.tables.append(aggregate),
-            Step::LeasesEnd => next.end_leases(),
+            Step::ExpireLeases => next.expire_leases(),
             Step::Repair(aggregate) => next.repair(aggregate),
-            Step::Relay(me, act) => self.act(&mut next, me, act),
+            Step::Relay(me, action) => self.apply_action(&mut next, me, action),
         }
-        next.normal(self.size, self.flaw)
+        next.normalize(self.config, self.mutation)
     }
 
-    fn act(&self, next: &mut State, me: Side, act: Act) {
-        match act {
-            Act::Run(statement) => {
+    fn apply_action(&self, next: &mut State, me: Side, action: Action) {
+        match action {
+            Action::Run(statement) => {
                 self.begin(next, me, statement);
                 match statement {
-                    Statement::Round { .. } => {
-                        next.answer_round(me, self.flaw);
-                        next.hear_round(me, self.flaw);
+                    Statement::Renewal { .. } => {
+                        next.execute_renewal(me, self.mutation);
+                        next.on_renewed(me, self.mutation);
                     }
-                    Statement::Read => next.hear_read(me, self.flaw),
-                    Statement::Mark => next.hear_mark(me, self.flaw),
-                    Statement::Holds(_) => next.hear_holds(me, self.flaw),
+                    Statement::Scan => next.on_scanned(me, self.mutation),
+                    Statement::Complete => next.on_completed(me, self.mutation),
+                    Statement::Holds(_) => next.on_hold_response(me, self.mutation),
                 }
             }
-            Act::Begin(statement) => {
+            Action::Begin(statement) => {
                 self.begin(next, me, statement);
-                // An answer that says nothing is not waited for.
-                if next.relays[me].reading.is_some_and(|reading| reading.found.is_empty()) {
-                    next.hear_read(me, self.flaw);
+                // Deliver empty results immediately, to reduce the number of states.
+                if next.relays[me].scan.is_some_and(|scan| scan.found.is_empty()) {
+                    next.on_scanned(me, self.mutation);
                 }
-                if next.relays[me].question.is_some_and(|question| question.is_idle()) {
-                    next.hear_holds(me, self.flaw);
+                if next.relays[me].hold_request.is_some_and(|hold_request| hold_request.is_noop()) {
+                    next.on_hold_response(me, self.mutation);
                 }
             }
-            Act::Answer => next.answer_round(me, self.flaw),
-            Act::Hear(Answer::Round) => next.hear_round(me, self.flaw),
-            Act::Hear(Answer::Read) => next.hear_read(me, self.flaw),
-            Act::Hear(Answer::Mark) => next.hear_mark(me, self.flaw),
-            Act::Hear(Answer::Holds) => next.hear_holds(me, self.flaw),
-            Act::Miss(Answer::Round) => next.relays[me].round = None,
-            Act::Miss(Answer::Read) => next.relays[me].reading = None,
-            Act::Miss(Answer::Mark) => next.miss_mark(me),
-            Act::Miss(Answer::Holds) => next.miss_holds(me),
-            Act::GiveBack => next.give_back(me),
-            Act::Send(aggregate) => next.send(me, aggregate, self.flaw),
-            Act::Acknowledged(aggregate) => next.acknowledged(me, aggregate),
-            Act::Unanswered(aggregate) => next.unanswered(me, aggregate),
-            Act::Rejected { aggregate, is_for_good } => next.rejected(me, aggregate, is_for_good),
-            Act::Stop => {
-                next.give_back(me);
+            Action::ExecuteRenewal => next.execute_renewal(me, self.mutation),
+            Action::Receive(Response::Renewal) => next.on_renewed(me, self.mutation),
+            Action::Receive(Response::Scan) => next.on_scanned(me, self.mutation),
+            Action::Receive(Response::Complete) => next.on_completed(me, self.mutation),
+            Action::Receive(Response::Holds) => next.on_hold_response(me, self.mutation),
+            Action::Lose(Response::Renewal) => next.relays[me].renewal = None,
+            Action::Lose(Response::Scan) => next.relays[me].scan = None,
+            Action::Lose(Response::Complete) => next.on_completion_lost(me),
+            Action::Lose(Response::Holds) => next.on_hold_response_lost(me),
+            Action::ReleaseLane => next.release_lane(me),
+            Action::Publish(aggregate) => next.publish(me, aggregate, self.mutation),
+            Action::Acknowledged(aggregate) => next.on_acknowledged(me, aggregate),
+            Action::Unavailable(aggregate) => next.on_unavailable(me, aggregate),
+            Action::Rejected { aggregate, is_permanent } => next.on_rejected(me, aggregate, is_permanent),
+            Action::Stop => {
+                next.release_lane(me);
                 next.relays[me] = Relay::default();
             }
-            Act::Crash => next.relays[me] = Relay::default(),
+            Action::Crash => next.relays[me] = Relay::default(),
         }
     }
 
     fn begin(&self, next: &mut State, me: Side, statement: Statement) {
         match statement {
-            Statement::Round { is_surplus } => next.begin_round(me, is_surplus),
-            Statement::Read => next.read(me, self.size.rows_per_read),
-            Statement::Mark => next.mark(me, self.flaw),
-            Statement::Holds(operation) => next.ask_holds(me, operation, self.flaw),
+            Statement::Renewal { is_surplus } => next.request_renewal(me, is_surplus),
+            Statement::Scan => next.scan(me, self.config.scan_limit),
+            Statement::Complete => next.complete(me, self.mutation),
+            Statement::Holds(operation) => next.execute_hold_operation(me, operation, self.mutation),
         }
     }
 }
@@ -158,48 +158,48 @@ impl Model for Protocol {
 
     fn init_states(&self) -> Vec<State> {
         let mut state = State::default();
-        if self.size.has_late_commit {
-            state.tables.positions.draw(Side::A);
+        if self.config.has_late_commit {
+            state.tables.positions.allocate(Side::A);
         }
         vec![state]
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        if state.broken.is_some() {
+        if state.violation.is_some() {
             return;
         }
         for side in Side::BOTH {
-            if state.tables.rows[side].logged < self.size.events[side] {
+            if state.tables.rows[side].logged < self.config.events[side] {
                 steps.push(Step::Commit(side));
             }
-            if self.size.has_rejections && state.tables.rows[side].hold.is_some() {
+            if self.config.has_rejections && state.tables.rows[side].hold.is_some() {
                 steps.push(Step::Repair(side));
             }
         }
-        steps.push(Step::LeasesEnd);
+        steps.push(Step::ExpireLeases);
         for me in Side::BOTH {
-            self.acts(state, me, |act| steps.push(Step::Relay(me, act)));
+            self.relay_actions(state, me, |action| steps.push(Step::Relay(me, action)));
         }
     }
 
     fn next_state(&self, state: &State, step: Step) -> Option<State> {
-        Some(self.after(state, step)).filter(|next| next != state)
+        Some(self.apply(state, step)).filter(|next| next != state)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        fn always(promise: Promise, condition: fn(&Protocol, &State) -> bool) -> Property<Protocol> {
-            Property::always(promise.text(), condition)
+        fn always(invariant: Invariant, condition: fn(&Protocol, &State) -> bool) -> Property<Protocol> {
+            Property::always(invariant.description(), condition)
         }
-        let progress = always(Promise::Progress, Protocol::goes_on);
-        match self.flaw {
-            // With one property the checker stops at the first discovery, which is the shortest.
-            Some(flaw) if flaw.stops_progress() => vec![progress],
-            Some(_) => vec![Property::always("any", |_, state: &State| state.broken.is_none())],
+        let progress = always(Invariant::Progress, Protocol::makes_progress);
+        match self.mutation {
+            // With a single property, the checker stops at the first counterexample, which is the shortest.
+            Some(mutation) if mutation.stops_progress() => vec![progress],
+            Some(_) => vec![Property::always("any", |_, state: &State| state.violation.is_none())],
             None => vec![
-                always(Promise::Order, |_, state| state.broken != Some(Promise::Order)),
-                always(Promise::Lease, |_, state| state.broken != Some(Promise::Lease)),
-                always(Promise::Delivery, |_, state| state.broken != Some(Promise::Delivery)),
-                always(Promise::Repair, |_, state| state.broken != Some(Promise::Repair)),
+                always(Invariant::Order, |_, state| state.violation != Some(Invariant::Order)),
+                always(Invariant::Lease, |_, state| state.violation != Some(Invariant::Lease)),
+                always(Invariant::Delivery, |_, state| state.violation != Some(Invariant::Delivery)),
+                always(Invariant::Repair, |_, state| state.violation != Some(Invariant::Repair)),
                 progress,
             ],
         }

@@ -1,59 +1,59 @@
-//! One moment of the whole system.
+//! The global state of the model.
 
 use std::hash::{Hash, Hasher};
 
 use crate::{
+    invariant::Invariant,
     pair::{Pair, Side},
-    promise::Promise,
     relay::Relay,
     store::Tables,
 };
 
-/// Database, relays, and what matters of the broker's log.
+/// The state of the database, the relays and the broker.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct State {
     pub(crate) tables: Tables,
     pub(crate) relays: Pair<Relay>,
-    /// The last event of each aggregate that the broker has acknowledged to a relay. One that it has taken without a word is not
-    /// taken for all that anybody knows, and comes again.
+    /// The highest acknowledged sequence of each aggregate. An event whose acknowledgement was lost counts as
+    /// unpublished and is published again.
     pub(crate) acknowledged: Pair<u8>,
-    /// What the last step has broken.
-    pub(crate) broken: Option<Promise>,
-    /// The relays have changed places, which matters to nobody but readers.
+    /// The invariant that the last step violated.
+    pub(crate) violation: Option<Invariant>,
+    /// Whether normalization has swapped the relays. Excluded from equality and hashing.
     pub(crate) is_swapped: bool,
 }
 
 impl State {
-    fn parts(&self) -> (&Tables, &Pair<Relay>, &Pair<u8>, &Option<Promise>) {
-        (&self.tables, &self.relays, &self.acknowledged, &self.broken)
+    fn parts(&self) -> (&Tables, &Pair<Relay>, &Pair<u8>, &Option<Invariant>) {
+        (&self.tables, &self.relays, &self.acknowledged, &self.violation)
     }
 
-    /// Which relay it was at the beginning, and the other way round.
+    /// Converts between a relay's current index and its initial one, in either direction.
     pub(crate) fn name_of(&self, relay: Side) -> Side {
         if self.is_swapped { relay.other() } else { relay }
     }
 
-    pub(crate) fn breaks(&mut self, promise: Promise) {
-        self.broken.get_or_insert(promise);
+    pub(crate) fn record_violation(&mut self, invariant: Invariant) {
+        self.violation.get_or_insert(invariant);
     }
 
-    /// Somebody replaces the payload of a held event. What has it in memory, or on its way there, has the old one.
+    /// Replaces the payload of a held event, and records that all buffered and in-flight copies are outdated.
     pub(crate) fn repair(&mut self, aggregate: Side) {
         let Some(event) = self.tables.rows[aggregate].repair() else { return };
         for relay in self.relays.iter_mut() {
-            let line = &mut relay.lines[aggregate];
-            if line.waiting.has(event) {
-                line.outdated.insert(event);
+            let queue = &mut relay.queues[aggregate];
+            if queue.queued.contains(event) {
+                queue.outdated.insert(event);
             }
-            if let Some(flight) = line.in_flight.as_mut().filter(|flight| flight.event == event) {
-                flight.is_outdated = true;
+            if let Some(attempt) = queue.in_flight.as_mut().filter(|attempt| attempt.event == event) {
+                attempt.is_outdated = true;
             }
-            if let Some(reading) = relay.reading.as_mut().filter(|reading| reading.found.rows[aggregate].has(event)) {
-                reading.outdated[aggregate].insert(event);
+            if let Some(scan) = relay.scan.as_mut().filter(|scan| scan.found.rows[aggregate].contains(event)) {
+                scan.outdated[aggregate].insert(event);
             }
-            if let Some(question) = &mut relay.question {
-                let asked = &mut question.asked[aggregate];
-                asked.is_outdated = asked.head.is_some_and(|head| head.event == event);
+            if let Some(hold_request) = &mut relay.hold_request {
+                let entry = &mut hold_request.entries[aggregate];
+                entry.is_outdated = entry.head.is_some_and(|head| head.event == event);
             }
         }
     }

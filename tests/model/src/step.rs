@@ -1,4 +1,4 @@
-//! All that can happen.
+//! The transitions of the model.
 
 use crate::{pair::Side, relay::Operation};
 
@@ -6,61 +6,61 @@ use crate::{pair::Side, relay::Operation};
 pub(crate) enum Step {
     /// A writer commits the next event of an aggregate.
     Commit(Side),
-    /// Time passes: what was claimed or renewed before has ended.
-    LeasesEnd,
-    /// Somebody repairs the held event of an aggregate.
+    /// Time advances past every lease.
+    ExpireLeases,
+    /// An operator repairs the held event of an aggregate.
     Repair(Side),
-    /// A relay does or hears something.
-    Relay(Side, Act),
+    /// A relay acts or receives a result.
+    Relay(Side, Action),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Act {
-    /// Asks the database for something and hears the answer before anything else happens.
+pub(crate) enum Action {
+    /// Executes a statement and handles its response in one step.
     Run(Statement),
-    /// Asks, and other things happen before it hears the answer.
+    /// Starts a statement whose response arrives in a later step.
     Begin(Statement),
-    /// The database renews the lease, or gives out the lane.
-    Answer,
-    /// Hears what a statement has done.
-    Hear(Answer),
-    /// Takes it for a failure, although it was run.
-    Miss(Answer),
-    /// Gives an emptied lane back.
-    GiveBack,
-    /// Sends the next event of an aggregate.
-    Send(Side),
-    /// The broker has acknowledged it.
+    /// The database executes a requested renewal or claim.
+    ExecuteRenewal,
+    /// Handles a statement's response.
+    Receive(Response),
+    /// Receives an error for a statement that took effect.
+    Lose(Response),
+    /// Releases a drained lane.
+    ReleaseLane,
+    /// Starts publishing the next event of an aggregate.
+    Publish(Side),
+    /// The broker acknowledges the event.
     Acknowledged(Side),
-    /// The broker was away, or its acknowledgement was lost.
-    Unanswered(Side),
-    /// The broker has rejected it.
-    Rejected { aggregate: Side, is_for_good: bool },
-    /// Is stopped, and gives its lane back.
+    /// The broker is unavailable, or its acknowledgement is lost.
+    Unavailable(Side),
+    /// The broker rejects the event.
+    Rejected { aggregate: Side, is_permanent: bool },
+    /// Shuts down and releases the lane.
     Stop,
-    /// Ends without a word, and begins again with empty memory.
+    /// Crashes and restarts with empty memory.
     Crash,
 }
 
-/// What a relay asks of the database.
+/// A database request from a relay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Statement {
-    /// To renew its lease, or to claim the lane. `is_surplus`: it has more than its share of all lanes, so this one is to be
-    /// given back.
-    Round { is_surplus: bool },
-    /// What is pending.
-    Read,
-    /// To delete what was acknowledged.
-    Mark,
-    /// Something about holds.
+    /// Renews the lease or claims the lane. With `is_surplus`, the relay exceeds its share and starts draining the
+    /// lane.
+    Renewal { is_surplus: bool },
+    /// Reads pending rows.
+    Scan,
+    /// Deletes the pending rows of acknowledged events.
+    Complete,
+    /// Reads or updates holds.
     Holds(Operation),
 }
 
-/// Whose answer it is.
+/// The kind of statement that a response belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Answer {
-    Round,
-    Read,
-    Mark,
+pub(crate) enum Response {
+    Renewal,
+    Scan,
+    Complete,
     Holds,
 }

@@ -1,18 +1,18 @@
-//! The protocol keeps its promises at a small size, and does not without any one of its rules.
+//! Checks the small configurations and every mutation.
 
-use outbox_model::{Flaw, Size, check};
+use outbox_model::{Config, Mutation, check};
 
 #[test]
-fn every_promise_is_kept() {
-    for size in Size::SMALL {
-        let outcome = check(size, None);
-        assert!(outcome.counterexample.is_none(), "{size}: {:#?}", outcome.counterexample);
+fn invariants_hold_in_every_state() {
+    for config in Config::SMALL {
+        let outcome = check(config, None);
+        assert!(outcome.counterexample.is_none(), "{config}: {:#?}", outcome.counterexample);
     }
 }
 
 #[test]
-fn no_rule_can_be_left_out() {
-    for flaw in Flaw::ALL {
-        assert!(check(flaw.size(), Some(flaw)).counterexample.is_some(), "nobody notices that {flaw}");
+fn every_mutation_violates_an_invariant() {
+    for mutation in Mutation::ALL {
+        assert!(check(mutation.config(), Some(mutation)).counterexample.is_some(), "undetected mutation: {mutation}");
     }
 }

@@ -15,7 +15,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 fn main() {
-    // No further error: the root is there.
+    // Must not cause another error: the root type is still generated.
     let row: ActiveModel = Default::default();
     let mut order = Order::new(row);
     order.emit(OrderPlaced { total_cents: 1 });

@@ -6,6 +6,6 @@ pub struct Customer {
 }
 
 fn main() {
-    // No further error: the struct is there.
+    // Must not cause another error: the struct is still emitted.
     let _ = Customer { id: 1 };
 }

@@ -13,7 +13,7 @@ struct E {
     x: u32,
 }
 
-/// No further errors: nothing is generated beside the struct above.
+/// Must not cause another error: no generated struct conflicts with the one above.
 fn convert(old: EV1, _: &outbox_runtime::EventContext) -> Result<E, outbox_runtime::BoxError> {
     Ok(E { x: old.x })
 }

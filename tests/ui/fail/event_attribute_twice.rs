@@ -12,6 +12,6 @@ struct OrderPlaced {
 fn needs<E: outbox_runtime::DomainEvent>(_: E) {}
 
 fn main() {
-    // No further error: the event counts as one.
+    // Must not cause another error: the event traits are still implemented.
     needs(OrderPlaced { total_cents: 1 });
 }

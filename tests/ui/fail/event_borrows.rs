@@ -8,7 +8,7 @@ use outbox_runtime::prelude::*;
 struct OrderPlaced {
     currency: &'static str,
     coupon: Option<&'static str>,
-    /// Never read, so it need not be owned.
+    /// Never deserialized, so it may be borrowed.
     #[serde(skip)]
     source: &'static str,
 }

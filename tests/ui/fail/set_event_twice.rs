@@ -10,7 +10,7 @@ enum CustomerEvent {
 
 fn main() {
     let raw = outbox_runtime::RawEvent::new("customer.moved", 1, Default::default());
-    // No further error: the enum counts as a set.
+    // Must not cause another error: `EventSet` is still implemented.
     let _ = CustomerEvent::decode(&raw);
     let _ = CustomerEvent::from(CustomerMoved { address: String::new() });
 }

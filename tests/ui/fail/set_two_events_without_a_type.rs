@@ -10,7 +10,7 @@ struct CustomerMoved {}
 #[event(version = 1)]
 struct CustomerRenamed {}
 
-/// No further error: neither has a type yet.
+/// Must not cause another error: two missing event types are not duplicates.
 #[derive(EventSet)]
 enum CustomerEvent {
     Moved(CustomerMoved),

@@ -1,4 +1,4 @@
-//! Events with a history.
+//! Events with `#[changed]` attributes.
 
 use std::time::Duration;
 
@@ -74,7 +74,7 @@ fn parse_lines(old: InvoiceSentV2, _: &EventContext) -> Result<InvoiceSentV3, Bo
     Ok(InvoiceSentV3 { rows: old.lines.split(';').map(str::to_owned).collect(), vat: old.vat })
 }
 
-/// The structs of versions 1 and 2 are gone.
+/// Versions 1 and 2 have no struct and are upcast as JSON.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "crate.sent", version = 4, formerly = "package.sent", formerly = "box.sent")]
 #[changed(in = 2, json = gram)]
@@ -99,7 +99,7 @@ fn wrapped(old: serde_json::Value, _: &EventContext) -> Result<serde_json::Value
     Ok(serde_json::json!({ "weight": old }))
 }
 
-/// Written by hand on both sides.
+/// Both versions are handwritten structs.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "chair.taken", version = 1, retired)]
 pub struct SeatTakenV1 {
@@ -122,7 +122,7 @@ impl outbox_runtime::UpcastFrom<SeatTakenV1> for SeatTaken {
     }
 }
 
-/// How it is written is part of the shape of the older ones, too.
+/// The serde attributes also apply to the generated older versions.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "wire.formed", version = 3)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -150,7 +150,7 @@ pub struct Tree {
     pub branches: Vec<Tree>,
 }
 
-/// The field has kept its type, and is written in another unit.
+/// The field keeps its Rust type but is serialized in a different unit.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "timer.started", version = 2)]
 #[changed(in = 2, retyped(#[serde(with = "in_seconds")] #[schemars(with = "u64")] length: Duration))]
@@ -180,7 +180,7 @@ mod in_milliseconds {
     }
 }
 
-/// Fields of another struct stand beside its own.
+/// An event with a flattened field.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "flat.laid", version = 2)]
 #[changed(in = 2, added(height = 3))]
@@ -196,7 +196,7 @@ pub struct FlatBase {
     pub width: u32,
 }
 
-/// Its fields are all written in another way than before: under another name, not at all, and with more within.
+/// Version 2 changes how each field is serialized: one is renamed, one is skipped and a flattened one is extended.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "badge.printed", version = 2)]
 #[changed(
@@ -230,7 +230,7 @@ fn square(BadgeWidth { width }: BadgeWidth) -> BadgeSize {
     BadgeSize { width, height: width }
 }
 
-/// Its JSON is that of its only field, which it was not when there were two.
+/// `transparent` must not apply to version 1, which has two fields.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "coin.minted", version = 2, redact(mint))]
 #[serde(transparent)]

@@ -1,8 +1,8 @@
-//! The runtime under another name: no generated path may be without it.
+//! A re-exported runtime. Every generated path must use the `crate` override.
 
 use sea_orm::entity::prelude::*;
 
-/// Somebody's own crate that re-exports the runtime.
+/// Simulates a user crate that re-exports the runtime.
 mod company {
     pub(super) extern crate outbox_runtime as outbox;
 }

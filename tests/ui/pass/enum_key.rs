@@ -1,4 +1,4 @@
-//! A key that is an enum.
+//! An enum as the primary key.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;

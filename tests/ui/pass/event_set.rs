@@ -1,4 +1,4 @@
-//! A closed set of events of one's own, with an old event that now stands for several.
+//! A user-defined event set that splits a retired event into several events.
 
 use outbox_runtime::{BoxError, DomainEvent, EventContext, EventSet};
 use schemars::JsonSchema;
@@ -39,7 +39,7 @@ fn split_details(old: CustomerDetailsChanged, _: &EventContext) -> Result<Vec<Cu
     Ok(new)
 }
 
-/// A set of one, and an empty one.
+/// Sets may have one variant or none.
 #[derive(Debug, EventSet)]
 pub enum OnlyMoves {
     Moved(CustomerMoved),

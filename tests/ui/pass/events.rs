@@ -1,4 +1,4 @@
-//! Events: with fields, without, retired, private.
+//! Basic events: with and without fields, retired and private.
 
 use outbox_runtime::DomainEvent;
 use schemars::JsonSchema;
@@ -25,15 +25,15 @@ pub struct ParcelWeighed {
 #[event(type = "parcel.scanned", version = 1)]
 struct ParcelScanned {
     r#type: String,
-    /// Never written, and not asked for.
+    /// Never serialized, and optional when deserializing.
     #[serde(skip_serializing)]
     by: Option<String>,
     #[serde(skip_serializing, default)]
     at: String,
-    /// By another name.
+    /// An `Option` behind a type alias.
     #[serde(skip_serializing)]
     note: Note,
-    /// Within others.
+    /// An `Option` inside a wrapper type.
     #[serde(skip_serializing)]
     seals: Box<Option<Vec<String>>>,
 }

@@ -1,4 +1,4 @@
-//! The expanded entity format, without any attribute of SeaORM's: `#[aggregate]` stands above the derives.
+//! The expanded entity format without SeaORM attributes, with `#[aggregate]` above the derives.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! A renamed aggregate, whose sequence numbers go on; an event of another module.
+//! A renamed aggregate that keeps its sequence numbers and uses an event from another module.
 
 use outbox_runtime::aggregate;
 use sea_orm::entity::prelude::*;

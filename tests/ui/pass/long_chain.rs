@@ -1,4 +1,4 @@
-//! An event that changed nineteen times.
+//! An event with twenty versions.
 
 use outbox_runtime::prelude::*;
 

@@ -44,7 +44,7 @@ impl Order {
     }
 }
 
-/// Every method of a root, and futures that can be spawned.
+/// Calls every method of the root and checks that the futures are `Send`.
 pub async fn use_all(db: &DatabaseConnection, tx: &sea_orm::DatabaseTransaction) -> Result<(), sea_orm::DbErr> {
     fn spawnable<F: Future + Send>(future: F) -> F {
         future
@@ -62,7 +62,7 @@ pub async fn use_all(db: &DatabaseConnection, tx: &sea_orm::DatabaseTransaction)
     Ok(())
 }
 
-/// Consumers match every event.
+/// The generated enum can be matched exhaustively.
 pub fn describe(event: OrderEvent) -> String {
     match event {
         OrderEvent::OrderPlaced(placed) => format!("{} cents", placed.total_cents),

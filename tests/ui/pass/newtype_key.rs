@@ -1,4 +1,4 @@
-//! A key of a type of its own.
+//! A newtype as the primary key.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;

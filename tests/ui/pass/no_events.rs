@@ -1,4 +1,4 @@
-//! A root without events has no enum of them.
+//! No event enum is generated for a root without events.
 
 use outbox_runtime::aggregate;
 use sea_orm::entity::prelude::*;
@@ -14,7 +14,7 @@ pub struct Model {
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// The name is free.
+/// Would conflict with a generated event enum.
 #[derive(Debug)]
 pub enum SilentEvent {}
 

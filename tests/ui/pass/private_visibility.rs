@@ -1,4 +1,4 @@
-//! Roots and events that only their crate sees.
+//! Roots and events with restricted visibility.
 
 #![deny(unreachable_pub, private_interfaces, private_bounds, dead_code)]
 
@@ -27,7 +27,7 @@ mod inside {
     impl ActiveModelBehavior for ActiveModel {}
 }
 
-/// Others see the entity, but not what happens to it.
+/// A public entity with non-public events.
 #[allow(dead_code, reason = "compiled only")]
 pub mod half {
     use outbox_runtime::{DomainEvent, aggregate};

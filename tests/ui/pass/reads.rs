@@ -1,4 +1,4 @@
-//! A root whose enum also reads what is no longer emitted.
+//! A root whose event enum also decodes retired events.
 
 use outbox_runtime::{BoxError, DomainEvent, EventContext, aggregate};
 use schemars::JsonSchema;

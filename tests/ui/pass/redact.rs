@@ -1,4 +1,4 @@
-//! Fields that people may not see, in every version and under every name.
+//! Redacted fields across versions and renames.
 
 use outbox_runtime::{BoxError, EventContext, prelude::*};
 
@@ -26,7 +26,7 @@ fn kind(code: u8) -> String {
     code.to_string()
 }
 
-/// What belongs to the holder stands beside the rest.
+/// Redacts a flattened field.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "passport.lost", version = 2, redact(holder))]
 #[changed(in = 2, from = PassportLostV1, with = with_holder)]
@@ -37,7 +37,7 @@ pub struct PassportLost {
     pub city: String,
 }
 
-/// It does not say that the name is secret; the newer one does.
+/// Has no `redact` list. Only the newer version marks the name as sensitive.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "passport.lost", version = 1, retired)]
 pub struct PassportLostV1 {
@@ -49,7 +49,7 @@ fn with_holder(old: PassportLostV1, _: &EventContext) -> Result<PassportLost, Bo
     Ok(PassportLost { holder, city: String::new() })
 }
 
-/// Its JSON is that of its only field.
+/// Redacts the only field of a transparent struct.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "passport.found", version = 1, redact(holder))]
 #[serde(transparent)]

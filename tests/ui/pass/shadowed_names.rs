@@ -1,4 +1,4 @@
-//! Names of the standard library that the user gave to other things: generated code does not mind.
+//! Generated code must compile when standard library names are shadowed.
 
 #![allow(non_camel_case_types, dead_code, unused_macros)]
 
@@ -22,7 +22,7 @@ pub struct TrapSprung {}
 pub struct Model {
     #[sea_orm(primary_key)]
     pub id: i64,
-    /// Not the fields of the root.
+    /// These columns must not conflict with the root's internal fields.
     pub row: i64,
     pub state: i64,
     pub pending: i64,

@@ -1,4 +1,4 @@
-//! Generated code under the strictest lints that users have.
+//! Generated code must compile under strict lints.
 
 #![deny(missing_docs, missing_debug_implementations, unreachable_pub, unused_qualifications, unused_must_use)]
 #![deny(elided_lifetimes_in_paths, single_use_lifetimes, unused_results, let_underscore_drop)]
@@ -10,17 +10,17 @@ use schemars::JsonSchema;
 use sea_orm::entity::prelude::*;
 use serde::{Deserialize, Serialize};
 
-/// It was opened.
+/// The door was opened.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "strict.opened", version = 1)]
 pub struct StrictOpened {}
 
-/// It was closed.
+/// The door was closed.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "strict.closed", version = 1)]
 pub struct StrictClosed {}
 
-/// What is forbidden cannot be allowed again, and what is allowed for an event is allowed for its older versions.
+/// Generated code must not `allow` a forbidden lint, and older versions inherit the event's `allow` attributes.
 pub mod sealed {
     #![forbid(missing_docs)]
     #![deny(nonstandard_style)]
@@ -29,7 +29,7 @@ pub mod sealed {
     use schemars::JsonSchema;
     use serde::{Deserialize, Serialize};
 
-    /// It was sealed.
+    /// The door was sealed.
     #[allow(non_snake_case, reason = "another program reads it by this name")]
     #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
     #[event(type = "strict.sealed", version = 2)]
@@ -37,12 +37,12 @@ pub mod sealed {
     pub struct StrictSealed {
         /// The number on the seal.
         pub sealNumber: u32,
-        /// Who did it.
+        /// The actor.
         pub by: String,
     }
 }
 
-/// Nobody names the older versions of an event that only its module sees, nor reads a field that was removed.
+/// Unused older versions of a private event and removed fields must not trigger `dead_code`.
 pub mod hidden {
     #![forbid(dead_code, unused_variables)]
 
@@ -50,50 +50,50 @@ pub mod hidden {
     use schemars::JsonSchema;
     use serde::{Deserialize, Serialize};
 
-    /// It was hinged.
+    /// The hinges were fitted.
     #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
     #[event(type = "strict.hinged", version = 4)]
     #[changed(in = 2, json = counted)]
     #[changed(in = 3, removed(colour: String))]
     #[changed(in = 4, removed(maker: String), with = oiled)]
     struct StrictHinged {
-        /// How many hinges it has.
+        /// The number of hinges.
         hinges: u8,
     }
 
-    /// They were not counted.
-    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "the signature of a conversion")]
+    /// Upcasts version 1, which has no hinge count.
+    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "required upcaster signature")]
     fn counted(_: serde_json::Value, _: &EventContext) -> Result<serde_json::Value, BoxError> {
         Ok(serde_json::json!({ "hinges": 2, "colour": "", "maker": "" }))
     }
 
-    /// One of them has no number.
-    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "the signature of a conversion")]
+    /// Corrects the hinge count of version 3.
+    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "required upcaster signature")]
     fn oiled(old: StrictHingedV3, _: &EventContext) -> Result<StrictHinged, BoxError> {
         Ok(StrictHinged { hinges: old.hinges.saturating_add(1) })
     }
 }
 
-/// It was both; this is not emitted any more.
+/// A retired event that is split into two.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "strict.toggled", version = 1, retired)]
 pub struct StrictToggled {}
 
-/// It was locked.
+/// The door was locked.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "strict.locked", version = 4)]
 #[changed(in = 2, added(times = 1))]
 #[changed(in = 3, renamed(name => by), removed(reason: Option<String>))]
 #[changed(in = 4, with = turned)]
 pub struct StrictLocked {
-    /// Who did it.
+    /// The actor.
     pub by: String,
     /// How often the key was turned.
     pub times: u8,
 }
 
-/// Every lock was turned once more than was written down.
-#[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "the signature of a conversion")]
+/// Corrects the turn count of version 3.
+#[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "required upcaster signature")]
 fn turned(old: StrictLockedV3, _: &EventContext) -> Result<StrictLockedV4, BoxError> {
     Ok(StrictLockedV4 { by: old.by, times: old.times.saturating_add(1) })
 }
@@ -107,13 +107,13 @@ pub struct Model {
     /// The key.
     #[sea_orm(primary_key)]
     pub id: i64,
-    /// Raised by each save.
+    /// Incremented on every save.
     pub version: i64,
 }
 
 impl ActiveModelBehavior for ActiveModel {}
 
-/// A set of one's own.
+/// A user-defined event set.
 #[derive(Debug, EventSet)]
 #[event(split(StrictToggled, with = toggled))]
 pub enum StrictSet {
@@ -123,8 +123,8 @@ pub enum StrictSet {
     Closed(StrictClosed),
 }
 
-/// It was opened, then closed.
-#[allow(clippy::unnecessary_wraps, reason = "the signature of a split")]
+/// Splits a toggle into an open and a close event.
+#[allow(clippy::unnecessary_wraps, reason = "required split signature")]
 fn toggled(_: StrictToggled, _: &EventContext) -> Result<Vec<StrictSet>, BoxError> {
     Ok(vec![StrictOpened {}.into(), StrictClosed {}.into()])
 }

@@ -1,4 +1,4 @@
-//! A natural key of text.
+//! A string as the primary key.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;

@@ -1,4 +1,4 @@
-//! Optimistic locking: an integer column that every save raises.
+//! Optimistic locking with an integer column that every save increments.
 
 use outbox_runtime::{DomainEvent, aggregate};
 use schemars::JsonSchema;

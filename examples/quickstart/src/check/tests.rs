@@ -1,13 +1,13 @@
-//! The check finds what was done to the books on purpose.
+//! Tests that the check detects deliberately corrupted journals.
 
 use anyhow::Result;
 use chrono::NaiveDate;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
-use super::{Book, Fact, Kind, Verdict, asked_for, check};
+use super::{EventKind, EventRecord, Journal, Summary, check, expected_events};
 use crate::{database, input::Purchase, journal, loyalty::Tier, revenue, tiers};
 
-/// Two customers, five purchases, one raise.
+/// Returns five purchases by two customers, which cause one tier upgrade.
 fn purchases() -> Vec<Purchase> {
     let (date, discs) = (NaiveDate::default(), 1);
     let amounts = [(7, 6_000), (8, 500), (7, 5_000), (8, 100), (7, 0)];
@@ -15,76 +15,76 @@ fn purchases() -> Vec<Purchase> {
     (1..).zip(amounts).map(purchase).collect()
 }
 
-/// The verdict on books that are right but for `damage`.
-async fn after(damage: &str) -> Result<Verdict> {
-    let facts = asked_for(&purchases());
+/// Writes correct journals, modifies them with `sql` and runs the check.
+async fn check_after(sql: &str) -> Result<Summary> {
+    let records = expected_events(&purchases());
     let db = database::open("sqlite::memory:", false).await?;
-    for fact in &facts {
-        let consumer = if fact.kind == Kind::Purchase { revenue::NAME } else { tiers::NAME };
-        journal::note(&db, consumer, *fact).await?;
+    for record in &records {
+        let consumer = if record.kind == EventKind::Purchase { revenue::NAME } else { tiers::NAME };
+        journal::append(&db, consumer, *record).await?;
     }
-    db.execute_unprepared(damage).await?;
-    Ok(check(&facts, &books(&db).await?))
+    db.execute_unprepared(sql).await?;
+    Ok(check(&records, &read_journals(&db).await?))
 }
 
-async fn books(db: &DatabaseConnection) -> Result<[Book; 2]> {
-    let revenue = journal::read(db, revenue::NAME, Kind::Purchase).await?;
-    Ok([revenue, journal::read(db, tiers::NAME, Kind::Raise).await?])
+async fn read_journals(db: &DatabaseConnection) -> Result<[Journal; 2]> {
+    let revenue = journal::read(db, revenue::NAME, EventKind::Purchase).await?;
+    Ok([revenue, journal::read(db, tiers::NAME, EventKind::TierRaised).await?])
 }
 
-const CLEAN: Verdict = Verdict { events: 6, published: 6, lost: 0, phantom: 0, inversions: 0, double_effects: 0 };
+const CLEAN: Summary = Summary { events: 6, published: 6, lost: 0, phantom: 0, inversions: 0, double_effects: 0 };
 
 #[test]
-fn the_file_asks_for_purchases_and_raises() {
-    let facts = asked_for(&purchases());
-    assert_eq!(facts.len(), 6);
-    assert_eq!(facts.get(3), Some(&Fact::raise(7, Tier::Silver, 11_000)));
+fn expected_events_include_tier_upgrades() {
+    let records = expected_events(&purchases());
+    assert_eq!(records.len(), 6);
+    assert_eq!(records.get(3), Some(&EventRecord::tier_raised(7, Tier::Silver, 11_000)));
 }
 
 #[tokio::test]
-async fn right_books_are_clean() -> Result<()> {
-    let verdict = after("SELECT 1").await?;
-    assert_eq!(verdict, CLEAN);
-    assert!(verdict.is_clean());
-    assert_eq!(verdict.to_string(), "events=6 published=6 lost=0 phantom=0 inversions=0 double_effects=0");
+async fn correct_journals_pass() -> Result<()> {
+    let summary = check_after("SELECT 1").await?;
+    assert_eq!(summary, CLEAN);
+    assert!(summary.is_clean());
+    assert_eq!(summary.to_string(), "events=6 published=6 lost=0 phantom=0 inversions=0 double_effects=0");
     Ok(())
 }
 
 #[tokio::test]
-async fn a_missing_effect_is_lost() -> Result<()> {
-    let verdict = after("DELETE FROM journal WHERE consumer = 'revenue' AND number = 2").await?;
-    assert_eq!(verdict, Verdict { published: 5, lost: 1, ..CLEAN });
-    assert!(!verdict.is_clean());
+async fn missing_effect_counts_as_lost() -> Result<()> {
+    let summary = check_after("DELETE FROM journal WHERE consumer = 'revenue' AND number = 2").await?;
+    assert_eq!(summary, Summary { published: 5, lost: 1, ..CLEAN });
+    assert!(!summary.is_clean());
     Ok(())
 }
 
 #[tokio::test]
-async fn an_effect_of_nothing_is_a_phantom() -> Result<()> {
-    let damage = "INSERT INTO journal (consumer, customer, number, cents) VALUES ('revenue', 7, 99, 100)";
-    assert_eq!(after(damage).await?, Verdict { phantom: 1, ..CLEAN });
+async fn unexpected_effect_counts_as_phantom() -> Result<()> {
+    let sql = "INSERT INTO journal (consumer, customer, number, cents) VALUES ('revenue', 7, 99, 100)";
+    assert_eq!(check_after(sql).await?, Summary { phantom: 1, ..CLEAN });
     Ok(())
 }
 
 #[tokio::test]
-async fn a_wrong_amount_is_a_loss_and_a_phantom() -> Result<()> {
-    let verdict = after("UPDATE journal SET cents = cents + 1 WHERE consumer = 'tiers'").await?;
-    assert_eq!(verdict, Verdict { published: 5, lost: 1, phantom: 1, ..CLEAN });
+async fn wrong_amount_counts_as_lost_and_phantom() -> Result<()> {
+    let summary = check_after("UPDATE journal SET cents = cents + 1 WHERE consumer = 'tiers'").await?;
+    assert_eq!(summary, Summary { published: 5, lost: 1, phantom: 1, ..CLEAN });
     Ok(())
 }
 
 #[tokio::test]
-async fn a_repeated_effect_is_double_however_late() -> Result<()> {
-    let damage = "INSERT INTO journal (consumer, customer, number, cents) \
+async fn late_duplicate_counts_only_as_double_effect() -> Result<()> {
+    let sql = "INSERT INTO journal (consumer, customer, number, cents) \
         SELECT consumer, customer, number, cents FROM journal WHERE number <= 2";
-    // Purchases 1 and 2, and the raise to rank 1.
-    assert_eq!(after(damage).await?, Verdict { double_effects: 3, ..CLEAN });
+    // The statement duplicates purchases 1 and 2 and the upgrade to rank 1.
+    assert_eq!(check_after(sql).await?, Summary { double_effects: 3, ..CLEAN });
     Ok(())
 }
 
 #[tokio::test]
-async fn an_effect_out_of_order_is_an_inversion() -> Result<()> {
-    // Of customer 7, the last purchase now comes first. Customer 8 is beside the point.
-    let damage = "UPDATE journal SET id = -1 WHERE consumer = 'revenue' AND number = 5";
-    assert_eq!(after(damage).await?, Verdict { inversions: 2, ..CLEAN });
+async fn reordered_effect_counts_as_inversion() -> Result<()> {
+    // Move customer 7's last purchase before the other two. Its order relative to customer 8 does not matter.
+    let sql = "UPDATE journal SET id = -1 WHERE consumer = 'revenue' AND number = 5";
+    assert_eq!(check_after(sql).await?, Summary { inversions: 2, ..CLEAN });
     Ok(())
 }

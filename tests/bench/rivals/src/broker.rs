@@ -1,4 +1,4 @@
-//! A broker that takes every event at once and remembers what came.
+//! A fake broker that records every event and acknowledges immediately.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -25,23 +25,23 @@ impl Placed {
 
 #[derive(Default)]
 pub struct Broker {
-    came: Mutex<Vec<(Placed, Instant)>>,
+    received: Mutex<Vec<(Placed, Instant)>>,
     count: watch::Sender<usize>,
 }
 
 impl Broker {
-    pub fn take(&self, event: Placed) {
-        let mut came = self.came.lock().unwrap_or_else(PoisonError::into_inner);
-        came.push((event, Instant::now()));
-        self.count.send_replace(came.len());
+    pub fn publish(&self, event: Placed) {
+        let mut received = self.received.lock().unwrap_or_else(PoisonError::into_inner);
+        received.push((event, Instant::now()));
+        self.count.send_replace(received.len());
     }
 
-    pub async fn has(&self, events: usize) {
-        // It fails only when the sender is gone.
+    pub async fn wait_for(&self, events: usize) {
+        // This cannot fail, because `self` owns the sender.
         let _ = self.count.subscribe().wait_for(|count| *count >= events).await;
     }
 
-    pub fn came(&self) -> Vec<(Placed, Instant)> {
-        self.came.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn received(&self) -> Vec<(Placed, Instant)> {
+        self.received.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }

@@ -1,4 +1,4 @@
-//! `hexeract-outbox-sql`, as its documentation shows it.
+//! Adapter for `hexeract-outbox-sql`, following its documentation.
 
 use std::sync::Arc;
 
@@ -22,13 +22,13 @@ impl Event for Placed {
     const EVENT_TYPE: &'static str = "bench.placed";
 }
 
-struct ToBroker(Arc<Broker>);
+struct BrokerAdapter(Arc<Broker>);
 
-impl Handler<Placed> for ToBroker {
+impl Handler<Placed> for BrokerAdapter {
     type Error = OutboxError;
 
     async fn handle(&self, event: Placed, _: &HandlerContext) -> std::result::Result<(), OutboxError> {
-        self.0.take(event);
+        self.0.publish(event);
         Ok(())
     }
 }
@@ -47,7 +47,7 @@ impl Rival for Hexeract {
     async fn relay(&self, broker: Arc<Broker>, batch: Option<u32>) -> Result<()> {
         let mut worker = PgOutboxWorkerBuilder::new(self.0.pool().clone())
             .table_name(TABLE)
-            .register_handler::<Placed, _>(ToBroker(broker));
+            .register_handler::<Placed, _>(BrokerAdapter(broker));
         if let Some(events) = batch {
             worker = worker.batch_size(events as usize);
         }

@@ -1,4 +1,4 @@
-//! `outbox-core` with `outbox-postgres`, as their documentation shows it.
+//! Adapter for `outbox-core` with `outbox-postgres`, following their documentation.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::{
     broker::{Broker, Placed},
 };
 
-/// What the crate's statements need; it has no migration that a program could call.
+/// The schema that the crate requires. It has no migration API.
 const TABLES: &str = "\
     CREATE TYPE status AS ENUM ('Pending', 'Processing', 'Sent'); \
     CREATE TABLE outbox_events ( \
@@ -32,16 +32,16 @@ const TABLES: &str = "\
 pub struct OutboxPostgres {
     pool: PgPool,
     service: Arc<OutboxService<PostgresWriter, NoIdempotency, Placed>>,
-    /// The worker ends with it.
+    /// Shutdown signal for the worker.
     stop: Arc<watch::Sender<bool>>,
 }
 
-struct ToBroker(Arc<Broker>);
+struct BrokerAdapter(Arc<Broker>);
 
 #[async_trait]
-impl Transport<Placed> for ToBroker {
+impl Transport<Placed> for BrokerAdapter {
     async fn publish(&self, event: Event<Placed>) -> std::result::Result<(), OutboxError> {
-        self.0.take(event.payload.as_value().clone());
+        self.0.publish(event.payload.as_value().clone());
         Ok(())
     }
 }
@@ -63,7 +63,7 @@ impl Rival for OutboxPostgres {
         let config = Arc::new(config);
         let manager = OutboxManagerBuilder::new()
             .storage(Arc::new(PostgresOutbox::<Placed>::new(self.pool.clone(), Arc::clone(&config))))
-            .publisher(Arc::new(ToBroker(broker)))
+            .publisher(Arc::new(BrokerAdapter(broker)))
             .config(config)
             .shutdown_rx(self.stop.subscribe())
             .build()?;

@@ -1,7 +1,7 @@
-//! From a commit through a broker to the effect, beside the broker's own client, which only publishes the same messages.
+//! Compares end-to-end throughput with publishing the same messages directly through the broker's client.
 
+mod harness;
 mod server;
-mod wire;
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outbox_runtime::{Consumer, Publisher as _, RawEvent, Relay};
 use sea_orm::ConnectionTrait as _;
 
-use self::wire::{Kafka, Message, Nats, Rabbit, Redis, Wire};
+use self::harness::{BrokerHarness, Kafka, Message, Nats, Rabbit, Redis};
 use crate::{
-    consumer::{self, effect},
+    consumer::{self, record_effect},
     database::{BenchDatabase, DatabaseKind, connect_with},
-    report::{Case, GIVEN, Goal, Rounds, median},
+    report::{Case, Goal, IS_SET, RunOptions, median},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -24,33 +24,33 @@ enum Broker {
     Redis,
     #[value(name = "rabbitmq")]
     RabbitMq,
-    /// What speaks its protocol.
+    /// Tansu, a Kafka-compatible broker.
     Kafka,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct BrokersArguments {
-    /// Only these; all if none is named.
+    /// Brokers to measure. Defaults to all.
     #[arg(long = "broker", value_enum)]
     brokers: Vec<Broker>,
-    /// Events of each slice.
-    #[arg(long, default_value_t = 20_000, default_value_if("quick", GIVEN, "400"))]
+    /// Number of events per measurement.
+    #[arg(long, default_value_t = 20_000, default_value_if("quick", IS_SET, "400"))]
     events: u32,
-    /// Aggregates they are spread over.
-    #[arg(long, default_value_t = 2_000, default_value_if("quick", GIVEN, "40"))]
+    /// Number of aggregates that the events are spread over.
+    #[arg(long, default_value_t = 2_000, default_value_if("quick", IS_SET, "40"))]
     aggregates: u32,
-    /// Deliveries that may share a transaction of the consumer's.
+    /// Maximum number of deliveries per consumer transaction.
     #[arg(long, default_value_t = 100)]
     batch: usize,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
-    /// Until the last effect is committed.
+enum Variant {
+    /// Ends when the consumer commits the last event.
     Effects,
-    /// Of the same run, until the broker has the last event.
+    /// Measured in the same run as `Effects`. Ends when the last event is published.
     Published,
     Client,
 }
@@ -62,73 +62,74 @@ pub(crate) async fn run(arguments: &BrokersArguments) -> Result<()> {
             Broker::Nats => Box::pin(measure::<Nats>("NATS", arguments)).await?,
             Broker::Redis => Box::pin(measure::<Redis>("Redis", arguments)).await?,
             Broker::RabbitMq => Box::pin(measure::<Rabbit>("RabbitMQ", arguments)).await?,
-            Broker::Kafka => Box::pin(measure::<Kafka>("Kafka's protocol", arguments)).await?,
+            Broker::Kafka => Box::pin(measure::<Kafka>("Kafka (Tansu)", arguments)).await?,
         }
     }
     Ok(())
 }
 
-async fn measure<W: Wire>(broker: &str, arguments: &BrokersArguments) -> Result<()> {
-    let BrokersArguments { events, aggregates, rounds, .. } = arguments;
-    let database = BenchDatabase::make(DatabaseKind::Postgres).await?;
+async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -> Result<()> {
+    let BrokersArguments { events, aggregates, options, .. } = arguments;
+    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
     database.fill_log(*events, *aggregates).await?;
-    database.conn.execute_unprepared(consumer::EFFECTS).await?;
-    let messages: Vec<Message> = consumer::log(*events, *aggregates)?.iter().map(Message::from).collect();
+    database.conn.execute_unprepared(consumer::CREATE_EFFECTS).await?;
+    let messages: Vec<Message> = consumer::generate_events(*events, *aggregates)?.iter().map(Message::from).collect();
     let name = format!("{events} events of {aggregates} aggregates through {broker}");
-    let mut case = Case::new("brokers", name, "events/s", Way::Effects, "commit to effect")
-        .beside(Way::Published, "commit to broker, same run", Goal::Stated)
-        .beside(Way::Client, "the client alone, to broker", Goal::Stated);
+    let mut case = Case::new("brokers", name, "events/s", Variant::Effects, "commit to effect")
+        .against(Variant::Published, "commit to broker, same run", Goal::ReportOnly)
+        .against(Variant::Client, "client only, to broker", Goal::ReportOnly);
     let (mut published, mut effects) = (Vec::new(), Vec::new());
-    for round in 0..rounds.number {
-        for way in case.turns(round) {
-            if way == Way::Published {
+    for round in 0..options.round_count {
+        for variant in case.run_order(round) {
+            if variant == Variant::Published {
                 continue;
             }
-            let wire = W::start().await?;
-            let rate = |took: Duration| f64::from(*events) / took.as_secs_f64();
-            if way == Way::Client {
-                // The first takes longer, with some brokers half a second.
-                wire.send(messages.first().context("no event")?).await?;
-                let began = Instant::now();
-                // As many on their way as a relay has.
-                let sends = stream::iter(&messages).map(|message| wire.send(message));
+            let harness = H::start().await?;
+            let rate = |elapsed: Duration| f64::from(*events) / elapsed.as_secs_f64();
+            if variant == Variant::Client {
+                // Warm up. The first publish takes half a second on some brokers.
+                harness.send(messages.first().context("--events must be at least 1")?).await?;
+                let started = Instant::now();
+                // Match the relay's default in-flight limit.
+                let sends = stream::iter(&messages).map(|message| harness.send(message));
                 sends.buffer_unordered(256).try_collect::<()>().await?;
-                case.record(way, rate(began.elapsed()));
+                case.record(variant, rate(started.elapsed()));
             } else {
-                let (to_broker, to_effect) = through(&wire, &database, arguments).await?;
-                case.record(Way::Published, rate(to_broker));
-                case.record(way, rate(to_effect));
+                let (to_broker, to_effect) = run_pipeline(&harness, &database, arguments).await?;
+                case.record(Variant::Published, rate(to_broker));
+                case.record(variant, rate(to_effect));
                 published.push(to_broker.as_secs_f64());
                 effects.push(to_effect.as_secs_f64());
             }
-            wire.end().await?;
+            harness.teardown().await?;
         }
     }
-    case.print(rounds);
-    if !rounds.json {
-        let slow = if median(&effects) > 1.1 * median(&published) { "the consumer" } else { "publishing" };
-        println!("what takes longest: {slow}\n");
+    case.print(options);
+    if !options.json {
+        let bottleneck = if median(&effects) > 1.1 * median(&published) { "the consumer" } else { "publishing" };
+        println!("bottleneck: {bottleneck}\n");
     }
     database.drop().await
 }
 
-/// How long until the broker had all of it, and until all had taken effect.
-async fn through<W: Wire>(
-    wire: &W,
+/// Returns the time until all events are published and the time until all are applied.
+async fn run_pipeline<H: BrokerHarness>(
+    harness: &H,
     database: &BenchDatabase,
     arguments: &BrokersArguments,
 ) -> Result<(Duration, Duration)> {
     database.clear(&["outbox_pending", "bench_effects", "processed_events", "consumer_positions"]).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;
-    let consumer = Consumer::builder(db.clone(), "bench").batch(arguments.batch).on(effect);
+    let consumer = Consumer::builder(db.clone(), "bench").batch(arguments.batch).on(record_effect);
     let applied = consumer.status();
-    let source = wire.source().await?;
+    let source = harness.source().await?;
     let work = async {
-        let publisher = wire.publisher().await?;
-        // The first takes longer, and some brokers take none before the consumer has come. It is of no type that is known there.
-        let hello = RawEvent::new("bench.hello", 1, serde_json::Value::Null).into();
-        while publisher.publish(&hello).await.is_err() {
+        let publisher = harness.publisher().await?;
+        // Warm up with an event type that the consumer does not handle. Retry, because some brokers reject messages
+        // until the consumer has subscribed.
+        let warmup = RawEvent::new("bench.hello", 1, serde_json::Value::Null).into();
+        while publisher.publish(&warmup).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let relay = Relay::builder(database.conn.clone(), publisher)
@@ -138,21 +139,21 @@ async fn through<W: Wire>(
         let (mut sent, mut applied) = (relay.status(), applied.clone());
         sent.wait_for(|status| status.caught_up).await?;
         database.queue_all().await?;
-        let began = Instant::now();
-        let to_broker = async { sent.wait_for(|status| status.published >= events).await.map(|_| began.elapsed()) };
-        let to_effect = async { applied.wait_for(|status| status.applied >= events).await.map(|_| began.elapsed()) };
-        let took = tokio::try_join!(to_broker, to_effect)?;
+        let started = Instant::now();
+        let to_broker = async { sent.wait_for(|status| status.published >= events).await.map(|_| started.elapsed()) };
+        let to_effect = async { applied.wait_for(|status| status.applied >= events).await.map(|_| started.elapsed()) };
+        let elapsed = tokio::try_join!(to_broker, to_effect)?;
         relay.stop().await?;
-        anyhow::Ok(took)
+        anyhow::Ok(elapsed)
     };
     let limit = Duration::from_mins(10);
-    let took = tokio::select! {
+    let elapsed = tokio::select! {
         ended = consumer.run(source) => {
             ended?;
-            bail!("the consumer has ended")
+            bail!("consumer stopped unexpectedly")
         }
-        took = tokio::time::timeout(limit, work) => took.context("not all took effect in ten minutes")??,
+        elapsed = tokio::time::timeout(limit, work) => elapsed.context("events not applied within ten minutes")??,
     };
     db.close().await?;
-    Ok(took)
+    Ok(elapsed)
 }

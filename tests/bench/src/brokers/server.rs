@@ -1,4 +1,4 @@
-//! Brokers of the benchmark's own, as `tests/run` installs them.
+//! Starts temporary broker processes.
 
 use std::{
     env,
@@ -14,10 +14,10 @@ use tokio::{
     process::{Child, Command},
 };
 
-/// Ends when it is dropped, and takes its folder with it.
+/// A broker process. Dropping it kills the process and removes its data directory.
 pub(super) struct Server {
     pub(super) port: u16,
-    _program: Child,
+    _child: Child,
     _dir: TempDir,
 }
 
@@ -27,17 +27,17 @@ impl Server {
         let dir = tempfile::tempdir()?;
         let mut command = command(&port.to_string(), &dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
-        let mut program = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
+        let mut child = command.spawn().with_context(|| format!("cannot start {command:?}"))?;
         for _ in 0..500 {
-            if answers(port).await {
-                return Ok(Self { port, _program: program, _dir: dir });
+            if is_listening(port).await {
+                return Ok(Self { port, _child: child, _dir: dir });
             }
-            if let Some(status) = program.try_wait()? {
-                bail!("{command:?} has ended: {status}");
+            if let Some(status) = child.try_wait()? {
+                bail!("{command:?} exited: {status}");
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        bail!("{command:?} does not answer")
+        bail!("timed out waiting for {command:?} to listen")
     }
 
     pub(super) async fn nats() -> Result<Self> {
@@ -49,7 +49,7 @@ impl Server {
         .await
     }
 
-    /// It writes to the disk before it answers.
+    /// Starts Redis, configured to fsync before acknowledging a write.
     pub(super) async fn redis() -> Result<Self> {
         Self::start(|port, dir| {
             let mut command = Command::new("redis-server");
@@ -60,7 +60,7 @@ impl Server {
         .await
     }
 
-    /// `tansu` speaks Kafka's protocol and keeps nothing on disk. With these topics, of three partitions each.
+    /// Starts Tansu, a Kafka-compatible broker, with in-memory storage and three partitions per topic.
     pub(super) async fn kafka(topics: &[&str]) -> Result<Self> {
         let tansu = env::var_os("OUTBOX_TEST_TANSU").unwrap_or_else(|| "tansu".into());
         let broker = |port: &str, _: &TempDir| {
@@ -74,12 +74,12 @@ impl Server {
             let url = format!("tcp://127.0.0.1:{}", server.port);
             let mut create = Command::new(&tansu);
             create.args(["topic", "create", "--broker", &url, "--partitions", "3", topic]).stdout(Stdio::null());
-            ensure!(create.status().await?.success(), "the topic {topic} could not be made");
+            ensure!(create.status().await?.success(), "cannot create topic {topic}");
         }
         Ok(server)
     }
 }
 
-pub(super) async fn answers(port: u16) -> bool {
+pub(super) async fn is_listening(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.is_ok()
 }

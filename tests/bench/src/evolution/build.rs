@@ -1,4 +1,4 @@
-//! Compiling a crate of events with their history, beside the same structs written by hand.
+//! Compares the compile time of versioned events with equivalent handwritten structs.
 
 use std::{
     fmt::Write as _,
@@ -10,16 +10,16 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 
-use crate::report::{Case, Goal, Rounds};
+use crate::report::{Case, Goal, RunOptions};
 
-/// By its name.
+/// A package name.
 type Package = &'static str;
 
 const EVENTS: u32 = 100;
 const VERSIONS: u32 = 5;
-const USES: &str = "#![allow(dead_code)]\nuse outbox_runtime::prelude::*;\n";
+const PREAMBLE: &str = "#![allow(dead_code)]\nuse outbox_runtime::prelude::*;\n";
 
-/// The fields of version `version`: one is renamed at each step, one is added by version 3.
+/// Returns the fields of `version`. Every version renames one field, and version 3 adds one.
 fn fields(version: u32) -> String {
     let mut fields = format!("pub id: u64, pub name_{version}: String, pub cents: i64, pub parts: Vec<String>");
     if version >= 3 {
@@ -28,8 +28,8 @@ fn fields(version: u32) -> String {
     fields
 }
 
-fn ours() -> anyhow::Result<String> {
-    let mut source = USES.to_owned();
+fn with_changelog() -> anyhow::Result<String> {
+    let mut source = PREAMBLE.to_owned();
     for event in 0..EVENTS {
         writeln!(source, "#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]")?;
         writeln!(source, "#[event(type = \"build.event_{event}\", version = {VERSIONS})]")?;
@@ -43,28 +43,29 @@ fn ours() -> anyhow::Result<String> {
     Ok(source)
 }
 
-/// The same structs with the same derives, and nothing that converts.
-fn by_hand(oldest: u32) -> anyhow::Result<String> {
-    let mut source = USES.to_owned();
+/// Generates plain structs for the versions from `oldest` on, with the same derives but no conversions.
+fn handwritten(oldest: u32) -> anyhow::Result<String> {
+    let mut source = PREAMBLE.to_owned();
     for event in 0..EVENTS {
         for version in oldest..=VERSIONS {
-            let more = if version == VERSIONS { "Clone, Serialize, " } else { "" };
-            writeln!(source, "#[derive({more}Debug, Deserialize, JsonSchema)]")?;
+            let extra_derives = if version == VERSIONS { "Clone, Serialize, " } else { "" };
+            writeln!(source, "#[derive({extra_derives}Debug, Deserialize, JsonSchema)]")?;
             writeln!(source, "pub struct Event{event}V{version} {{ {} }}", fields(version))?;
         }
     }
     Ok(source)
 }
 
-pub(super) async fn build(rounds: &Rounds) -> anyhow::Result<Case<Package>> {
+pub(super) async fn build(options: &RunOptions) -> anyhow::Result<Case<Package>> {
     let workspace = tempfile::tempdir()?;
     let runtime = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../outbox-runtime").canonicalize()?;
-    let sources = [("history", ours()?), ("by_hand", by_hand(1)?), ("newest", by_hand(VERSIONS)?)];
+    let sources =
+        [("history", with_changelog()?), ("handwritten", handwritten(1)?), ("newest", handwritten(VERSIONS)?)];
     fs::write(
         workspace.path().join("Cargo.toml"),
         "[workspace]\nresolver = \"3\"\nmembers = [\"*\"]\nexclude = [\"target\"]\n",
     )?;
-    // The same versions of all dependencies as here.
+    // Use the same dependency versions as this workspace.
     fs::copy(runtime.join("../Cargo.lock"), workspace.path().join("Cargo.lock"))?;
     for (name, source) in &sources {
         let package = workspace.path().join(name);
@@ -73,29 +74,30 @@ pub(super) async fn build(rounds: &Rounds) -> anyhow::Result<Case<Package>> {
             package.join("Cargo.toml"),
             format!(
                 "[package]\nname = \"{name}\"\nversion = \"0.0.0\"\nedition = \"2024\"\n\n[dependencies]\n\
-                 outbox-runtime = {{ path = {:?} }}\nserde = {{ version = \"1\", features = [\"derive\"] }}\nschemars = \"1\"\n",
+                 outbox-runtime = {{ path = {:?} }}\n\
+                 serde = {{ version = \"1\", features = [\"derive\"] }}\nschemars = \"1\"\n",
                 runtime.display().to_string()
             ),
         )?;
         fs::write(package.join("src/lib.rs"), source)?;
-        // The dependencies, before anything is measured.
+        // Build the dependencies before measuring.
         compile(workspace.path(), name)?;
     }
     let name = format!("build {EVENTS} events of {VERSIONS} versions");
     let mut case = Case::new("evolution", name, "milliseconds", "history", "with history")
-        .beside("by_hand", "500 structs", Goal::AtMost(1.3))
-        .beside("newest", "100 structs", Goal::Stated);
-    let once = async |package: Package| {
+        .against("handwritten", "500 structs", Goal::AtMost(1.3))
+        .against("newest", "100 structs", Goal::ReportOnly);
+    let run_once = async |package: Package| {
         if let Some((name, source)) = sources.iter().find(|(name, _)| *name == package) {
             fs::write(workspace.path().join(name).join("src/lib.rs"), source)?;
         }
         compile(workspace.path(), package)
     };
-    case.measure(rounds, once).await?;
+    case.measure(options, run_once).await?;
     Ok(case)
 }
 
-/// Milliseconds that the package alone takes.
+/// Builds `package` and returns the elapsed time in milliseconds.
 fn compile(workspace: &Path, package: &str) -> anyhow::Result<f64> {
     let started = Instant::now();
     let status = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -105,7 +107,7 @@ fn compile(workspace: &Path, package: &str) -> anyhow::Result<f64> {
         .env_remove("CARGO_TARGET_DIR")
         .stdout(Stdio::null())
         .status()
-        .context("cargo does not run")?;
+        .context("cannot run cargo")?;
     ensure!(status.success(), "the package {package} does not compile");
     Ok(started.elapsed().as_secs_f64() * 1e3)
 }

@@ -1,4 +1,4 @@
-//! Draining a queue with a publisher that acknowledges at once.
+//! Helpers that drain a queue into a publisher that acknowledges immediately.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -11,36 +11,36 @@ use outbox_runtime::{Envelope, PublishError, Publisher, Relay, RelayStatus};
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
 
-use crate::{cost::metered, report::Figure};
+use crate::{cost::measure_cost, report::Measurement};
 
-/// Acknowledges at once, and knows when the first event came.
+/// Acknowledges immediately and records the time of the first publish.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Stamping {
-    first: Arc<OnceLock<Instant>>,
+pub(super) struct TimestampPublisher {
+    first_publish: Arc<OnceLock<Instant>>,
 }
 
-impl Stamping {
-    /// Events per second from the first one on.
+impl TimestampPublisher {
+    /// Returns events per second between the first publish and `ended`.
     pub(super) fn rate(&self, events: u32, ended: Instant) -> Result<f64> {
-        let first = self.first.get().context("nothing was published")?;
-        Ok(f64::from(events) / (ended - *first).as_secs_f64())
+        let first_publish = self.first_publish.get().context("nothing was published")?;
+        Ok(f64::from(events) / (ended - *first_publish).as_secs_f64())
     }
 }
 
-impl Publisher for Stamping {
+impl Publisher for TimestampPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        self.first.get_or_init(Instant::now);
+        self.first_publish.get_or_init(Instant::now);
         std::hint::black_box(event);
         Ok(())
     }
 }
 
-/// Starts a relay on a full queue: events per second from the first publish to the last mark.
-pub(super) async fn full(db: &DatabaseConnection, events: u32) -> Result<Figure> {
-    metered(db, async || {
-        let publisher = Stamping::default();
+/// Drains the queue with one relay. Returns events per second from the first publish to the last completion.
+pub(super) async fn measure(db: &DatabaseConnection, events: u32) -> Result<Measurement> {
+    measure_cost(db, async || {
+        let publisher = TimestampPublisher::default();
         let relay = Relay::builder(db.clone(), publisher.clone()).start().await?;
-        marked(&mut [relay.status()], u64::from(events)).await?;
+        wait_for_published(&mut [relay.status()], u64::from(events)).await?;
         let ended = Instant::now();
         relay.stop().await?;
         Ok((publisher.rate(events, ended)?, u64::from(events)))
@@ -48,15 +48,15 @@ pub(super) async fn full(db: &DatabaseConnection, events: u32) -> Result<Figure>
     .await
 }
 
-/// Returns when the relays together have marked so many events since their start.
-pub(super) async fn marked(relays: &mut [watch::Receiver<RelayStatus>], events: u64) -> Result<()> {
+/// Waits until the relays have completed `events` events in total.
+pub(super) async fn wait_for_published(relays: &mut [watch::Receiver<RelayStatus>], events: u64) -> Result<()> {
     loop {
-        let marked: u64 = relays.iter_mut().map(|relay| relay.borrow_and_update().published).sum();
-        if marked >= events {
+        let published: u64 = relays.iter_mut().map(|relay| relay.borrow_and_update().published).sum();
+        if published >= events {
             return Ok(());
         }
         let changes = relays.iter_mut().map(|relay| Box::pin(relay.changed()));
-        let patience = Duration::from_mins(10);
-        tokio::time::timeout(patience, select_all(changes)).await.context("the relays do nothing")?.0?;
+        let timeout = Duration::from_mins(10);
+        tokio::time::timeout(timeout, select_all(changes)).await.context("relays made no progress")?.0?;
     }
 }

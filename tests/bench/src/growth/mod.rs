@@ -1,8 +1,8 @@
-//! What growing tables cost: the same work beside less of the same, in one run. `PostgreSQL`.
+//! Measures how the relay scales by running the same workload at two sizes. PostgreSQL only.
 
 mod drain;
+mod long_transaction;
 mod memory;
-mod pinned;
 mod relays;
 
 use anyhow::Result;
@@ -11,64 +11,63 @@ use tokio::try_join;
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
-    report::{Case, GIVEN, Goal, Rounds, Side},
+    report::{Case, Goal, IS_SET, RunOptions, Side},
 };
 
 pub(crate) use self::{memory::drain_once, relays::drain_shared};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum GrowthCase {
-    /// A long backlog beside a short one.
+    /// Compares a long backlog with a short one.
     Backlog,
-    /// Millions of published events in the log beside none.
+    /// Compares a log that retains millions of published events with one that has none.
     Kept,
-    /// 1,000 held aggregates with 100 waiting events each beside none.
+    /// Compares many held aggregates, each blocking 100 events, with no holds.
     Holds,
-    /// 1,024 lanes beside 16.
+    /// Compares 1,024 lanes with 16.
     Lanes,
-    /// Two relays beside one.
+    /// Compares two relays with one.
     Relays,
-    /// Resident memory at a long backlog beside a short one.
+    /// Compares peak memory use for a long and a short backlog.
     Memory,
-    /// A transaction that is open elsewhere for minutes, beside none.
+    /// Measures the effect of a long transaction that prevents vacuum from removing dead rows.
     Pinned,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct GrowthArguments {
-    /// Only these cases; all if none is named.
+    /// Cases to run. Defaults to all.
     #[arg(long = "case", value_enum)]
     cases: Vec<GrowthCase>,
-    /// The long backlog.
-    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", GIVEN, "3000"))]
+    /// Number of events in the long backlog.
+    #[arg(long, default_value_t = 1_000_000, default_value_if("quick", IS_SET, "3000"))]
     large: u32,
-    /// The short one.
-    #[arg(long, default_value_t = 10_000, default_value_if("quick", GIVEN, "1000"))]
+    /// Number of events in the short backlog.
+    #[arg(long, default_value_t = 10_000, default_value_if("quick", IS_SET, "1000"))]
     small: u32,
-    /// Published events that are kept.
-    #[arg(long, default_value_t = 5_000_000, default_value_if("quick", GIVEN, "3000"))]
+    /// Number of retained events in the `kept` case.
+    #[arg(long, default_value_t = 5_000_000, default_value_if("quick", IS_SET, "3000"))]
     kept: u32,
-    /// Held aggregates.
-    #[arg(long, default_value_t = 1_000, default_value_if("quick", GIVEN, "20"))]
+    /// Number of held aggregates in the `holds` case.
+    #[arg(long, default_value_t = 1_000, default_value_if("quick", IS_SET, "20"))]
     held: u32,
-    /// Events drained where the case is about something else.
-    #[arg(long, default_value_t = 100_000, default_value_if("quick", GIVEN, "1000"))]
+    /// Number of events to drain in all cases except `backlog` and `memory`.
+    #[arg(long, default_value_t = 100_000, default_value_if("quick", IS_SET, "1000"))]
     events: u32,
-    /// How long the transaction is open.
-    #[arg(long, default_value_t = 180, default_value_if("quick", GIVEN, "1"))]
+    /// Duration of the write load in the `pinned` case, in seconds.
+    #[arg(long, default_value_t = 180, default_value_if("quick", IS_SET, "1"))]
     seconds: u32,
-    /// Events per second meanwhile.
-    #[arg(long, default_value_t = 800, default_value_if("quick", GIVEN, "200"))]
+    /// Events saved per second in the `pinned` case.
+    #[arg(long, default_value_t = 800, default_value_if("quick", IS_SET, "200"))]
     rate: u32,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
-/// How many events an aggregate has.
-const PER_AGGREGATE: u32 = 5;
+const EVENTS_PER_AGGREGATE: u32 = 5;
 
-fn case_of(name: String, us: &str, rival: &str, goal: f64) -> Case {
-    Case::of_two("growth", name, "events/s", us, rival, Goal::AtLeast(goal))
+fn throughput_case(name: String, label: &str, baseline: &str, goal: f64) -> Case {
+    Case::pair("growth", name, "events/s", label, baseline, Goal::AtLeast(goal))
 }
 
 pub(crate) async fn run(arguments: &GrowthArguments) -> Result<()> {
@@ -82,41 +81,42 @@ pub(crate) async fn run(arguments: &GrowthArguments) -> Result<()> {
             GrowthCase::Lanes => Box::pin(lanes(arguments)).await?,
             GrowthCase::Relays => relays::run(arguments).await?,
             GrowthCase::Memory => Box::pin(memory::run(arguments)).await?,
-            GrowthCase::Pinned => pinned::run(arguments).await?,
+            GrowthCase::Pinned => long_transaction::run(arguments).await?,
         }
     }
     Ok(())
 }
 
-async fn filled(events: u32) -> Result<BenchDatabase> {
-    let database = BenchDatabase::make(DatabaseKind::Postgres).await?;
-    database.fill_log(events, events.div_ceil(PER_AGGREGATE)).await?;
+async fn database_with_log(events: u32) -> Result<BenchDatabase> {
+    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    database.fill_log(events, events.div_ceil(EVENTS_PER_AGGREGATE)).await?;
     Ok(database)
 }
 
 async fn backlog(arguments: &GrowthArguments) -> Result<()> {
     let GrowthArguments { large, small, .. } = *arguments;
-    let name = format!("draining {large} events beside {small}");
-    let case = case_of(name, "long backlog", "short backlog", 0.8);
-    let (long, short) = try_join!(filled(large), filled(small))?;
-    alternate(arguments, [(long, large), (short, small)], case).await
+    let name = format!("draining {large} events vs. {small}");
+    let case = throughput_case(name, "long backlog", "short backlog", 0.8);
+    let (long, short) = try_join!(database_with_log(large), database_with_log(small))?;
+    compare_drains(arguments, [(long, large), (short, small)], case).await
 }
 
 async fn kept(arguments: &GrowthArguments) -> Result<()> {
-    let (full, empty) = try_join!(filled(arguments.events), filled(arguments.events))?;
+    let (full, empty) = try_join!(database_with_log(arguments.events), database_with_log(arguments.events))?;
     full.fill_published(arguments.kept).await?;
-    let name = format!("draining {} events beside {} published ones in the log", arguments.events, arguments.kept);
-    let case = case_of(name, "full log", "empty log", 0.8);
-    alternate(arguments, [(full, arguments.events), (empty, arguments.events)], case).await
+    let name = format!("draining {} events with {} published events in the log", arguments.events, arguments.kept);
+    let case = throughput_case(name, "full log", "empty log", 0.8);
+    compare_drains(arguments, [(full, arguments.events), (empty, arguments.events)], case).await
 }
 
 async fn holds(arguments: &GrowthArguments) -> Result<()> {
-    const WAITING: u32 = 100;
-    let (held, free) = try_join!(filled(arguments.events), filled(arguments.events))?;
-    let name = format!("draining {} events beside {} holds of {WAITING}", arguments.events, arguments.held);
-    held.fill_holds(arguments.held, WAITING).await?;
-    let case = case_of(name, "with holds", "without", 0.8);
-    alternate(arguments, [(held, arguments.events), (free, arguments.events)], case).await
+    const BLOCKED_PER_HOLD: u32 = 100;
+    let (held, free) = try_join!(database_with_log(arguments.events), database_with_log(arguments.events))?;
+    let name =
+        format!("draining {} events with {} holds of {BLOCKED_PER_HOLD} events", arguments.events, arguments.held);
+    held.fill_holds(arguments.held, BLOCKED_PER_HOLD).await?;
+    let case = throughput_case(name, "with holds", "without holds", 0.8);
+    compare_drains(arguments, [(held, arguments.events), (free, arguments.events)], case).await
 }
 
 async fn lanes(arguments: &GrowthArguments) -> Result<()> {
@@ -125,22 +125,22 @@ async fn lanes(arguments: &GrowthArguments) -> Result<()> {
         BenchDatabase::with_lanes::<16>(DatabaseKind::Postgres)
     )?;
     for database in [&many, &few] {
-        database.fill_log(arguments.events, arguments.events.div_ceil(PER_AGGREGATE)).await?;
+        database.fill_log(arguments.events, arguments.events.div_ceil(EVENTS_PER_AGGREGATE)).await?;
     }
-    let case = case_of(format!("draining {} events", arguments.events), "1,024 lanes", "16 lanes", 0.8);
-    alternate(arguments, [(many, arguments.events), (few, arguments.events)], case).await
+    let case = throughput_case(format!("draining {} events", arguments.events), "1,024 lanes", "16 lanes", 0.8);
+    compare_drains(arguments, [(many, arguments.events), (few, arguments.events)], case).await
 }
 
-/// Drains both databases in turns.
-async fn alternate(arguments: &GrowthArguments, sides: [(BenchDatabase, u32); 2], mut case: Case) -> Result<()> {
-    let [ours, rival] = &sides;
-    let once = async |side| {
-        let (database, events) = if side == Side::Ours { ours } else { rival };
+/// Drains the two databases alternately, prints the result and drops them.
+async fn compare_drains(arguments: &GrowthArguments, sides: [(BenchDatabase, u32); 2], mut case: Case) -> Result<()> {
+    let [ours, baseline] = &sides;
+    let run_once = async |side| {
+        let (database, events) = if side == Side::Ours { ours } else { baseline };
         database.fill_queue().await?;
-        drain::full(&database.conn, *events).await
+        drain::measure(&database.conn, *events).await
     };
-    case.measure(&arguments.rounds, once).await?;
-    case.print(&arguments.rounds);
-    let [(ours, _), (rival, _)] = sides;
-    try_join!(ours.drop(), rival.drop()).map(drop)
+    case.measure(&arguments.options, run_once).await?;
+    case.print(&arguments.options);
+    let [(ours, _), (baseline, _)] = sides;
+    try_join!(ours.drop(), baseline.drop()).map(drop)
 }

@@ -1,29 +1,30 @@
-//! Two relays beside one.
+//! Compares the throughput of two relays with one.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use outbox_runtime::{DEFAULT_LANES, Publisher, Relay};
 
-use super::{GrowthArguments, case_of, drain, drain::Stamping, filled};
+use super::{GrowthArguments, database_with_log, drain, drain::TimestampPublisher, throughput_case};
 use crate::{database::BenchDatabase, report::Side};
 
 pub(super) async fn run(arguments: &GrowthArguments) -> Result<()> {
-    let database = filled(arguments.events).await?;
-    let name = format!("draining {} events by two relays beside one", arguments.events);
-    let mut case = case_of(name, "two relays", "one relay", 1.4);
-    let once = async |side| {
-        let publisher = Stamping::default();
+    let database = database_with_log(arguments.events).await?;
+    let name = format!("draining {} events with two relays vs. one", arguments.events);
+    let mut case = throughput_case(name, "two relays", "one relay", 1.4);
+    let run_once = async |side| {
+        let publisher = TimestampPublisher::default();
         let relays = if side == Side::Ours { 2 } else { 1 };
         let ended = drain_shared(&database, relays, &publisher, (arguments.events, 1_000)).await?;
         publisher.rate(arguments.events, ended)
     };
-    case.measure(&arguments.rounds, once).await?;
-    case.print(&arguments.rounds);
+    case.measure(&arguments.options, run_once).await?;
+    case.print(&arguments.options);
     database.drop().await
 }
 
-/// The relays share the lanes and run dry before the queue is filled, by one commit. Returns when all was marked.
+/// Starts the relays, waits until they are idle with equal shares of the lanes, then fills the queue in one commit.
+/// Returns the time at which the last event was completed.
 pub(crate) async fn drain_shared<P: Publisher + Clone>(
     database: &BenchDatabase,
     relays: usize,
@@ -48,7 +49,7 @@ pub(crate) async fn drain_shared<P: Publisher + Clone>(
     }
     database.queue_all().await?;
     let mut statuses: Vec<_> = running.iter().map(Relay::status).collect();
-    drain::marked(&mut statuses, u64::from(events)).await?;
+    drain::wait_for_published(&mut statuses, u64::from(events)).await?;
     let ended = Instant::now();
     for relay in running {
         relay.stop().await?;

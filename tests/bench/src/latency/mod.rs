@@ -1,7 +1,7 @@
-//! How long after a commit the publisher is called.
+//! Measures the latency from a commit until the publisher is called.
 
-mod beside;
-mod program;
+mod baseline;
+mod child;
 
 use std::{
     collections::HashMap,
@@ -17,45 +17,45 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, Schema};
 use tokio::task::JoinSet;
 use uuid::Uuid;
 
-pub(crate) use self::program::relay;
+pub(crate) use self::child::relay;
 use crate::{
     database::{BenchDatabase, DatabaseKind},
     order::{self, Order},
-    report::{Case, GIVEN, Goal, Rounds, percentile},
+    report::{Case, Goal, IS_SET, RunOptions, percentile},
     rivals::{self, Rival},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Load {
-    /// Now and then an event; producer and relay are one program.
+    /// Infrequent events, with the producer and the relay in one process.
     Idle,
-    /// Half of what the program can save while it relays.
+    /// Half of the maximum save rate.
     Half,
-    /// As `idle`, with the relay in another program. `PostgreSQL`.
+    /// Like `idle`, with the relay in a separate process. PostgreSQL only.
     Programs,
 }
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LatencyArguments {
-    /// Only these cases; all if none is named.
+    /// Cases to run. Defaults to all.
     #[arg(long = "case", value_enum)]
     cases: Vec<Load>,
     #[arg(long, value_enum, default_value = "postgres")]
     pub(crate) database: DatabaseKind,
-    /// Events of each slice; ten times as many under load.
-    #[arg(long, default_value_t = 200, default_value_if("quick", GIVEN, "10"))]
+    /// Number of events per measurement. The `half` case uses ten times as many.
+    #[arg(long, default_value_t = 200, default_value_if("quick", IS_SET, "10"))]
     events: u32,
-    /// Other crates too; their program is compiled first.
+    /// Also builds and measures other outbox crates.
     #[arg(long)]
     rivals: bool,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Variant {
     Ours,
-    Raw,
+    Notify,
     Read,
     Crate(Rival),
 }
@@ -71,98 +71,101 @@ pub(crate) async fn run(arguments: &LatencyArguments) -> Result<()> {
 }
 
 async fn measure(arguments: &LatencyArguments, load: Load) -> Result<()> {
-    let database = BenchDatabase::make(arguments.database).await?;
+    let database = BenchDatabase::create(arguments.database).await?;
     let db = &database.conn;
     db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(order::Entity)).await?;
-    // Between two events of an idle system.
+    // Mean interval between events in the idle cases.
     let idle = Duration::from_millis(25);
-    let (writers, gap, events, what) = match load {
+    let (writers, interval, events, description) = match load {
         Load::Idle => (1, idle, arguments.events, "idle".to_owned()),
-        Load::Programs => (1, idle, arguments.events, "idle, relay in another program".to_owned()),
+        Load::Programs => (1, idle, arguments.events, "idle, relay in a separate process".to_owned()),
         Load::Half => {
-            let top = top_rate(db, if arguments.rounds.quick { 200 } else { 2_000 }).await?;
-            let gap = Duration::from_secs_f64(2.0 * f64::from(WRITERS) / top);
-            (WRITERS, gap, arguments.events * 10, format!("at {:.0} events/s, half of the top rate", top / 2.0))
+            let peak = max_rate(db, if arguments.options.quick { 200 } else { 2_000 }).await?;
+            let interval = Duration::from_secs_f64(2.0 * f64::from(WRITERS) / peak);
+            (WRITERS, interval, arguments.events * 10, format!("at {:.0} events/s, half of the maximum", peak / 2.0))
         }
     };
-    let case = |what: String, us: &str, of_raw: &str, most| {
-        let mut case = Case::new("latency", format!("{what}, {:?}", arguments.database), "µs", Way::Ours, us);
+    let case = |description: String, label: &str, notify_label: &str, max_ratio| {
+        let mut case =
+            Case::new("latency", format!("{description}, {:?}", arguments.database), "µs", Variant::Ours, label);
         if arguments.database == DatabaseKind::Postgres {
-            case = case.beside(Way::Raw, of_raw, Goal::AtMost(most));
+            case = case.against(Variant::Notify, notify_label, Goal::AtMost(max_ratio));
         }
-        case.beside(Way::Read, "one read by hand, median", Goal::Stated)
+        case.against(Variant::Read, "single queue read, median", Goal::ReportOnly)
     };
-    let mut middle = case(format!("median, {what}"), "commit to publisher, median", "LISTEN/NOTIFY, median", 2.0);
-    let mut tail = case(format!("p99, {what}"), "commit to publisher, p99", "LISTEN/NOTIFY, median", 10.0);
+    let mut median =
+        case(format!("median, {description}"), "commit to publisher, median", "LISTEN/NOTIFY, median", 2.0);
+    let mut tail = case(format!("p99, {description}"), "commit to publisher, p99", "LISTEN/NOTIFY, median", 10.0);
     if arguments.rivals && load == Load::Idle && arguments.database == DatabaseKind::Postgres {
         for rival in Rival::ALL {
-            middle = middle.beside(Way::Crate(rival), rival.name(), Goal::AtMost(1.0));
+            median = median.against(Variant::Crate(rival), rival.name(), Goal::AtMost(1.0));
         }
     }
-    for round in 0..arguments.rounds.number {
-        for way in middle.turns(round) {
-            let pace = || Pace::new(idle, arguments.events);
-            let took = match way {
-                Way::Ours if load == Load::Programs => program::ours(db, &database.url, pace()).await?,
-                Way::Ours => ours(db, writers, Pace::new(gap, events / writers)).await?,
-                // On a machine that does the same beside it.
-                Way::Raw if load == Load::Half => {
-                    let beside = ours(db, writers, Pace::new(gap, events / writers));
-                    let (took, beside) = tokio::join!(beside::raw(db, Pace::new(idle, arguments.events)), beside);
-                    beside?;
-                    took?
+    for round in 0..arguments.options.round_count {
+        for variant in median.run_order(round) {
+            let pacer = || Pacer::new(idle, arguments.events);
+            let latencies = match variant {
+                Variant::Ours if load == Load::Programs => child::commit_to_publish(db, &database.url, pacer()).await?,
+                Variant::Ours => commit_to_publish(db, writers, Pacer::new(interval, events / writers)).await?,
+                // Measure the baseline under the same load.
+                Variant::Notify if load == Load::Half => {
+                    let background = commit_to_publish(db, writers, Pacer::new(interval, events / writers));
+                    let (latencies, background) =
+                        tokio::join!(baseline::notify(db, Pacer::new(idle, arguments.events)), background);
+                    background?;
+                    latencies?
                 }
-                Way::Raw => beside::raw(db, pace()).await?,
-                Way::Read => beside::read(db, pace()).await?,
-                Way::Crate(rival) => vec![rivals::latency(rival, arguments.events).await?],
+                Variant::Notify => baseline::notify(db, pacer()).await?,
+                Variant::Read => baseline::read(db, pacer()).await?,
+                Variant::Crate(rival) => vec![rivals::latency(rival, arguments.events).await?],
             };
-            middle.record(way, percentile(&took, 50));
-            tail.record(way, percentile(&took, if way == Way::Ours { 99 } else { 50 }));
+            median.record(variant, percentile(&latencies, 50));
+            tail.record(variant, percentile(&latencies, if variant == Variant::Ours { 99 } else { 50 }));
         }
     }
-    middle.print(&arguments.rounds);
-    tail.print(&arguments.rounds);
+    median.print(&arguments.options);
+    tail.print(&arguments.options);
     database.drop().await
 }
 
 const WRITERS: u32 = 8;
 
-/// Events at about even distances.
+/// Schedules a fixed number of events at jittered intervals.
 #[derive(Clone, Copy, Debug)]
-struct Pace {
-    gap: Duration,
-    left: u32,
+struct Pacer {
+    interval: Duration,
+    remaining: u32,
     due: Instant,
 }
 
-impl Pace {
-    fn new(gap: Duration, events: u32) -> Self {
-        Self { gap, left: events, due: Instant::now() }
+impl Pacer {
+    fn new(interval: Duration, events: u32) -> Self {
+        Self { interval, remaining: events, due: Instant::now() }
     }
 
-    /// What was due before is not made up for.
-    fn begin(&mut self) {
+    /// Restarts the schedule from now, so that setup time does not cause a burst.
+    fn reset(&mut self) {
         self.due = Instant::now();
     }
 
-    /// Waits for the next one. `false`: there is none.
+    /// Waits until the next event is due. Returns `false` if none remain.
     async fn next(&mut self) -> bool {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return false;
         }
-        self.left -= 1;
-        // No rhythm that a poll could fall into.
-        self.due += self.gap.mul_f64(rand::rng().random_range(0.5..1.5));
+        self.remaining -= 1;
+        // Jitter prevents commits from synchronizing with the poll interval.
+        self.due += self.interval.mul_f64(rand::rng().random_range(0.5..1.5));
         tokio::time::sleep_until(self.due.into()).await;
         true
     }
 }
 
-/// Knows when each event came.
+/// Records when each event was first published.
 #[derive(Clone, Debug, Default)]
-struct Stamping(Arc<Mutex<HashMap<Uuid, Instant>>>);
+struct TimestampPublisher(Arc<Mutex<HashMap<Uuid, Instant>>>);
 
-impl Publisher for Stamping {
+impl Publisher for TimestampPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         let now = Instant::now();
         self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(event.context.event_id).or_insert(now);
@@ -170,28 +173,29 @@ impl Publisher for Stamping {
     }
 }
 
-/// From each commit until the publisher was called, in µs.
-async fn ours(db: &DatabaseConnection, writers: u32, pace: Pace) -> Result<Vec<f64>> {
-    let publisher = Stamping::default();
+/// Returns each event's latency from commit to publish, in µs.
+async fn commit_to_publish(db: &DatabaseConnection, writers: u32, pacer: Pacer) -> Result<Vec<f64>> {
+    let publisher = TimestampPublisher::default();
     let relay = Relay::builder(db.clone(), publisher.clone()).start().await?;
     relay.status().wait_for(|status| status.caught_up).await?;
-    let committed = write(db, writers, pace).await?;
+    let committed = write(db, writers, pacer).await?;
     relay.status().wait_for(|status| status.published >= committed.len() as u64).await?;
     relay.stop().await?;
-    let called = publisher.0.lock().unwrap_or_else(PoisonError::into_inner);
-    let took = |(event_id, at): &(Uuid, Instant)| Some(micros(called.get(event_id)?.saturating_duration_since(*at)));
-    Ok(committed.iter().filter_map(took).collect())
+    let published_at = publisher.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let latency =
+        |(event_id, at): &(Uuid, Instant)| Some(micros(published_at.get(event_id)?.saturating_duration_since(*at)));
+    Ok(committed.iter().filter_map(latency).collect())
 }
 
-/// The events and when their commits were known to the writer.
-async fn write(db: &DatabaseConnection, writers: u32, pace: Pace) -> Result<Vec<(Uuid, Instant)>> {
-    let mut working = JoinSet::new();
+/// Saves orders and returns each event's ID with the time at which its commit returned.
+async fn write(db: &DatabaseConnection, writers: u32, pacer: Pacer) -> Result<Vec<(Uuid, Instant)>> {
+    let mut tasks = JoinSet::new();
     for _ in 0..writers {
-        let (db, mut pace) = (db.clone(), pace);
-        working.spawn(async move {
+        let (db, mut pacer) = (db.clone(), pacer);
+        tasks.spawn(async move {
             let mut committed = Vec::new();
-            pace.begin();
-            while pace.next().await {
+            pacer.reset();
+            while pacer.next().await {
                 let saved = Order::place(1).save(&db).await?;
                 let at = Instant::now();
                 committed.extend(saved.events.iter().map(|event| (event.event_id, at)));
@@ -200,22 +204,22 @@ async fn write(db: &DatabaseConnection, writers: u32, pace: Pace) -> Result<Vec<
         });
     }
     let mut all = Vec::new();
-    while let Some(committed) = working.join_next().await {
+    while let Some(committed) = tasks.join_next().await {
         all.extend(committed??);
     }
     Ok(all)
 }
 
-/// Events per second that are saved without a pause while a relay works.
-async fn top_rate(db: &DatabaseConnection, events: u32) -> Result<f64> {
-    let relay = Relay::builder(db.clone(), Stamping::default()).start().await?;
-    let began = Instant::now();
-    let committed = write(db, WRITERS, Pace::new(Duration::ZERO, events / WRITERS)).await?;
-    let took = began.elapsed();
+/// Returns the unthrottled save rate while a relay is running, in events per second.
+async fn max_rate(db: &DatabaseConnection, events: u32) -> Result<f64> {
+    let relay = Relay::builder(db.clone(), TimestampPublisher::default()).start().await?;
+    let started = Instant::now();
+    let committed = write(db, WRITERS, Pacer::new(Duration::ZERO, events / WRITERS)).await?;
+    let elapsed = started.elapsed();
     relay.status().wait_for(|status| status.published >= committed.len() as u64).await?;
     relay.stop().await?;
-    #[allow(clippy::cast_precision_loss, reason = "some thousands")]
-    Ok(committed.len() as f64 / took.as_secs_f64())
+    #[allow(clippy::cast_precision_loss, reason = "only a few thousand events")]
+    Ok(committed.len() as f64 / elapsed.as_secs_f64())
 }
 
 fn micros(time: Duration) -> f64 {

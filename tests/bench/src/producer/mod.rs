@@ -1,4 +1,4 @@
-//! What it costs to save events with a row: beside the same statements by hand, the row alone, and other crates.
+//! Compares saving a row and its events with handwritten SQL, a save without events, and other crates.
 
 mod statements;
 
@@ -18,25 +18,25 @@ use uuid::Uuid;
 
 use self::statements::Statements;
 use crate::{
-    cost::metered,
+    cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
     order::{self, Order},
-    report::{Case, Figure, GIVEN, Goal, Rounds},
+    report::{Case, Goal, IS_SET, Measurement, RunOptions},
     rivals::{self, Rival},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Work {
-    /// A new row with one event.
+enum Workload {
+    /// Inserts a row with one event.
     New,
-    /// A changed row with three events.
+    /// Updates a row with three events.
     Update,
-    /// A hundred new rows with an event each, by `save_all`.
+    /// Inserts 100 rows with one event each, using `save_all`.
     Many,
 }
 
-impl Work {
-    /// Of a transaction.
+impl Workload {
+    /// Returns the number of events per transaction.
     fn events(self) -> u32 {
         match self {
             Self::New => 1,
@@ -48,137 +48,145 @@ impl Work {
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ProducerArguments {
-    /// Only this work; all if none is named.
+    /// Cases to run. Defaults to all.
     #[arg(long = "case", value_enum)]
-    cases: Vec<Work>,
-    /// Milliseconds of each slice.
-    #[arg(long, default_value_t = 3_000, default_value_if("quick", GIVEN, "100"))]
+    cases: Vec<Workload>,
+    /// Duration of each measurement, in milliseconds.
+    #[arg(long, default_value_t = 3_000, default_value_if("quick", IS_SET, "100"))]
     millis: u32,
-    /// Other crates too; their program is compiled first.
+    /// Also builds and measures other outbox crates.
     #[arg(long)]
     rivals: bool,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Variant {
     Ours,
-    ByHand,
-    RowAlone,
+    Handwritten,
+    RowOnly,
     Crate(Rival),
 }
 
 pub(crate) async fn run(arguments: &ProducerArguments) -> Result<()> {
-    let works = if arguments.cases.is_empty() { Work::value_variants() } else { &arguments.cases };
-    for work in works {
-        let widths: &[u32] = if *work == Work::New { &[1, 8, 32] } else { &[8] };
-        for width in widths {
-            measure(arguments, *work, *width).await?;
+    let workloads = if arguments.cases.is_empty() { Workload::value_variants() } else { &arguments.cases };
+    for workload in workloads {
+        let pool_sizes: &[u32] = if *workload == Workload::New { &[1, 8, 32] } else { &[8] };
+        for connections in pool_sizes {
+            measure(arguments, *workload, *connections).await?;
         }
     }
     Ok(())
 }
 
-async fn measure(arguments: &ProducerArguments, work: Work, width: u32) -> Result<()> {
-    let what = match work {
-        Work::New => "new row and 1 event",
-        Work::Update => "changed row and 3 events",
-        Work::Many => "save_all of 100 new rows with 1 event each",
+async fn measure(arguments: &ProducerArguments, workload: Workload, connections: u32) -> Result<()> {
+    let description = match workload {
+        Workload::New => "new row and 1 event",
+        Workload::Update => "updated row and 3 events",
+        Workload::Many => "save_all of 100 new rows with 1 event each",
     };
-    let alone = if work == Work::New && width == 8 { Goal::AtLeast(0.6) } else { Goal::Stated };
-    let name = format!("{what}, {width} connections");
-    let mut case = Case::new("producer", name, "transactions/s", Way::Ours, "ours")
-        .beside(Way::ByHand, "same statements by hand", Goal::AtLeast(0.9))
-        .beside(Way::RowAlone, "the row alone, by SeaORM", alone);
-    if arguments.rivals && work != Work::Many {
+    let row_only_goal =
+        if workload == Workload::New && connections == 8 { Goal::AtLeast(0.6) } else { Goal::ReportOnly };
+    let name = format!("{description}, {connections} connections");
+    let mut case = Case::new("producer", name, "transactions/s", Variant::Ours, "ours")
+        .against(Variant::Handwritten, "same SQL, handwritten", Goal::AtLeast(0.9))
+        .against(Variant::RowOnly, "row only, SeaORM", row_only_goal);
+    if arguments.rivals && workload != Workload::Many {
         for rival in Rival::ALL {
-            case = case.beside(Way::Crate(rival), rival.name(), Goal::AtLeast(1.0));
+            case = case.against(Variant::Crate(rival), rival.name(), Goal::AtLeast(1.0));
         }
     }
-    let database = BenchDatabase::make(DatabaseKind::Postgres).await?;
+    let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
     database.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
-    let statements = Arc::new(Statements::learn(&database.url).await?);
-    let db = connect_with(&database.url, width).await?;
-    let once = async |way| {
-        if let Way::Crate(rival) = way {
-            return rivals::produce(rival, width, work.events(), arguments.millis).await;
+    let statements = Arc::new(Statements::capture(&database.url).await?);
+    let db = connect_with(&database.url, connections).await?;
+    let run_once = async |variant| {
+        if let Variant::Crate(rival) = variant {
+            return rivals::produce(rival, connections, workload.events(), arguments.millis).await;
         }
         let mut writers = Vec::new();
-        for _ in 0..width {
+        for _ in 0..connections {
             let mut orders: Vec<Order> =
-                (0..if work == Work::Update { 50 } else { 0 }).map(|_| Order::place(0)).collect();
+                (0..if workload == Workload::Update { 50 } else { 0 }).map(|_| Order::place(0)).collect();
             save_all(&mut orders, &db).await?;
-            writers.push(Writer { db: db.clone(), way, work, statements: Arc::clone(&statements), orders, next: 0 });
+            writers.push(Writer {
+                db: db.clone(),
+                variant,
+                workload,
+                statements: Arc::clone(&statements),
+                orders,
+                next: 0,
+            });
         }
-        // About as many events.
-        database.write_out((arguments.millis * 10).into()).await?;
-        slice(&db, writers, Duration::from_millis(arguments.millis.into())).await
+        // Assume about ten events per millisecond.
+        database.checkpoint((arguments.millis * 10).into()).await?;
+        run_writers(&db, writers, Duration::from_millis(arguments.millis.into())).await
     };
-    // Opens all connections, each with its statements.
-    for way in [Way::Ours, Way::ByHand, Way::RowAlone] {
-        once(way).await?;
+    // Warm up: open every connection and prepare its statements.
+    for variant in [Variant::Ours, Variant::Handwritten, Variant::RowOnly] {
+        run_once(variant).await?;
     }
-    case.measure(&arguments.rounds, once).await?;
-    case.print(&arguments.rounds);
+    case.measure(&arguments.options, run_once).await?;
+    case.print(&arguments.options);
     db.close().await?;
     database.drop().await
 }
 
-/// All writers side by side, for so long.
-async fn slice(db: &DatabaseConnection, writers: Vec<Writer>, length: Duration) -> Result<Figure> {
-    metered(db, async || {
-        let began = Instant::now();
-        let (mut transactions, mut events, mut working) = (0_u32, 0, JoinSet::new());
+/// Runs the writers concurrently for `duration` and returns transactions per second.
+async fn run_writers(db: &DatabaseConnection, writers: Vec<Writer>, duration: Duration) -> Result<Measurement> {
+    measure_cost(db, async || {
+        let started = Instant::now();
+        let (mut transactions, mut events, mut tasks) = (0_u32, 0, JoinSet::new());
         for mut writer in writers {
-            working.spawn(async move {
+            tasks.spawn(async move {
                 let mut written = 0;
-                while began.elapsed() < length {
+                while started.elapsed() < duration {
                     writer.write().await?;
                     written += 1;
                 }
-                anyhow::Ok((written, writer.work.events()))
+                anyhow::Ok((written, writer.workload.events()))
             });
         }
-        while let Some(done) = working.join_next().await {
-            let (written, of_each) = done??;
+        while let Some(done) = tasks.join_next().await {
+            let (written, events_per_tx) = done??;
             transactions += written;
-            events += u64::from(written * of_each);
+            events += u64::from(written * events_per_tx);
         }
-        Ok((f64::from(transactions) / began.elapsed().as_secs_f64(), events))
+        Ok((f64::from(transactions) / started.elapsed().as_secs_f64(), events))
     })
     .await
 }
 
 struct Writer {
     db: DatabaseConnection,
-    way: Way,
-    work: Work,
+    variant: Variant,
+    workload: Workload,
     statements: Arc<Statements>,
-    /// To be changed, in turns.
+    /// Orders to update, round-robin.
     orders: Vec<Order>,
     next: usize,
 }
 
 impl Writer {
     async fn write(&mut self) -> Result<()> {
-        let Self { db, way, work, statements, orders, next } = self;
-        match (*way, *work) {
-            (Way::Ours, Work::New) => drop(Order::place(1).save(&*db).await?),
-            (Way::Ours, Work::Many) => {
+        let Self { db, variant, workload, statements, orders, next } = self;
+        match (*variant, *workload) {
+            (Variant::Ours, Workload::New) => drop(Order::place(1).save(&*db).await?),
+            (Variant::Ours, Workload::Many) => {
                 let mut orders: Vec<Order> = (0..100).map(Order::place).collect();
                 save_all(&mut orders, &*db).await?;
             }
-            (_, Work::Update) => {
+            (_, Workload::Update) => {
                 *next = (*next + 1) % orders.len();
                 let Some(order) = orders.get_mut(*next) else { return Ok(()) };
-                change(order, *way, db, statements).await?;
+                update_order(order, *variant, db, statements).await?;
             }
-            (Way::ByHand, _) => statements.place(db.get_postgres_connection_pool(), work.events()).await?,
-            (_, Work::New) => {
+            (Variant::Handwritten, _) => statements.place(db.get_postgres_connection_pool(), workload.events()).await?,
+            (_, Workload::New) => {
                 row(1).insert(&*db).await?;
             }
-            (_, Work::Many) => {
+            (_, Workload::Many) => {
                 let tx = db.begin().await?;
                 for cents in 0..100 {
                     row(cents).insert(&tx).await?;
@@ -194,19 +202,24 @@ fn row(cents: i64) -> order::ActiveModel {
     order::ActiveModel { id: Set(Uuid::now_v7()), cents: Set(cents) }
 }
 
-async fn change(order: &mut Order, way: Way, db: &DatabaseConnection, statements: &Statements) -> Result<()> {
-    if way == Way::Ours {
-        for _ in 0..Work::Update.events() {
+async fn update_order(
+    order: &mut Order,
+    variant: Variant,
+    db: &DatabaseConnection,
+    statements: &Statements,
+) -> Result<()> {
+    if variant == Variant::Ours {
+        for _ in 0..Workload::Update.events() {
             order.raise(1);
         }
         order.save(db).await?;
         return Ok(());
     }
-    // These orders are changed in one way only, so nobody misses what the root does not know.
+    // Bypassing the aggregate root is safe here because these orders are never saved through it again.
     let (id, cents) = (*order.id.as_ref(), *order.cents.as_ref() + 1);
     order.cents = Set(cents);
-    if way == Way::ByHand {
-        statements.raise(db.get_postgres_connection_pool(), id, cents, Work::Update.events()).await
+    if variant == Variant::Handwritten {
+        statements.raise(db.get_postgres_connection_pool(), id, cents, Workload::Update.events()).await
     } else {
         let row = order::ActiveModel { id: sea_orm::Unchanged(id), cents: Set(cents) };
         row.update(db).await?;

@@ -1,4 +1,4 @@
-//! The library's own statements, sent by hand over sqlx. `PostgreSQL`.
+//! Baseline that executes the library's SQL directly through sqlx. PostgreSQL only.
 
 use anyhow::{Context as _, Result};
 use chrono::{DateTime, Utc};
@@ -12,19 +12,19 @@ use crate::{
     order::{Order, Placed, Raised},
 };
 
-/// As the server has them, so that they are the same whatever becomes of the library's.
+/// SQL captured from `pg_prepared_statements`, so that it always matches the library's.
 #[derive(Clone, Debug)]
 pub(super) struct Statements {
     insert: String,
     update: String,
-    /// One event.
+    /// Appends a single event.
     append: String,
     append_many: String,
 }
 
 impl Statements {
-    /// Saves an order twice and looks at what was prepared for it.
-    pub(super) async fn learn(url: &str) -> Result<Self> {
+    /// Inserts and updates an order, then reads back the statements that were prepared.
+    pub(super) async fn capture(url: &str) -> Result<Self> {
         let db = connect_with(url, 1).await?;
         let mut order = Order::place(0);
         order.save(&db).await?;
@@ -32,11 +32,15 @@ impl Statements {
         order.raise(1);
         order.save(&db).await?;
         let sql = "SELECT statement FROM pg_prepared_statements";
-        let texts: Vec<String> = sqlx::query_scalar(sql).fetch_all(db.get_postgres_connection_pool()).await?;
+        let prepared: Vec<String> = sqlx::query_scalar(sql).fetch_all(db.get_postgres_connection_pool()).await?;
         db.close().await?;
-        let find = |part: &str, is_for_many: bool| {
-            let fits = |text: &&String| text.contains(part) && text.contains("unnest") == is_for_many;
-            texts.iter().find(fits).cloned().with_context(|| format!("no statement has {part:?}"))
+        let find = |fragment: &str, is_batch: bool| {
+            let is_match = |text: &&String| text.contains(fragment) && text.contains("unnest") == is_batch;
+            prepared
+                .iter()
+                .find(is_match)
+                .cloned()
+                .with_context(|| format!("no prepared statement contains {fragment:?}"))
         };
         Ok(Self {
             insert: find("INSERT INTO \"bench_orders\"", false)?,
@@ -46,10 +50,10 @@ impl Statements {
         })
     }
 
-    /// New rows with an event each.
+    /// Inserts `orders` rows with one event each.
     pub(super) async fn place(&self, pool: &PgPool, orders: u32) -> Result<()> {
         let mut tx = pool.begin().await?;
-        let mut events = Events::default();
+        let mut events = EventColumns::default();
         for cents in 0..i64::from(orders) {
             let id = Uuid::now_v7();
             sqlx::query(AssertSqlSafe(&*self.insert)).bind(id).bind(cents).fetch_one(&mut *tx).await?;
@@ -60,11 +64,11 @@ impl Statements {
         Ok(tx.commit().await?)
     }
 
-    /// A changed row with some events.
+    /// Updates a row and appends `times` events.
     pub(super) async fn raise(&self, pool: &PgPool, id: Uuid, cents: i64, times: u32) -> Result<()> {
         let mut tx = pool.begin().await?;
         sqlx::query(AssertSqlSafe(&*self.update)).bind(cents).bind(id).fetch_one(&mut *tx).await?;
-        let mut events = Events::default();
+        let mut events = EventColumns::default();
         for _ in 0..times {
             let raised = Raised { by: 1, note: "a payload of an ordinary size".into() };
             events.add(id, Raised::TYPE, serde_json::to_value(raised)?);
@@ -73,10 +77,10 @@ impl Statements {
         Ok(tx.commit().await?)
     }
 
-    async fn append(&self, tx: &mut PgConnection, events: Events) -> Result<()> {
-        const OTHERS: &str = "the library appends with other parameters now: bind the same here";
+    async fn append(&self, tx: &mut PgConnection, events: EventColumns) -> Result<()> {
+        const BIND_HINT: &str = "append failed; check that these parameters still match the library's statement";
         if let ([id], [aggregate], [lane], [ty], [payload], [at]) =
-            (&*events.ids, &*events.aggregates, &*events.lanes, &*events.types, &*events.payloads, &*events.instants)
+            (&*events.ids, &*events.aggregates, &*events.lanes, &*events.types, &*events.payloads, &*events.timestamps)
         {
             let append = sqlx::query(AssertSqlSafe(&*self.append))
                 .bind("bench_order")
@@ -90,7 +94,7 @@ impl Statements {
                 .bind(at)
                 .bind(lane)
                 .bind(None::<DateTime<Utc>>);
-            append.fetch_one(tx).await.context(OTHERS)?;
+            append.fetch_one(tx).await.context(BIND_HINT)?;
             return Ok(());
         }
         let count = events.ids.len();
@@ -105,32 +109,32 @@ impl Statements {
             .bind(vec![1_i32; count])
             .bind(events.payloads)
             .bind(vec![json!({}); count])
-            .bind(events.instants)
+            .bind(events.timestamps)
             .bind(vec![0_i64; count]);
-        append.fetch_all(tx).await.context(OTHERS)?;
+        append.fetch_all(tx).await.context(BIND_HINT)?;
         Ok(())
     }
 }
 
-/// Column by column.
+/// Events stored as one array per column, for `unnest`.
 #[derive(Default)]
-struct Events {
+struct EventColumns {
     ids: Vec<Uuid>,
     aggregates: Vec<String>,
     lanes: Vec<i64>,
     types: Vec<&'static str>,
     payloads: Vec<Value>,
-    instants: Vec<DateTime<Utc>>,
+    timestamps: Vec<DateTime<Utc>>,
 }
 
-impl Events {
+impl EventColumns {
     fn add(&mut self, aggregate: Uuid, ty: &'static str, payload: Value) {
         self.ids.push(Uuid::now_v7());
         self.aggregates.push(aggregate.to_string());
-        // Any hash will do.
+        // This does not need to match the library's lane hash.
         self.lanes.push(i64::from(aggregate.as_fields().0 ^ u32::from(aggregate.as_fields().1)) & 0x7fff_ffff);
         self.types.push(ty);
         self.payloads.push(payload);
-        self.instants.push(Utc::now());
+        self.timestamps.push(Utc::now());
     }
 }

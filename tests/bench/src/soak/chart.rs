@@ -1,19 +1,19 @@
-//! The curves of a soak, one below the other.
+//! Renders the soak test's time series as stacked SVG charts.
 
 use std::path::Path;
 
 use anyhow::{Result, anyhow};
 use plotters::prelude::*;
 
-use super::{CURVES, Sample};
+use super::{SERIES, Sample};
 
 pub(super) fn draw(path: &Path, samples: &[Sample]) -> Result<()> {
-    let height = 130 * u32::try_from(CURVES.len())?;
+    let height = 130 * u32::try_from(SERIES.len())?;
     let root = SVGBackend::new(path, (860, height)).into_drawing_area();
     let end = samples.last().map_or(1.0, |sample| sample.minute);
     let drawn = (|| {
         root.fill(&WHITE)?;
-        for (area, (name, unit, value)) in root.split_evenly((CURVES.len(), 1)).into_iter().zip(CURVES) {
+        for (area, (name, unit, value)) in root.split_evenly((SERIES.len(), 1)).into_iter().zip(SERIES) {
             let top = samples.iter().map(value).fold(0.0, f64::max) * 1.15 + 0.1;
             let caption = if unit.is_empty() { name.to_owned() } else { format!("{name} ({unit})") };
             let mut chart = ChartBuilder::on(&area)

@@ -1,4 +1,4 @@
-//! Reading a payload of version 1 where version 5 is the newest.
+//! Measures decoding a version 1 payload of an event whose latest version is 5.
 
 mod shipment;
 
@@ -11,53 +11,58 @@ use anyhow::{Result, ensure};
 use outbox_runtime::{Payload as _, RawEvent};
 
 use self::shipment::Shipped;
-use crate::report::{Case, GIVEN, Goal, Rounds};
+use crate::report::{Case, Goal, IS_SET, RunOptions};
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct UpcastArguments {
-    /// Payloads read in each round.
-    #[arg(long, default_value_t = 500_000, default_value_if("quick", GIVEN, "5000"))]
+    /// Number of payloads decoded per round.
+    #[arg(long, default_value_t = 500_000, default_value_if("quick", IS_SET, "5000"))]
     pub(crate) payloads: u32,
     #[command(flatten)]
-    pub(crate) rounds: Rounds,
+    pub(crate) options: RunOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum Variant {
     Old,
     New,
-    ByHand,
+    Handwritten,
 }
 
-pub(crate) async fn run(payloads: u32, rounds: &Rounds) -> Result<()> {
+pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
     let old = RawEvent::new(Shipped::TYPE, 1, shipment::version_1());
     let new = RawEvent::new(Shipped::TYPE, Shipped::VERSION, shipment::version_5());
-    let (ours, theirs) = (Shipped::load(&old)?, shipment::by_hand(old.version, old.payload.clone())?);
-    ensure!(serde_json::to_value(&ours)? == serde_json::to_value(&theirs)?, "they read {ours:?} and {theirs:?}");
-    let mut case = Case::new("upcast", "read a payload".into(), "nanoseconds each", Way::Old, "version 1")
-        .beside(Way::New, "version 5, the newest", Goal::AtMost(2.5))
-        .beside(Way::ByHand, "version 1, functions over JSON", Goal::AtMost(1.0));
-    let once = async |way| match way {
-        Way::Old => each(payloads, &old, |event| Ok(Shipped::load(&event)?)),
-        Way::New => each(payloads, &new, |event| Ok(Shipped::load(&event)?)),
-        Way::ByHand => each(payloads, &old, |event| Ok(shipment::by_hand(event.version, event.payload)?)),
+    let (ours, baseline) = (Shipped::load(&old)?, shipment::handwritten(old.version, old.payload.clone())?);
+    ensure!(
+        serde_json::to_value(&ours)? == serde_json::to_value(&baseline)?,
+        "results differ: {ours:?} and {baseline:?}"
+    );
+    let mut case = Case::new("upcast", "decode a payload".into(), "ns", Variant::Old, "version 1")
+        .against(Variant::New, "version 5 (latest)", Goal::AtMost(2.5))
+        .against(Variant::Handwritten, "version 1, handwritten upcast", Goal::AtMost(1.0));
+    let run_once = async |variant| match variant {
+        Variant::Old => nanos_per_decode(payloads, &old, |event| Ok(Shipped::load(&event)?)),
+        Variant::New => nanos_per_decode(payloads, &new, |event| Ok(Shipped::load(&event)?)),
+        Variant::Handwritten => {
+            nanos_per_decode(payloads, &old, |event| Ok(shipment::handwritten(event.version, event.payload)?))
+        }
     };
-    case.measure(rounds, once).await?;
-    case.print(rounds);
+    case.measure(options, run_once).await?;
+    case.print(options);
     Ok(())
 }
 
-/// Each event is the reader's own, as one that a database or broker has brought. Making the copies is not counted.
-fn each(payloads: u32, event: &RawEvent, read: impl Fn(RawEvent) -> Result<Shipped>) -> Result<f64> {
-    const AT_ONCE: u32 = 100;
-    let mut took = Duration::ZERO;
-    for _ in 0..payloads.div_ceil(AT_ONCE) {
-        let events = vec![event.clone(); AT_ONCE as usize];
-        let began = Instant::now();
+/// Returns the mean decoding time. Each call gets an owned event, as in production; cloning is not measured.
+fn nanos_per_decode(payloads: u32, event: &RawEvent, decode: impl Fn(RawEvent) -> Result<Shipped>) -> Result<f64> {
+    const BATCH_SIZE: u32 = 100;
+    let mut elapsed = Duration::ZERO;
+    for _ in 0..payloads.div_ceil(BATCH_SIZE) {
+        let events = vec![event.clone(); BATCH_SIZE as usize];
+        let started = Instant::now();
         for event in events {
-            black_box(read(black_box(event))?);
+            black_box(decode(black_box(event))?);
         }
-        took += began.elapsed();
+        elapsed += started.elapsed();
     }
-    Ok(took.as_secs_f64() * 1e9 / f64::from(payloads.next_multiple_of(AT_ONCE)))
+    Ok(elapsed.as_secs_f64() * 1e9 / f64::from(payloads.next_multiple_of(BATCH_SIZE)))
 }

@@ -1,4 +1,4 @@
-//! An event with a history of five versions, and the same history as functions over JSON.
+//! An event with five versions, and equivalent handwritten JSON upcasters.
 
 use outbox_runtime::prelude::*;
 use serde_json::{Value, json};
@@ -36,8 +36,8 @@ const PARTS: [&str; 3] = ["bolt", "nut", "washer"];
 
 pub(super) fn version_1() -> Value {
     json!({
-        "id": 7, "sender": "Ada Lovelace", "receiver": "Charles Babbage", "depot": "London", "grams": 1_250, "price": 4_200,
-        "note": "ring twice", "parts": PARTS,
+        "id": 7, "sender": "Ada Lovelace", "receiver": "Charles Babbage", "depot": "London", "grams": 1_250,
+        "price": 4_200, "note": "ring twice", "parts": PARTS,
     })
 }
 
@@ -48,8 +48,8 @@ pub(super) fn version_5() -> Value {
     })
 }
 
-/// From one version to the next. Versions 3 and 5 change types that are the same in JSON, so nobody would write a function.
-const CHAIN: [fn(&mut Value); 4] = [
+/// One step per version. The type changes in versions 3 and 5 do not affect the JSON, so those steps are empty.
+const UPCASTERS: [fn(&mut Value); 4] = [
     |payload| rename(payload, "sender", "consignor"),
     |_| {},
     |payload| {
@@ -70,9 +70,9 @@ fn rename(payload: &mut Value, from: &str, to: &str) {
     }
 }
 
-/// What one writes by hand: the payload climbs from version to version and is read at the end.
-pub(super) fn by_hand(version: u16, mut payload: Value) -> serde_json::Result<Shipped> {
-    for step in CHAIN.iter().skip(usize::from(version).saturating_sub(1)) {
+/// Upcasts the JSON one version at a time, then deserializes it.
+pub(super) fn handwritten(version: u16, mut payload: Value) -> serde_json::Result<Shipped> {
+    for step in UPCASTERS.iter().skip(usize::from(version).saturating_sub(1)) {
         step(&mut payload);
     }
     serde_json::from_value(payload)

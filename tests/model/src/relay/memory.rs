@@ -1,193 +1,196 @@
-//! What a relay has in memory. A crash leaves nothing of it.
+//! A relay's in-memory state, which a crash discards.
 
 use super::{
-    hold::{Holding, Question},
-    mark::Completion,
-    read::Reading,
-    send::Flight,
+    completions::Completion,
+    holds::{HoldRequest, PendingHold},
+    publish::PublishAttempt,
+    scanner::Scan,
 };
 use crate::{events::Events, pair::Pair};
 
-/// The lane, as the relay believes to hold it.
+/// The relay's view of its lease, which may be stale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Held {
+pub(crate) struct OwnedLane {
     pub(crate) fence: u8,
-    /// `send_until` has not come.
-    pub(crate) may_send: bool,
-    /// More than the relay's share: the lane is emptied, then given back.
+    /// Whether `publish_until` is still in the future.
+    pub(crate) may_publish: bool,
+    /// Whether the lane exceeds the relay's share and will be released once it is drained.
     pub(crate) is_draining: bool,
 }
 
-/// A round of renewing and claiming that is under way.
+/// A combined renewal and claim that is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Round {
-    /// The database has not answered.
-    Asked {
-        /// To be renewed.
-        held: Option<Held>,
-        /// Sends were in flight when it began.
-        is_unsettled: bool,
-        /// The relay has more than its share of all lanes.
+pub(crate) enum Renewal {
+    /// The database has not executed the request yet.
+    Requested {
+        /// The lease to renew.
+        owned: Option<OwnedLane>,
+        /// Whether publishes were in flight when the request started.
+        was_publishing: bool,
+        /// Whether the relay owns more than its share of lanes.
         is_surplus: bool,
     },
-    /// It has, and the relay has not heard of it.
-    Answered {
-        held: Option<Held>,
-        /// The lease to be renewed was lost.
+    /// The database has executed the request, but the response has not arrived.
+    Executed {
+        owned: Option<OwnedLane>,
+        /// Whether the lease to renew was lost.
         has_lost: bool,
     },
 }
 
-impl Round {
-    pub(crate) fn held(self) -> Option<Held> {
+impl Renewal {
+    pub(crate) fn owned(self) -> Option<OwnedLane> {
         match self {
-            Self::Asked { held, .. } | Self::Answered { held, .. } => held,
+            Self::Requested { owned, .. } | Self::Executed { owned, .. } => owned,
         }
     }
 
-    pub(crate) fn held_mut(&mut self) -> Option<&mut Held> {
+    pub(crate) fn owned_mut(&mut self) -> Option<&mut OwnedLane> {
         match self {
-            Self::Asked { held, .. } | Self::Answered { held, .. } => held.as_mut(),
+            Self::Requested { owned, .. } | Self::Executed { owned, .. } => owned.as_mut(),
         }
     }
 }
 
-/// Whether rows of an aggregate are taken from a read.
+/// Whether an aggregate's scanned rows may enter the buffer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) enum Gate {
+pub(crate) enum Admission {
     #[default]
     Open,
-    /// A hold is to be written.
-    Closing,
-    /// It was written after the read under way had begun.
-    Closed,
+    /// A hold has yet to be written. Models `Holds::is_unwritten`.
+    HoldUnwritten,
+    /// A hold was written after the running scan started. Models `Scanner::is_invalidated`.
+    Invalidated,
 }
 
-/// The head of a hold, and the hold's time when it was looked at.
+/// The head of a hold, with the hold's version when it was polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Head {
     pub(crate) event: u8,
-    pub(crate) seen: u8,
+    pub(crate) version: u8,
 }
 
-/// All that a relay knows of one aggregate.
+/// A relay's state for one aggregate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Line {
-    /// To be sent, in sequence.
-    pub(crate) waiting: Events,
-    /// Which of them is the head of a hold.
+pub(crate) struct AggregateQueue {
+    /// Events waiting to be published.
+    pub(crate) queued: Events,
+    /// The queued event that is the head of a hold.
     pub(crate) head: Option<Head>,
-    /// Which of them have another payload by now.
+    /// Queued events whose payload has since been replaced.
     pub(crate) outdated: Events,
-    pub(crate) in_flight: Option<Flight>,
-    /// What a read leaves out: waiting, in flight, taken and not marked, or to be held.
+    pub(crate) in_flight: Option<PublishAttempt>,
+    /// Events that scans exclude: queued, in flight, or awaiting completion or a hold.
     pub(crate) known: Events,
-    /// Known no more since the last read began, which may bring them again.
-    pub(crate) forgotten: Events,
-    /// Acknowledged by the broker, to be marked.
+    /// Events removed from `known` that the running scan may still return.
+    pub(crate) removed_since_scan: Events,
+    /// Events awaiting completion.
     pub(crate) acknowledged: Events,
-    /// Heads whose holds end when they are marked.
+    /// Heads whose completion releases their hold.
     pub(crate) heads: Events,
-    /// Such heads, marked since the last look at the holds began.
-    pub(crate) marked: Events,
-    /// A head that was acknowledged: to be marked unless it was repaired.
-    pub(crate) taken: Option<Head>,
-    /// Rejected, its hold is to be written.
-    pub(crate) holding: Option<Holding>,
-    /// Met behind a hold, to be flagged.
-    pub(crate) followers: Events,
-    pub(crate) gate: Gate,
-    /// The hold's head was published.
-    pub(crate) is_to_release: bool,
-    /// The last event taken in this pass.
-    pub(crate) passed: u8,
+    /// Completed heads that the running poll may still report as pending.
+    pub(crate) completed_since_poll: Events,
+    /// An acknowledged head, which is completed unless it was repaired.
+    pub(crate) unconfirmed: Option<Head>,
+    pub(crate) pending_hold: Option<PendingHold>,
+    /// Scanned events that a hold blocks and that have yet to be flagged.
+    pub(crate) blocked: Events,
+    pub(crate) admission: Admission,
+    /// Whether the hold's head is completed and its release is queued.
+    pub(crate) needs_release: bool,
+    /// The last sequence admitted in this pass. Models `LastSequenceCache`.
+    pub(crate) last_admitted: u8,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Relay {
-    pub(crate) held: Option<Held>,
-    pub(crate) lines: Pair<Line>,
-    /// Where the next read goes on.
+    pub(crate) owned: Option<OwnedLane>,
+    pub(crate) queues: Pair<AggregateQueue>,
+    /// The position after which the next scan starts.
     pub(crate) cursor: u8,
-    /// Flagged rows without a hold are to be looked for.
+    /// Whether the lane has yet to be checked for flagged rows without a hold.
     pub(crate) is_unswept: bool,
-    // Statements that were sent, and whose answers have not been heard.
-    pub(crate) round: Option<Round>,
-    pub(crate) reading: Option<Reading>,
-    pub(crate) marking: Option<Completion>,
-    pub(crate) question: Option<Question>,
+    // Statements in flight, at most one of each kind.
+    pub(crate) renewal: Option<Renewal>,
+    pub(crate) scan: Option<Scan>,
+    pub(crate) completion: Option<Completion>,
+    pub(crate) hold_request: Option<HoldRequest>,
 }
 
 impl Relay {
     pub(crate) fn is_current(&self, fence: u8) -> bool {
-        self.held.is_some_and(|held| held.fence == fence)
+        self.owned.is_some_and(|owned| owned.fence == fence)
     }
 
-    /// The lane, if its events may be read and sent.
-    pub(crate) fn open(&self) -> Option<Held> {
-        self.held.filter(|held| !held.is_draining)
+    /// Returns the lane if it is owned and not draining.
+    pub(crate) fn active_lane(&self) -> Option<OwnedLane> {
+        self.owned.filter(|owned| !owned.is_draining)
     }
 
-    /// `Passes::forget`: reading starts anew, and a read that is under way is not trusted.
-    pub(crate) fn forget_pass(&mut self) {
+    /// Restarts the pass and makes the running scan stale. Models `Scanner::reset_lane`.
+    pub(crate) fn reset_scanner(&mut self) {
         self.restart_pass();
-        if let Some(reading) = &mut self.reading {
-            reading.is_outrun = true;
+        if let Some(scan) = &mut self.scan {
+            scan.is_stale = true;
         }
     }
 
     pub(crate) fn restart_pass(&mut self) {
         self.cursor = 0;
-        self.lines.iter_mut().for_each(|line| line.passed = 0);
+        self.queues.iter_mut().for_each(|queue| queue.last_admitted = 0);
     }
 
-    /// `Engine::drop_waiting`: what waits is left to the next reader of the lane.
-    pub(crate) fn drop_waiting(&mut self) {
-        self.forget_pass();
-        for line in self.lines.iter_mut() {
-            line.known = line.known.without(line.waiting);
-            line.heads = line.heads.and(line.known);
-            (line.waiting, line.outdated, line.head) = (Events::default(), Events::default(), None);
+    /// Drops the queued events, which remain pending in the database. Models `RelayState::evict_lanes`.
+    pub(crate) fn evict_lane(&mut self) {
+        self.reset_scanner();
+        for queue in self.queues.iter_mut() {
+            queue.known = queue.known.without(queue.queued);
+            queue.heads = queue.heads.intersection(queue.known);
+            (queue.queued, queue.outdated, queue.head) = (Events::default(), Events::default(), None);
         }
     }
 
-    /// `Engine::lose`: nothing of the lane is sent or marked any more. What is in flight lands as it will.
-    pub(crate) fn lose(&mut self) {
-        self.held = None;
+    /// Abandons the lane without cancelling publishes in flight. Models `RelayState::remove_lane`.
+    pub(crate) fn remove_lane(&mut self) {
+        self.owned = None;
         self.is_unswept = false;
-        self.forget_pass();
-        for line in self.lines.iter_mut() {
-            *line =
-                Line { in_flight: line.in_flight, forgotten: line.forgotten, marked: line.marked, ..Line::default() };
+        self.reset_scanner();
+        for queue in self.queues.iter_mut() {
+            *queue = AggregateQueue {
+                in_flight: queue.in_flight,
+                removed_since_scan: queue.removed_since_scan,
+                completed_since_poll: queue.completed_since_poll,
+                ..AggregateQueue::default()
+            };
         }
     }
 
-    pub(crate) fn has_sends_in_flight(&self) -> bool {
-        self.lines.iter().any(|line| line.in_flight.is_some())
+    pub(crate) fn is_publishing(&self) -> bool {
+        self.queues.iter().any(|queue| queue.in_flight.is_some())
     }
 
-    /// Nothing of the lane is under way, so it can be given back.
-    pub(crate) fn is_settled(&self) -> bool {
-        self.marking.is_none() && !self.has_sends_in_flight() && self.lines.iter().all(|line| line.known.is_empty())
+    /// Returns whether the lane has no outstanding work and can be released.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.completion.is_none() && !self.is_publishing() && self.queues.iter().all(|queue| queue.known.is_empty())
     }
 
-    pub(crate) fn has_to_mark(&self) -> bool {
-        self.marking.is_none() && self.lines.iter().any(|line| !line.acknowledged.is_empty())
+    pub(crate) fn can_complete(&self) -> bool {
+        self.completion.is_none() && self.queues.iter().any(|queue| !queue.acknowledged.is_empty())
     }
 
-    pub(crate) fn answers_under_way(&self) -> usize {
-        usize::from(self.round.is_some())
-            + usize::from(self.reading.is_some())
-            + usize::from(self.marking.is_some())
-            + usize::from(self.question.is_some())
+    pub(crate) fn statements_in_flight(&self) -> usize {
+        usize::from(self.renewal.is_some())
+            + usize::from(self.scan.is_some())
+            + usize::from(self.completion.is_some())
+            + usize::from(self.hold_request.is_some())
     }
 }
 
-impl Line {
-    /// `Queue::forget`: its row is deleted, or left to a later read.
-    pub(crate) fn forget(&mut self, event: u8) {
+impl AggregateQueue {
+    /// Removes an event that was completed or is left to a later read. Models `Buffer::remove`.
+    pub(crate) fn remove(&mut self, event: u8) {
         if self.known.remove(event) {
-            self.forgotten.insert(event);
+            self.removed_since_scan.insert(event);
         }
     }
 }

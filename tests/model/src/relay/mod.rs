@@ -1,11 +1,11 @@
-//! A relay: what it has in memory, and what it does. Files are named after those of `outbox-runtime/src/relay`.
+//! A relay's state and transitions. Models `outbox-runtime/src/relay`.
 
-mod hold;
-mod lease;
-mod mark;
+mod completions;
+mod holds;
+mod leases;
 mod memory;
-mod read;
-mod send;
+mod publish;
+mod scanner;
 
-pub(crate) use hold::Operation;
-pub(crate) use memory::{Gate, Held, Line, Relay, Round};
+pub(crate) use holds::Operation;
+pub(crate) use memory::{Admission, AggregateQueue, OwnedLane, Relay, Renewal};

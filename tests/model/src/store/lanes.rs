@@ -1,17 +1,17 @@
-//! Who may publish the lane, until when, by the database's clock.
+//! Lane ownership, which expires by the database clock.
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Claim {
-    /// `claimed_by` is empty.
+    /// `claimed_by` is null.
     #[default]
     Free,
-    /// `claim_until` has not come.
-    Runs,
-    /// `claim_until` has passed: anybody may claim the lane, and until then its owner may still renew.
-    Over,
+    /// `claim_until` is in the future.
+    Active,
+    /// `claim_until` has passed. Any relay may claim the lane; until one does, the owner may still renew.
+    Expired,
 }
 
-/// A row of `outbox_lanes`. The fence also says whose the lane is, since no two claims have the same.
+/// A row of `outbox_lanes`. The fence is unique per claim, so it also identifies the owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Lane {
     pub(crate) claim: Claim,
@@ -19,39 +19,39 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    /// What every statement of an owner asks first.
-    pub(crate) fn stands(self, fence: u8) -> bool {
+    /// Returns whether the lease with this fence still owns the lane.
+    pub(crate) fn is_owned(self, fence: u8) -> bool {
         self.claim != Claim::Free && self.fence == fence
     }
 
     pub(crate) fn can_be_claimed(self) -> bool {
-        self.claim != Claim::Runs
+        self.claim != Claim::Active
     }
 
     pub(crate) fn claim(&mut self) -> u8 {
-        self.claim = Claim::Runs;
+        self.claim = Claim::Active;
         self.fence += 1;
         self.fence
     }
 
-    /// `false`: it is lost.
+    /// Extends the lease, or returns `false` if it was lost.
     pub(crate) fn renew(&mut self, fence: u8) -> bool {
-        let stands = self.stands(fence);
-        if stands {
-            self.claim = Claim::Runs;
+        let is_owned = self.is_owned(fence);
+        if is_owned {
+            self.claim = Claim::Active;
         }
-        stands
+        is_owned
     }
 
     pub(crate) fn release(&mut self, fence: u8) {
-        if self.stands(fence) {
+        if self.is_owned(fence) {
             self.claim = Claim::Free;
         }
     }
 
-    pub(crate) fn end(&mut self) {
-        if self.claim == Claim::Runs {
-            self.claim = Claim::Over;
+    pub(crate) fn expire(&mut self) {
+        if self.claim == Claim::Active {
+            self.claim = Claim::Expired;
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The tables of the outbox, and what each statement does to them. Files are named after those of `outbox-runtime/src/store`.
+//! The outbox tables and their statements. Models `outbox-runtime/src/store/outbox`.
 
 mod holds;
 mod lanes;
@@ -6,4 +6,4 @@ mod pending;
 
 pub(crate) use holds::{Hold, HoldState};
 pub(crate) use lanes::{Claim, Lane};
-pub(crate) use pending::{Found, Positions, Rows, Tables};
+pub(crate) use pending::{Positions, Rows, ScanResult, Tables};

@@ -1,4 +1,4 @@
-//! Log and queue: committing, reading, deleting.
+//! The event log and the pending rows.
 
 use super::{Hold, Lane};
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     pair::{Pair, Side},
 };
 
-/// Everything that outlives a relay.
+/// The durable state, which survives relay crashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Tables {
     pub(crate) lane: Lane,
@@ -17,98 +17,97 @@ pub(crate) struct Tables {
 /// The rows of one aggregate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Rows {
-    /// The log has the events from 1 to this one.
+    /// The highest committed sequence.
     pub(crate) logged: u8,
-    /// The queue has these.
+    /// Events with a row in `outbox_pending`.
     pub(crate) pending: Events,
-    /// No read sees these of them.
+    /// Pending events that are flagged as held, which scans skip.
     pub(crate) flagged: Events,
     pub(crate) hold: Option<Hold>,
-    /// The event whose payload was replaced, until the broker has acknowledged the new one.
+    /// The event whose payload was replaced, until the broker acknowledges the new payload.
     pub(crate) replaced: Option<u8>,
 }
 
-/// In which order positions were drawn. A transaction draws them before it commits.
+/// The order in which positions were allocated, which may differ from commit order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Positions {
-    /// A bit for each: whose it is.
+    /// One bit per position, set if it belongs to aggregate B.
     owners: u8,
-    drawn: u8,
+    allocated: u8,
 }
 
-/// What a read brings.
+/// The rows that a scan returned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct Found {
+pub(crate) struct ScanResult {
     pub(crate) rows: Pair<Events>,
-    /// Those of them that stand behind a hold.
-    pub(crate) behind_hold: Pair<Events>,
-    /// There may be more above this position.
-    pub(crate) cut_at: Option<u8>,
+    /// The subset of `rows` that a hold blocks.
+    pub(crate) held: Pair<Events>,
+    /// The last position, if the scan reached its limit.
+    pub(crate) next_cursor: Option<u8>,
 }
 
-impl Found {
+impl ScanResult {
     pub(crate) fn is_empty(self) -> bool {
         self.rows.iter().all(|rows| rows.is_empty())
     }
 }
 
 impl Positions {
-    pub(crate) fn draw(&mut self, owner: Side) {
+    pub(crate) fn allocate(&mut self, owner: Side) {
         if owner == Side::B {
-            self.owners |= 1 << self.drawn;
+            self.owners |= 1 << self.allocated;
         }
-        self.drawn += 1;
+        self.allocated += 1;
     }
 
-    pub(crate) fn drawn_by(self, owner: Side) -> u8 {
-        // There are eight bits.
+    pub(crate) fn allocated_to(self, owner: Side) -> u8 {
         let of_b = u8::try_from(self.owners.count_ones()).unwrap_or(8);
-        if owner == Side::B { of_b } else { self.drawn - of_b }
+        if owner == Side::B { of_b } else { self.allocated - of_b }
     }
 
-    /// Position, aggregate and sequence of each event, in order.
+    /// Yields the position, aggregate and sequence of each event, in position order.
     pub(crate) fn iter(self) -> impl Iterator<Item = (u8, Side, u8)> {
-        let mut met = Pair(0, 0);
-        (0..self.drawn).map(move |drawn| {
-            let owner = if self.owners & (1 << drawn) == 0 { Side::A } else { Side::B };
-            met[owner] += 1;
-            (drawn + 1, owner, met[owner])
+        let mut sequences = Pair(0, 0);
+        (0..self.allocated).map(move |index| {
+            let owner = if self.owners & (1 << index) == 0 { Side::A } else { Side::B };
+            sequences[owner] += 1;
+            (index + 1, owner, sequences[owner])
         })
     }
 }
 
 impl Tables {
-    /// One transaction of a writer: the next event of an aggregate.
+    /// Commits the next event of an aggregate. Models `append::append`.
     pub(crate) fn append(&mut self, aggregate: Side) {
         let rows = &mut self.rows[aggregate];
         rows.logged += 1;
         rows.pending.insert(rows.logged);
-        if self.positions.drawn_by(aggregate) < rows.logged {
-            self.positions.draw(aggregate);
+        if self.positions.allocated_to(aggregate) < rows.logged {
+            self.positions.allocate(aggregate);
         }
     }
 
-    /// `pending::read`: the lowest rows above a position, `known` and flagged ones left out, at most `most`.
-    pub(crate) fn read(&self, after: u8, known: Pair<Events>, most: u8) -> Found {
-        let mut found = Found::default();
+    /// Returns the first `limit` rows after a position, excluding `known` and flagged rows. Models `pending::scan`.
+    pub(crate) fn scan(&self, after: u8, known: Pair<Events>, limit: u8) -> ScanResult {
+        let mut found = ScanResult::default();
         let mut count = 0;
         for (position, aggregate, event) in self.positions.iter() {
             let rows = &self.rows[aggregate];
-            let is_visible = rows.pending.without(rows.flagged).without(known[aggregate]).has(event);
-            if position <= after || !is_visible || count == most {
+            let is_visible = rows.pending.without(rows.flagged).without(known[aggregate]).contains(event);
+            if position <= after || !is_visible || count == limit {
                 continue;
             }
             count += 1;
-            found.cut_at = Some(position).filter(|_| count == most);
+            found.next_cursor = Some(position).filter(|_| count == limit);
             found.rows[aggregate].insert(event);
-            if rows.hold.is_some_and(|hold| hold.holds(event)) {
-                found.behind_hold[aggregate].insert(event);
+            if rows.hold.is_some_and(|hold| hold.blocks(event)) {
+                found.held[aggregate].insert(event);
             }
         }
         found
     }
 
-    /// `pending::mark`, where the lease stands.
+    /// Deletes pending rows. The caller checks the fence.
     pub(crate) fn delete(&mut self, events: Pair<Events>) {
         for side in Side::BOTH {
             let rows = &mut self.rows[side];

@@ -1,0 +1,41 @@
+//! An in-process broker with fault injection.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use outbox_runtime::prelude::*;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    /// Stop the relay so that no events are published
+    Relay,
+    /// Make the broker permanently reject the first event
+    Poison,
+    /// Produce events faster than the broker accepts them
+    Backlog,
+}
+
+/// A stand-in for a real broker that delivers events within this process.
+pub struct Broker {
+    pub bus: LocalBus,
+    pub fault: Option<Fault>,
+}
+
+/// The broker rejects events with this destination.
+pub const INVALID_TOWN: &str = "Nowhere";
+
+impl Publisher for Broker {
+    fn max_in_flight(&self) -> Option<usize> {
+        self.bus.max_in_flight()
+    }
+
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        if self.fault == Some(Fault::Backlog) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        if event.payload.get("town").is_some_and(|town| town == INVALID_TOWN) {
+            return Err(PublishError::rejected("unknown town"));
+        }
+        self.bus.publish(event).await
+    }
+}

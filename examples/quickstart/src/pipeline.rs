@@ -1,0 +1,117 @@
+//! Runs the producer, a relay, an in-process broker and three consumers in one process.
+
+use std::time::Duration;
+
+use anyhow::{Result, bail};
+use futures_util::future::try_join_all;
+use indicatif::ProgressBar;
+use outbox_runtime::{ConsumerStatus, DEFAULT_LANES, RelayStatus, prelude::*};
+use sea_orm::DatabaseConnection;
+use tokio::{sync::watch, task::JoinSet, time::timeout, try_join};
+
+use crate::{counter::PurchaseCounter, input::Purchase, loyalty, revenue, shop, tiers};
+
+/// Kept short, because a resumed run must wait for the crashed relay's leases to expire.
+const LEASE: Duration = Duration::from_secs(5);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time spent queued at a consumer counts towards the publish timeout, so keep this close to the consumers' concurrency
+/// (16 each).
+const MAX_IN_FLIGHT: usize = 32;
+/// How long to wait for progress before giving up. The final check then reports the missing events.
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The number of events that each consumer has yet to apply.
+#[derive(Clone, Copy, Debug)]
+pub struct MissingEvents {
+    pub revenue: usize,
+    pub loyalty: usize,
+    pub tiers: usize,
+}
+
+impl MissingEvents {
+    pub fn sum(&self) -> usize {
+        self.revenue + self.loyalty + self.tiers
+    }
+}
+
+/// Saves the remaining purchases and waits for all consumers to catch up.
+pub async fn run(
+    db: &DatabaseConnection,
+    remaining: &[Purchase],
+    missing: MissingEvents,
+    counter: &PurchaseCounter,
+    bar: &ProgressBar,
+) -> Result<()> {
+    let bus = LocalBus::new([revenue::NAME, loyalty::NAME, tiers::NAME])?;
+    let revenue = Consumer::builder(db.clone(), revenue::NAME).on(revenue::handle);
+    let loyalty = Consumer::builder(db.clone(), loyalty::NAME).on(loyalty::handle);
+    let tiers = Consumer::builder(db.clone(), tiers::NAME).on(tiers::handle);
+    let waits = [
+        wait_for_consumer(revenue.status(), missing.revenue, bar),
+        wait_for_consumer(loyalty.status(), missing.loyalty, bar),
+        wait_for_consumer(tiers.status(), missing.tiers, bar),
+    ];
+
+    let mut consumers = JoinSet::new();
+    consumers.spawn(revenue.run(bus.source(revenue::NAME)?));
+    consumers.spawn(loyalty.run(bus.source(loyalty::NAME)?));
+    consumers.spawn(tiers.run(bus.source(tiers::NAME)?));
+    bus.ready().await;
+    let relay = Relay::builder(db.clone(), bus)
+        .lease(LEASE)
+        .publish_timeout(PUBLISH_TIMEOUT)
+        .max_in_flight(MAX_IN_FLIGHT)
+        .start()
+        .await?;
+
+    let done = async {
+        try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
+        wait_for_relay(relay.status()).await
+    };
+    tokio::select! {
+        done = done => done?,
+        Some(result) = consumers.join_next() => {
+            result??;
+            bail!("a consumer stopped unexpectedly");
+        }
+    }
+
+    // The relay owns the bus, so stopping it closes the sources and ends the consumers.
+    relay.stop().await?;
+    while let Some(result) = consumers.join_next().await {
+        result??;
+    }
+    Ok(())
+}
+
+/// Waits until the outbox is empty, so that the check also covers redelivered and unexpected events.
+async fn wait_for_relay(mut status: watch::Receiver<RelayStatus>) -> Result<()> {
+    let is_drained = |status: &RelayStatus| status.lanes == usize::from(DEFAULT_LANES) && status.caught_up;
+    // Ignore a timeout: the final check reports any missing events.
+    if let Ok(result) = timeout(STALL_TIMEOUT, status.wait_for(is_drained)).await {
+        result?;
+    }
+    Ok(())
+}
+
+/// Advances the progress bar until the consumer has applied `missing` events or stalls.
+async fn wait_for_consumer(
+    mut status: watch::Receiver<ConsumerStatus>,
+    missing: usize,
+    bar: &ProgressBar,
+) -> Result<()> {
+    let missing = u64::try_from(missing)?;
+    let mut reported = 0;
+    loop {
+        let applied = status.borrow_and_update().applied;
+        bar.inc(applied - reported);
+        reported = applied;
+        if applied >= missing {
+            return Ok(());
+        }
+        match timeout(STALL_TIMEOUT, status.changed()).await {
+            Ok(changed) => changed?,
+            Err(_) => return Ok(()),
+        }
+    }
+}
