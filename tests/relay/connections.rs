@@ -107,7 +107,7 @@ async fn stop_waits_for_running_read() {
     let lock = db.begin().await;
     lock.execute_unprepared("LOCK TABLE outbox_pending IN ACCESS EXCLUSIVE MODE").await.unwrap();
     let reading = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
-        AND wait_event_type = 'Lock' AND query LIKE 'SELECT h.lane%'";
+        AND wait_event_type = 'Lock' AND query LIKE 'SELECT p.lane%'";
     db.until(reading, 1).await;
     let mut stopping = tokio::spawn(relay.stop());
     timeout(Duration::from_millis(500), &mut stopping).await.expect_err("the relay stopped before its read finished");

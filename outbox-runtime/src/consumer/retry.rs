@@ -228,7 +228,7 @@ pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config)
             None => (ParkReason::Quarantined, attempt, None),
         },
     };
-    ParkState { reason, attempts, retry_after, error: Some(failure.message()) }
+    ParkState { reason, attempts, retry_after, error: Some(failure.describe()) }
 }
 
 #[cfg(test)]

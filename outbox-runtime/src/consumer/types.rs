@@ -182,7 +182,7 @@ impl Failure {
     }
 
     /// Formats the error with its sources.
-    pub(super) fn message(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Self::Decode(error) => chain(error),
             Self::Unreadable(message) => message.clone(),

@@ -156,7 +156,7 @@ impl EffectContext {
     ) -> Result<(), EffectError> {
         let (db, journal, key) = (&self.instance.db, &self.journal, (part, step));
         let state = if error.is_rejection() { EffectState::Failed } else { EffectState::Unknown };
-        let message = error.message();
+        let message = error.describe();
         self.with_retry(step, || journal.record_failure(db, key, claim.call_id, state, &message)).await
     }
 

@@ -40,7 +40,7 @@ impl CallError {
         self.is_rejection
     }
 
-    pub(super) fn message(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         chain(&*self.source)
     }
 

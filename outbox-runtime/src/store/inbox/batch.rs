@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{
     positions::initial_position,
-    scope::{AggregateRef, ConsumerScope},
+    scope::{AggregateRef, ConsumerScope, parked_for},
 };
 use crate::db::{
     Dialect,
@@ -94,7 +94,7 @@ impl Batches {
     async fn lock_positions(&self, tx: &impl ConnectionTrait, starts: &[AggregatePosition<'_>]) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let PositionList { table, index, aggregate_type, aggregate_id, sequence } = PositionList::new(dialect);
-        let initial = initial_position(aggregate_type, aggregate_id, sequence);
+        let initial = initial_position(self.scope.dialect(), aggregate_type, aggregate_id, sequence);
         let on_conflict = match dialect {
             Dialect::Postgres | Dialect::Sqlite => {
                 "ON CONFLICT (consumer_name, aggregate_type, aggregate_id) DO UPDATE SET"
@@ -117,14 +117,13 @@ impl Batches {
     ) -> Result<Vec<AggregateProgress>, DbErr> {
         let PositionList { table, index, aggregate_type, aggregate_id, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
+        let parked = parked_for(self.scope.dialect(), aggregate_type, aggregate_id);
         let sql = format!(
             "SELECT
                (SELECT p.last_sequence FROM consumer_positions p
                 WHERE p.consumer_name = $1 AND p.aggregate_type = {aggregate_type} AND p.aggregate_id = {aggregate_id}
                 LIMIT 1) AS last_sequence,
-               (SELECT q.event_id FROM consumer_parked q
-                WHERE q.consumer_name = $1 AND q.aggregate_type = {aggregate_type} AND q.aggregate_id = {aggregate_id}
-                LIMIT 1) IS NOT NULL AS has_parked
+               (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
         let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(aggregates)])).await?;

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    scope::{AggregateRef, ConsumerScope},
+    scope::{AggregateRef, ConsumerScope, parked_for},
 };
 use crate::{
     db::{
@@ -164,7 +164,7 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         event_id: Uuid,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let sql = self.select_entry("event_id = $2");
+        let sql = self.select_entry("consumer_name = $1 AND event_id = $2");
         self.fetch_entry(tx, self.scope.event_statement(sql, event_id, [])).await
     }
 
@@ -174,8 +174,8 @@ impl ParkedEvents {
         tx: &impl ConnectionTrait,
         aggregate: AggregateRef<'_>,
     ) -> Result<Option<ParkedEntry>, StoreError> {
-        let sql = self
-            .select_entry("aggregate_type = $2 AND aggregate_id = $3 ORDER BY aggregate_sequence, event_id LIMIT 1");
+        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+        let sql = self.select_entry(&format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
         self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
     }
 
@@ -186,9 +186,8 @@ impl ParkedEvents {
         aggregate: AggregateRef<'_>,
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let now = self.scope.dialect().now();
-        let sql = self.select_entry(&format!(
-            "aggregate_type = $2 AND aggregate_id = $3 AND retry_at <= {now} ORDER BY retry_at, event_id LIMIT 1"
-        ));
+        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+        let sql = self.select_entry(&format!("{parked} AND retry_at <= {now} ORDER BY retry_at, event_id LIMIT 1"));
         self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
     }
 
@@ -197,7 +196,7 @@ impl ParkedEvents {
         format!(
             "SELECT event_id, aggregate_sequence, envelope, reason, attempt_count,
                COALESCE(retry_at <= {now}, 1 = 0) AS is_due
-             FROM consumer_parked WHERE consumer_name = $1 AND {filter}"
+             FROM consumer_parked q WHERE {filter}"
         )
     }
 
@@ -274,11 +273,11 @@ impl ParkedEvents {
 
     /// Returns the condition that the parked event `p` is blocked by neither a rebuild nor the retry order.
     fn eligible_for_retry(&self) -> String {
+        let parked = parked_for(self.scope.dialect(), "p.aggregate_type", "p.aggregate_id");
         let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
         match self.order {
             RetryOrder::Sequence => format!(
-                "{no_rebuild} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = p.consumer_name
-                   AND q.aggregate_type = p.aggregate_type AND q.aggregate_id = p.aggregate_id
+                "{no_rebuild} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked}
                    AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id))"
             ),
             RetryOrder::DueTime => no_rebuild.to_owned(),

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{
     rebuild::SET_IDLE_TIMEOUT,
-    scope::{AggregateRef, ConsumerScope},
+    scope::{AggregateRef, ConsumerScope, parked_for},
 };
 use crate::db::Dialect;
 
@@ -51,7 +51,7 @@ impl Positions {
         aggregate: AggregateRef<'_>,
         start: i64,
     ) -> Result<i64, DbErr> {
-        let initial = initial_position("$2", "$3", "$4");
+        let initial = initial_position(self.scope.dialect(), "$2", "$3", "$4");
         if self.scope.dialect() == Dialect::MySql {
             // MySQL has no `RETURNING`, but `LAST_INSERT_ID(x)` reports `x` in the same round trip.
             let sql = format!(
@@ -123,6 +123,7 @@ impl Positions {
         if !self.has_fast_path() {
             return Ok(FastPath::NotTaken);
         }
+        let parked = parked_for(self.scope.dialect(), "$2", "$3");
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a contended rebuild lock, and it skips a position whose `xmin` has changed, because parking
         // an event writes the position first. Without a position row there is no `xmin` to compare, and only
@@ -137,8 +138,7 @@ impl Positions {
              ), advanced AS (
                INSERT INTO consumer_positions AS p (consumer_name, aggregate_type, aggregate_id, last_sequence)
                SELECT $1, $2, $3, $4 FROM rebuild_lock
-               WHERE NOT EXISTS (SELECT 1 FROM consumer_parked q
-                   WHERE q.consumer_name = $1 AND q.aggregate_type = $2 AND q.aggregate_id = $3)
+               WHERE NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})
                  AND ($4 = 1 OR EXISTS (SELECT 1 FROM consumer_positions b
                    WHERE b.consumer_name = $1 AND b.aggregate_type = $2 AND b.aggregate_id = $3))
                ON CONFLICT (consumer_name, aggregate_type, aggregate_id)
@@ -162,10 +162,10 @@ impl Positions {
 
 /// Returns SQL for the value of a new position: `start`, lowered if necessary so that no parked event counts as
 /// applied. The arguments are SQL expressions.
-pub(super) fn initial_position(aggregate_type: &str, aggregate_id: &str, start: &str) -> String {
+pub(super) fn initial_position(dialect: Dialect, aggregate_type: &str, aggregate_id: &str, start: &str) -> String {
+    let parked = parked_for(dialect, aggregate_type, aggregate_id);
     format!(
         "COALESCE((SELECT min(q.aggregate_sequence) - 1 FROM consumer_parked q
-           WHERE q.consumer_name = $1 AND q.aggregate_type = {aggregate_type} AND q.aggregate_id = {aggregate_id}
-             AND q.aggregate_sequence <= {start}), {start})"
+           WHERE {parked} AND q.aggregate_sequence <= {start}), {start})"
     )
 }

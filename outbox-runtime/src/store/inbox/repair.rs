@@ -12,7 +12,7 @@ use super::{
     positions::Positions,
     processed::ProcessedEvents,
     rebuild::RebuildLock,
-    scope::{AggregateRef, ConsumerScope},
+    scope::{AggregateRef, ConsumerScope, parked_for},
 };
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
@@ -159,9 +159,10 @@ impl ParkedRepair {
 
     /// Returns whether another parked event of the aggregate has the same sequence.
     pub(crate) async fn has_duplicate_sequence(&self) -> Result<bool, StoreError> {
-        let sql = "SELECT event_id FROM consumer_parked
-                   WHERE consumer_name = $1 AND aggregate_type = $2 AND aggregate_id = $3 AND aggregate_sequence = $4
-                     AND event_id <> $5 LIMIT 1";
+        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+        let sql = format!(
+            "SELECT 1 FROM consumer_parked q WHERE {parked} AND aggregate_sequence = $4 AND event_id <> $5 LIMIT 1"
+        );
         let values = [self.row.aggregate_sequence.into(), self.scope.dialect().uuid(self.row.event_id)];
         Ok(self.tx.query_one_raw(self.scope.aggregate_statement(sql, self.row.aggregate(), values)).await?.is_some())
     }

@@ -55,3 +55,12 @@ impl ConsumerScope {
         self.statement(sql, [Value::from(aggregate_type), Value::from(aggregate_id)].into_iter().chain(values))
     }
 }
+
+/// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and an aggregate. The arguments are
+/// SQL expressions. On PostgreSQL, the collation selects the `consumer_parked_order` index.
+pub(super) fn parked_for(dialect: Dialect, aggregate_type: &str, aggregate_id: &str) -> String {
+    let collation = if dialect == Dialect::Postgres { r#" COLLATE "C""# } else { "" };
+    format!(
+        "q.consumer_name = $1{collation} AND q.aggregate_type = {aggregate_type} AND q.aggregate_id = {aggregate_id}"
+    )
+}

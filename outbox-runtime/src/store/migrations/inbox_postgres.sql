@@ -13,7 +13,10 @@ CREATE TABLE processed_events (
   processed_at timestamptz NOT NULL DEFAULT clock_timestamp(),
   PRIMARY KEY (consumer_name, event_id)
 );
-CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at, event_id);
+-- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
+-- makes this index inapplicable to lookups by event ID.
+CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at, event_id)
+  WHERE processed_at IS NOT NULL;
 
 -- Each consumer's position in each aggregate.
 CREATE TABLE consumer_positions (
@@ -42,8 +45,9 @@ CREATE TABLE consumer_parked (
   parked_before_rebuild boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer_name, event_id)
 );
+-- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
 CREATE INDEX consumer_parked_order
-  ON consumer_parked (consumer_name, aggregate_type, aggregate_id, aggregate_sequence);
+  ON consumer_parked (consumer_name COLLATE "C", aggregate_type, aggregate_id, aggregate_sequence);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
