@@ -87,7 +87,7 @@ async fn repeated_disconnect_during_reset_fails_rebuild() {
         unbook(tx).await?;
         idle_until_disconnected(&observer, tx).await
     };
-    let result = within(Replay::rebuild(db.connect().await, Selection::bookings(), billing(), reset).run()).await;
+    let result = within(Replay::rebuild(db.connect().await, Selection::all(), billing(), reset).run()).await;
     assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
     broker.settle(&live[1]).await;
     until(&mut status, |status| status.applied == 2).await;

@@ -163,7 +163,7 @@ async fn n8_payloads_round_trip_through_pooler() {
     let (db, pooler) = setup(2).await;
     let pool = pooler.connect(&db, 2).await;
     let event = Everything { text: "{\"a\": 'b'}".into(), signed: i64::MIN, double: 0.1, ..Default::default() };
-    let mut parcel = Parcel::offset(event.clone());
+    let mut parcel = Parcel::of(event.clone());
     parcel.emit(event.clone());
     parcel.save(&pool).await.unwrap();
     let recorder = Recorder::new();

@@ -35,12 +35,7 @@ macro_rules! billing {
 /// Creates a rebuild of the `billing` consumer.
 macro_rules! rebuild {
     ($db:expr, $handler:expr) => {
-        Replay::rebuild(
-            $db.clone(),
-            Selection::bookings(),
-            Consumer::builder($db.clone(), "billing").on($handler),
-            unbook,
-        )
+        Replay::rebuild($db.clone(), Selection::all(), Consumer::builder($db.clone(), "billing").on($handler), unbook)
     };
 }
 

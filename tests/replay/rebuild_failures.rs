@@ -52,7 +52,7 @@ each_database! {
             counter.fetch_add(1, Ordering::SeqCst);
             unbook(tx).await
         };
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 3), reset.clone());
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing_at!(db, 3), reset.clone());
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
         assert!(matches!(&failed, ReplayError::Failed { event, .. } if event.aggregate_sequence == 3), "{failed:?}");
@@ -70,8 +70,8 @@ each_database! {
         assert!(matches!(result, RepairError::BeingRebuilt { .. }), "{result:?}");
         // Other replays fail with the ID of the lock holder.
         for result in [
-            Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run().await,
-            Replay::redeliver(db.conn.clone(), Selection::bookings(), billing!(db)).run().await,
+            Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run().await,
+            Replay::redeliver(db.conn.clone(), Selection::all(), billing!(db)).run().await,
         ] {
             assert!(matches!(&result, Err(ReplayError::RebuildInProgress(other)) if *other == id), "{result:?}");
         }
@@ -102,7 +102,7 @@ each_database! {
             book(change, delivery, tx).await
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(gated_handler.clone());
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), consumer, unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
         let (id, stop_handle) = (replay.id(), replay.stop_handle());
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
@@ -132,7 +132,7 @@ each_database! {
 each_database! {
     async fn resume_after_unrecorded_completion_does_not_reset(db: TestDb) {
         let (ids, _) = shop(&db, 2, 3).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let id = replay.id();
         within(replay.run()).await.unwrap();
         db.run("UPDATE outbox_replays SET state = 'running'").await;
@@ -149,7 +149,7 @@ each_database! {
         assert_eq!(db.rows("consumer_rebuilds").await, 0);
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
         // After a newer rebuild, resuming fails and leaves the state intact.
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         db.run(&format!("UPDATE outbox_replays SET state = 'running' WHERE replay_id = '{id}'")).await;
         end_leases(&db).await;
         let result = within(resume()).await;
@@ -161,7 +161,7 @@ each_database! {
 each_database! {
     async fn replacement_rebuild_must_cover_previous_selection(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing_at!(db, 4), unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         let replace_with =
@@ -169,7 +169,7 @@ each_database! {
         let narrow = within(replace_with(Selection::of("order"))).await;
         assert!(matches!(narrow, Err(ReplayError::NotCovered { .. })), "{narrow:?}");
         assert_eq!(locked_by(&db).await, [previous.to_string()]);
-        assert_eq!(within(replace_with(Selection::bookings())).await.unwrap().sent, 8);
+        assert_eq!(within(replace_with(Selection::all())).await.unwrap().sent, 8);
         assert_eq!(locked_by(&db).await, [""; 0]);
         for id in &ids {
             assert_eq!(booked(&db, *id).await, bookings("replay", 1..=4));
@@ -182,12 +182,12 @@ each_database! {
 each_database! {
     async fn rebuild_can_be_resumed_after_failed_replacement(db: TestDb) {
         let (ids, _) = shop(&db, 2, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing_at!(db, 4), unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0]))
             .await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         let result = within(second.run()).await;
         assert!(matches!(result, Err(ReplayError::HistoryGap { .. })), "{result:?}");
         let resumed = Replay::resume_rebuild(db.conn.clone(), previous, billing!(db), unbook).gaps(Gaps::Accept);
@@ -211,12 +211,12 @@ each_database! {
                 book(change, delivery, tx).await
             },
         );
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), consumer, unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
         let previous = replay.id();
         let running = tokio::spawn(replay.run());
         gate.wait_for_arrivals(1).await;
         end_leases(&db).await;
-        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         let second = tokio::spawn(second.run());
         db.until(&format!("SELECT count(*) FROM outbox_replays WHERE replay_id = '{previous}' AND state = 'done'"), 1)
             .await;
@@ -237,8 +237,8 @@ each_database! {
         let partial = [
             (Selection::of("order").aggregate(&id), "aggregate"),
             (Selection::of("order").sequences(1, 2), "sequences"),
-            (Selection::bookings().event_type("order.placed"), "event_type"),
-            (Selection::bookings().recorded(chrono::DateTime::UNIX_EPOCH, chrono::Utc::now()), "recorded"),
+            (Selection::all().event_type("order.placed"), "event_type"),
+            (Selection::all().recorded(chrono::DateTime::UNIX_EPOCH, chrono::Utc::now()), "recorded"),
         ];
         for (selection, name) in partial {
             let result = Replay::rebuild(db.conn.clone(), selection, billing!(db), unbook).run().await;
@@ -256,14 +256,14 @@ each_database! {
             tx.execute_unprepared("DELETE FROM ledger").await?;
             Err(HandlerError::from("no such table"))
         };
-        let result = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset).run().await;
+        let result = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset).run().await;
         assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
         // A reset that swallows a statement error also fails.
         let reset = async |tx: &Tx| {
             let _ = tx.execute_unprepared("DELETE FROM no_such_table").await;
             Ok(())
         };
-        let result = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset).run().await;
+        let result = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset).run().await;
         assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
         assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=1));
         broker.settle(&live[1]).await;
@@ -277,7 +277,7 @@ each_database! {
         let incomplete = ids[1];
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{incomplete}' AND aggregate_sequence = 3"))
             .await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let id = replay.id();
         let gap = within(replay.run()).await;
         let Err(ReplayError::HistoryGap { aggregate_id, expected: 3, found: Some(4), .. }) = &gap else {
@@ -295,7 +295,7 @@ each_database! {
 each_database! {
     async fn event_missed_during_rebuild_is_treated_as_gap(db: TestDb) {
         let (ids, _) = shop(&db, 1, 2).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 2), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing_at!(db, 2), unbook);
         let id: Uuid = replay.id();
         within(replay.run()).await.unwrap_err();
         raise(&db.conn, ids[0], 3).await;
@@ -331,7 +331,7 @@ each_database! {
         conflicting.context.event_id = Uuid::now_v7();
         broker.settle(&conflicting).await;
         until(&mut status, |status| status.conflicts == 1).await;
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         // The logged event is applied. Later events stay blocked until the conflicting event is repaired.
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
         until(&mut status, |status| status.conflicts == 2).await;
@@ -345,7 +345,7 @@ each_database! {
 each_database! {
     async fn resume_after_inbox_cleanup_applies_nothing_twice(db: TestDb) {
         let (ids, _) = shop(&db, 1, 4).await;
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing_at!(db, 4), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing_at!(db, 4), unbook);
         let id = replay.id();
         within(replay.run()).await.unwrap_err();
         // Simulate a crash before the cursor was saved.

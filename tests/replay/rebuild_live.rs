@@ -34,7 +34,7 @@ each_database! {
             broker.settle(event).await;
         }
         let reset = async |_: &Tx| Err(HandlerError::from("not today"));
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), reset);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset);
         let id = replay.id();
         let result = within(replay.run()).await;
         assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");
@@ -68,7 +68,7 @@ async fn rebuild_includes_events_applied_between_start_and_reset() {
         let delivery_tx = db.conn.begin().await.unwrap();
         let shared = db.by_kind("", " FOR SHARE", " LOCK IN SHARE MODE");
         delivery_tx.execute_unprepared(&format!("SELECT locked_by FROM consumer_rebuild_locks{shared}")).await.unwrap();
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let running = tokio::spawn(replay.run());
         db.until("SELECT count(*) FROM consumer_rebuilds", 1).await;
         // The simulated delivery applies an event that was saved after the rebuild started.
@@ -95,12 +95,12 @@ each_database! {
         // The third event and a second order are published but not yet delivered.
         let other = save_orders(&db, 1, 2).await[0];
         publish(&db).await;
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
         assert_eq!(booked(&db, other).await, bookings("live", 1..=2));
         // All events have now been applied once, so a second rebuild flags them as replayed.
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
         assert_eq!(booked(&db, other).await, bookings("replay", 1..=2));
     }
@@ -117,13 +117,13 @@ each_database! {
         }
         let failing = Consumer::builder(db.conn.clone(), "billing")
             .on(async |_: shop::Change, _: Delivery, _: &Tx| Err(HandlerError::from("no good")));
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing, unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         broker.settle(&live[2]).await;
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 behind_parked 0"]);
         // A replacement rebuild keeps track of the events applied before the first rebuild.
-        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=4));
     }
@@ -146,12 +146,12 @@ each_database! {
                 book(change, delivery, tx).await
             },
         );
-        let replay = Replay::rebuild(db.conn.clone(), Selection::bookings(), failing, unbook);
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
-        let second = Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).replaces(previous);
+        let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "replay 3", "live 4"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
@@ -182,7 +182,7 @@ each_database! {
         repair::replace_json(&db.conn, target, live[2].context.event_id, replacement, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
 
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 3", "replay 4", "replay 5"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
         assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 3").await, 70);
@@ -204,7 +204,7 @@ each_database! {
         broker.settle(&live[0]).await;
         until(&mut status, |status| status.conflicts == 1).await;
         // The event's external effects, such as sending an email, have already happened.
-        within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     }
 }
@@ -231,12 +231,12 @@ async fn assert_reused_sequence_is_live(db: TestDb, clean_inbox: bool) {
     if clean_inbox {
         db.run("DELETE FROM processed_events").await;
     }
-    within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
     let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
     assert_eq!(booked(&db, ids[0]).await, expected);
     assert_eq!(db.rows("consumer_parked").await, 0);
     // The new event has now been applied once, so a second rebuild flags it as replayed.
-    within(Replay::rebuild(db.conn.clone(), Selection::bookings(), billing!(db), unbook).run()).await.unwrap();
+    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
     assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
 }
 

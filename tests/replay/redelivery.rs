@@ -28,7 +28,7 @@ each_database! {
         assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=2));
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let replay_status = consumer.status();
-        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer).run()).await.unwrap();
+        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
         assert_eq!((outcome.sent, outcome.stale_events.len(), outcome.was_stopped), (20, 0, false));
         // The running consumer applies the events that were parked behind the gap.
         until(&mut status, |status| status.applied == 16).await;
@@ -53,7 +53,7 @@ each_database! {
         }
         db.run("DELETE FROM processed_events").await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
-        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer).run()).await.unwrap();
+        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
         let stale: Vec<i64> = outcome.stale_events.iter().map(|event| event.aggregate_sequence).collect();
         assert_eq!((outcome.sent, stale), (4, vec![1, 2, 3, 4]));
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, [""; 0]);
@@ -77,7 +77,7 @@ each_database! {
             }
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(failing_at(2));
-        let replay = Replay::redeliver(db.conn.clone(), Selection::bookings(), consumer);
+        let replay = Replay::redeliver(db.conn.clone(), Selection::all(), consumer);
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
         let ReplayError::Failed { event, source } = &failed else { panic!("{failed:?}") };
@@ -116,7 +116,7 @@ each_database! {
         let tail = || Selection::of("order").sequences(3, 4);
         within(redeliver(tail(), "billing").run()).await.unwrap();
         assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 gap 0", "4 behind_parked 0"]);
-        let outcome = within(redeliver(Selection::bookings(), "billing").run()).await.unwrap();
+        let outcome = within(redeliver(Selection::all(), "billing").run()).await.unwrap();
         assert!(outcome.stale_events.is_empty());
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let mut status = consumer.status();

@@ -156,10 +156,10 @@ stage_randomized() {
   nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --stress-count 10
 }
 
-# The `unit` stage runs the first 1,000 of these seeds.
+# The `unit` stage runs the first 1,000 of these seeds. Selecting outbox-bench reuses its release dependencies.
 stage_simulation() {
   OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
-    cargo test --quiet --release --locked -p outbox-runtime --lib relay::simulation::invariants -- --nocapture
+    cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib relay::simulation::invariants -- --nocapture
 }
 
 stage_model() { nextest "$MODEL" --profile full; }

@@ -3,7 +3,7 @@
 //! Run with `cargo run --release -p outbox-model`.
 #![allow(clippy::print_stdout, reason = "this binary prints a report")]
 
-use std::{process::ExitCode, version::Instant};
+use std::{process::ExitCode, time::Instant};
 
 use outbox_model::{Config, Counterexample, Invariant, Mutation, Outcome, check};
 
