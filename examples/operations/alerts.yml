@@ -117,7 +117,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} has {{ $value }} quarantined events blocking their aggregates
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumerquarantined
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerquarantined
 
       - alert: OutboxConsumerConflict
         expr: max without (instance, pod, reason) (outbox_consumer_parked_events{reason="sequence_conflict"}) > 0
@@ -125,7 +125,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Consumer {{ $labels.consumer }} received {{ $value }} events with conflicting sequence numbers
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumerconflict
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerconflict
 
       # Most brokers redeliver unacknowledged events within a minute. After ten minutes, the event is probably lost.
       - alert: OutboxConsumerGap
@@ -134,7 +134,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} has had a sequence gap for {{ $value | humanizeDuration }}
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumergap
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumergap
 
       # Failed writes are retried twice a minute. Ignores errors that end within ten minutes, such as during a
       # migration.
@@ -144,7 +144,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} cannot apply or park an event because database writes fail
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumerwriteerrors
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerwriteerrors
 
       # Old consumers may receive newer event versions during a rolling deployment. Allow 30 minutes for it to finish.
       - alert: OutboxConsumerTooOld
@@ -153,7 +153,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} is receiving event versions newer than it supports
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumertooold
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumertooold
 
       # If no other parked event explains the wait, a rebuild is blocking the consumer. Most rebuilds take minutes.
       # Failing events do not suppress the alert, because one left by a crashed rebuild would hide it indefinitely.
@@ -166,7 +166,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} has been blocked by a rebuild for {{ $value | humanizeDuration }}
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumerblockedbyrebuild
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerblockedbyrebuild
 
       # Uses the median, because retried and scheduled events are expected to be late. Fifteen minutes allows for
       # catching up after a deployment.
@@ -176,7 +176,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Consumer {{ $labels.consumer }} has a median lag of {{ $value | humanizeDuration }}
-          runbook_url: http://localhost:3000/runbooks-consumers.html#outboxconsumerlags
+          runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlags
 
   - name: outbox-database
     rules:

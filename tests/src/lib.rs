@@ -1,113 +1,113 @@
-//! The code blocks of README and book, compiled and run as doctests.
+//! Compiles and runs the Rust examples in the README and the guide.
 #![cfg(all(doctest, feature = "brokers"))]
 
 #[doc = include_str!("../../README.md")]
 struct Readme;
 
-#[doc = include_str!("../../book/src/promise.md")]
-struct Promise;
+#[doc = include_str!("../../book/src/getting-started.md")]
+struct GettingStarted;
 
-#[doc = include_str!("../../book/src/requests.md")]
-struct Requests;
+#[doc = include_str!("../../book/src/guarantees.md")]
+struct Guarantees;
 
-#[doc = include_str!("../../book/src/holds.md")]
-struct Holds;
+#[doc = include_str!("../../book/src/why-an-outbox.md")]
+struct WhyAnOutbox;
 
-#[doc = include_str!("../../book/src/calls.md")]
-struct CallsPage;
+#[doc = include_str!("../../book/src/alternatives.md")]
+struct Alternatives;
 
-#[doc = include_str!("../../book/src/order.md")]
-struct OrderPage;
+#[doc = include_str!("../../book/src/defining-events.md")]
+struct DefiningEvents;
 
-#[doc = include_str!("../../book/src/waking.md")]
-struct Waking;
+#[doc = include_str!("../../book/src/aggregates.md")]
+struct Aggregates;
 
-#[doc = include_str!("../../book/src/watching.md")]
-struct WatchingPage;
+#[doc = include_str!("../../book/src/idempotent-requests.md")]
+struct IdempotentRequests;
 
-#[doc = include_str!("../../book/src/retention.md")]
-struct RetentionPage;
+#[doc = include_str!("../../book/src/running-the-relay.md")]
+struct RunningTheRelay;
 
-#[doc = include_str!("../../book/src/replay.md")]
-struct ReplayPage;
+#[doc = include_str!("../../book/src/writing-consumers.md")]
+struct WritingConsumers;
 
-#[doc = include_str!("../../book/src/changing.md")]
-struct ChangingAnEvent;
+#[doc = include_str!("../../book/src/external-effects.md")]
+struct ExternalEffects;
+
+#[doc = include_str!("../../book/src/versioning-and-upcasters.md")]
+struct VersioningAndUpcasters;
+
+#[doc = include_str!("../../book/src/retries-and-dead-letters.md")]
+struct RetriesAndDeadLetters;
 
 #[doc = include_str!("../../book/src/brokers.md")]
 struct Brokers;
 
 #[doc = include_str!("../../book/src/kafka.md")]
-struct KafkaPage;
+struct Kafka;
 
 #[doc = include_str!("../../book/src/nats.md")]
-struct NatsPage;
+struct Nats;
 
 #[doc = include_str!("../../book/src/rabbitmq.md")]
-struct RabbitPage;
+struct Rabbitmq;
 
 #[doc = include_str!("../../book/src/redis.md")]
-struct RedisPage;
+struct Redis;
 
-#[doc = include_str!("../../book/src/http.md")]
-struct HttpPage;
+#[doc = include_str!("../../book/src/webhooks.md")]
+struct Webhooks;
 
-#[doc = include_str!("../../book/src/crashes.md")]
-struct Crashes;
+#[doc = include_str!("../../book/src/graceful-shutdown.md")]
+struct GracefulShutdown;
 
 #[doc = include_str!("../../book/src/testing.md")]
 struct Testing;
 
-#[doc = include_str!("../../book/src/why.md")]
-struct WhyPage;
+#[doc = include_str!("../../book/src/operations.md")]
+struct Operations;
 
-#[doc = include_str!("../../book/src/when-not.md")]
-struct WhenNotPage;
+#[doc = include_str!("../../book/src/monitoring.md")]
+struct Monitoring;
 
-#[doc = include_str!("../../book/src/others.md")]
-struct OthersPage;
-
-#[doc = include_str!("../../book/src/tutorial.md")]
-struct TutorialPage;
-
-#[doc = include_str!("../../book/src/program.md")]
-struct ProgramPage;
-
-#[doc = include_str!("../../book/src/production.md")]
-struct ProductionPage;
-
-#[doc = include_str!("../../book/src/upgrading.md")]
-struct UpgradingPage;
-
-#[doc = include_str!("../../book/src/migrating.md")]
-struct MigratingPage;
-
-#[doc = include_str!("../../book/src/scaling.md")]
-struct ScalingPage;
-
-#[doc = include_str!("../../book/src/performance.md")]
-struct PerformancePage;
-
-#[doc = include_str!("../../book/src/reference.md")]
-struct ReferencePage;
-
-#[doc = include_str!("../../book/src/tables.md")]
-struct TablesPage;
-
-#[doc = include_str!("../../book/src/errors.md")]
-struct ErrorsPage;
-
-#[doc = include_str!("../../book/src/glossary.md")]
-struct GlossaryPage;
-
-#[doc = include_str!("../../book/src/commands.md")]
-struct CommandsPage;
+#[doc = include_str!("../../book/src/command-line.md")]
+struct CommandLine;
 
 #[doc = include_str!("../../book/src/runbooks.md")]
 struct Runbooks;
 
-#[doc = include_str!("../../book/src/runbooks-consumers.md")]
-struct RunbooksOfConsumers;
+#[doc = include_str!("../../book/src/scaling.md")]
+struct Scaling;
 
-#[doc = include_str!("../../book/src/roles.md")]
-struct RolesPage;
+#[doc = include_str!("../../book/src/performance.md")]
+struct Performance;
+
+#[doc = include_str!("../../book/src/retention.md")]
+struct Retention;
+
+#[doc = include_str!("../../book/src/replay.md")]
+struct Replay;
+
+#[doc = include_str!("../../book/src/database-privileges.md")]
+struct DatabasePrivileges;
+
+#[doc = include_str!("../../book/src/upgrading.md")]
+struct Upgrading;
+
+#[doc = include_str!("../../book/src/migrating-from-another-outbox.md")]
+struct MigratingFromAnotherOutbox;
+
+#[doc = include_str!("../../book/src/reference.md")]
+struct Reference;
+
+#[doc = include_str!("../../book/src/tables.md")]
+struct Tables;
+
+#[doc = include_str!("../../book/src/errors.md")]
+struct Errors;
+
+#[doc = include_str!("../../book/src/glossary.md")]
+struct Glossary;
+
+#[doc = include_str!("../../book/src/crash-tests.md")]
+struct CrashTests;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The example sends requests to itself and prints the responses. `place` handles the route, and `ApiError` maps errors
-//! to status codes. See `book/src/requests.md` for details and `examples/orders` for a larger application.
+//! to status codes. See `book/src/idempotent-requests.md` for details and `examples/orders` for a larger application.
 #![allow(missing_docs, reason = "SeaORM entities and aggregate roots are public")]
 
 use axum::{

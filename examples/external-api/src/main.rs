@@ -9,7 +9,7 @@
 //!
 //! An HTTP call cannot be rolled back, so the consumer makes it before the transaction. `Effects::idempotent` supplies
 //! a key that is stable across retries, and stores the response so that a successful call is not repeated. For APIs
-//! without idempotency keys, see `book/src/calls.md`.
+//! without idempotency keys, see `book/src/external-effects.md`.
 #![allow(missing_docs, unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
 mod gateway;

@@ -1,10 +1,10 @@
-//! Extracts SQL from `book/src/roles.md`, so that the tests run the documented statements.
+//! Extracts SQL from `book/src/database-privileges.md`, so that the tests run the documented statements.
 
 use std::{fs, sync::LazyLock};
 
 /// Read at run time, so that editing the page does not trigger a rebuild.
 static PAGE: LazyLock<String> =
-    LazyLock::new(|| fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../book/src/roles.md")).unwrap());
+    LazyLock::new(|| fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../book/src/database-privileges.md")).unwrap());
 
 /// One privilege of one role on one table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
