@@ -1,7 +1,7 @@
-"""Takes into the book what its pages link to outside of it: README, ARCHITECTURE, examples, tests.
+"""An mdBook preprocessor that adds linked repository files, such as examples and tests, to the book as pages.
 
-On GitHub such a link opens the file. In the book it opens a page with the file's text. So one link serves both, and the repository's
-address is not needed. mdBook runs this as a preprocessor: it gives the book as JSON, and takes it back.
+This makes the same relative link work on GitHub and in the rendered book, without a repository URL. Reads the book as
+JSON from stdin and writes the result to stdout.
 """
 
 import json
@@ -16,8 +16,8 @@ FRONT = ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "RELE
 LANGUAGES = {".json": "json", ".rs": "rust,ignore", ".sql": "sql", ".toml": "toml", ".yml": "yaml"}
 
 
-def place(file):
-    """Where a file of the repository stands in the book."""
+def book_path(file):
+    """Returns the path of a repository file within the book."""
     if file == PAGES + "SUMMARY.md":
         return "index.md"
     if file.startswith(PAGES):
@@ -25,27 +25,27 @@ def place(file):
     return "repository/" + file + ("" if file.endswith(".md") else ".md")
 
 
-def with_links(text, page, found):
-    """The text of a page, its links as the book has them. The files that they lead to are added to `found`."""
+def rewrite_links(text, page, found):
+    """Rewrites a page's links to book paths, and adds linked files outside the book to `found`."""
 
-    def lead(link):
+    def rewrite(link):
         target, anchor = re.fullmatch(r"([^#]*)(.*)", link[1]).groups()
         if not target or ":" in target:
             return link[0]
         file = os.path.normpath(os.path.join(os.path.dirname(page), target))
         if not file.startswith(PAGES) and (ROOT / file).is_file():
             found.setdefault(file)
-        return f"]({os.path.relpath(place(file), os.path.dirname(place(page)))}{anchor})"
+        return f"]({os.path.relpath(book_path(file), os.path.dirname(book_path(page)))}{anchor})"
 
-    parts = text.split("```")  # every other one is code
-    parts[::2] = [re.sub(r"\]\(([^)\s]+)\)", lead, part) for part in parts[::2]]
+    parts = text.split("```")  # Odd indices are code blocks.
+    parts[::2] = [re.sub(r"\]\(([^)\s]+)\)", rewrite, part) for part in parts[::2]]
     return "```".join(parts)
 
 
-def text_of(file, found):
+def render_file(file, found):
     text = (ROOT / file).read_text()
     if file.endswith(".md"):
-        return with_links(text, file, found)
+        return rewrite_links(text, file, found)
     language = LANGUAGES.get(Path(file).suffix, "bash" if text.startswith("#!") else "text")
     return f"# {file}\n\n``````{language}\n{text}\n``````\n"
 
@@ -75,28 +75,28 @@ def main():
     _, book = json.load(sys.stdin)
     pages = list(chapters(book["items"]))
     listed = {page["path"] for page in pages} | {"SUMMARY.md"}
-    if forgotten := sorted({page.name for page in (ROOT / PAGES).glob("*.md")} - listed):
-        sys.exit(f"not in SUMMARY.md: {', '.join(forgotten)}")
+    if unlisted := sorted({page.name for page in (ROOT / PAGES).glob("*.md")} - listed):
+        sys.exit(f"not in SUMMARY.md: {', '.join(unlisted)}")
 
     found = dict.fromkeys(FRONT)
     for page in pages:
-        page["content"] = with_links(page["content"], PAGES + page["path"], found)
+        page["content"] = rewrite_links(page["content"], PAGES + page["path"], found)
     texts = {}
     while missing := found.keys() - texts.keys():
-        texts |= {file: text_of(file, found) for file in sorted(missing)}
+        texts |= {file: render_file(file, found) for file in sorted(missing)}
 
-    # The sidebar folds what has a number below another.
+    # The sidebar only folds numbered subchapters.
     last = sum("Chapter" in item for item in book["items"])
-    front = [chapter(file, place(file), texts.pop(file), [last + nth]) for nth, file in enumerate(FRONT, 1)]
+    front = [chapter(file, book_path(file), texts.pop(file), [last + nth]) for nth, file in enumerate(FRONT, 1)]
     last += len(front) + 1
-    others = [chapter(file, place(file), texts[file], [last, nth]) for nth, file in enumerate(sorted(texts), 1)]
-    name = "Files that are linked to"
-    links = "".join(f"- [{file}]({os.path.relpath(place(file), 'repository')})\n" for file in sorted(texts))
+    others = [chapter(file, book_path(file), texts[file], [last, nth]) for nth, file in enumerate(sorted(texts), 1)]
+    name = "Linked files"
+    links = "".join(f"- [{file}]({os.path.relpath(book_path(file), 'repository')})\n" for file in sorted(texts))
     index = chapter(name, "repository/files.md", f"# {name}\n\n{links}", [last], others)
-    book["items"] += [{"PartTitle": "The project"}, *front, index]
+    book["items"] += [{"PartTitle": "Project"}, *front, index]
     json.dump(book, sys.stdout)
 
 
-# mdBook first asks whether a renderer is supported: all are.
+# mdBook first runs `supports RENDERER`. Exiting with status 0 accepts every renderer.
 if "supports" not in sys.argv:
     main()

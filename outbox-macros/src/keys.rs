@@ -24,7 +24,7 @@ impl Key {
                 return Ok(());
             }
         }
-        Err(syn::Error::new(self.span, format!("`{}` needs a value: `{example}`", self.name)))
+        Err(syn::Error::new(self.span, format!("`{}` requires a value, as in `{example}`", self.name)))
     }
 
     /// Parses `= "string"`.
@@ -33,13 +33,13 @@ impl Key {
         if input.peek(LitStr) {
             return input.parse();
         }
-        Err(input.error(format!("`{}` is a string: `{example}`", self.name)))
+        Err(input.error(format!("`{}` must be a string, as in `{example}`", self.name)))
     }
 
     /// Parses `= 123`.
     pub(crate) fn integer(&self, input: ParseStream<'_>, example: &str) -> syn::Result<LitInt> {
         self.expect_equals(input, example)?;
-        let invalid = |span| syn::Error::new(span, format!("`{}` is a whole number: `{example}`", self.name));
+        let invalid = |span| syn::Error::new(span, format!("`{}` must be an integer, as in `{example}`", self.name));
         match input.parse() {
             Ok(Lit::Int(number)) => Ok(number),
             Ok(other) => Err(invalid(other.span())),
@@ -51,11 +51,11 @@ impl Key {
     pub(crate) fn ident(&self, input: ParseStream<'_>, example: &str) -> syn::Result<Ident> {
         self.expect_equals(input, example)?;
         reject_string(input, example)?;
-        let name: Ident = input
-            .parse()
-            .map_err(|error| syn::Error::new(error.span(), format!("`{}` is a name: `{example}`", self.name)))?;
+        let name: Ident = input.parse().map_err(|error| {
+            syn::Error::new(error.span(), format!("`{}` must be an identifier, as in `{example}`", self.name))
+        })?;
         if input.peek(Token![::]) {
-            return Err(input.error(format!("`{}` is one plain name, not a path: `{example}`", self.name)));
+            return Err(input.error(format!("`{}` must be an identifier without a path, as in `{example}`", self.name)));
         }
         Ok(name)
     }
@@ -64,13 +64,13 @@ impl Key {
     pub(crate) fn path(&self, input: ParseStream<'_>, example: &str) -> syn::Result<Path> {
         self.expect_equals(input, example)?;
         reject_string(input, example)?;
-        path(input, &format!("`{}` is a path: `{example}`", self.name))
+        path(input, &format!("`{}` must be a path, as in `{example}`", self.name))
     }
 
     /// Checks that the key has no value.
     pub(crate) fn flag(&self, input: ParseStream<'_>) -> syn::Result<()> {
         if input.peek(Token![=]) || input.peek(syn::token::Paren) {
-            return Err(input.error(format!("`{0}` takes no value: `{0}`", self.name)));
+            return Err(input.error(format!("`{}` does not take a value", self.name)));
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Key {
         inner: impl FnOnce(ParseStream<'_>) -> syn::Result<T>,
     ) -> syn::Result<T> {
         if !input.peek(syn::token::Paren) {
-            return Err(syn::Error::new(self.span, format!("`{}` is a list: `{example}`", self.name)));
+            return Err(syn::Error::new(self.span, format!("`{}` must be a list, as in `{example}`", self.name)));
         }
         parenthesized(input, inner)
     }
@@ -113,7 +113,7 @@ pub(crate) fn path(input: ParseStream<'_>, message: &str) -> syn::Result<Path> {
 
 fn reject_string(input: ParseStream<'_>, example: &str) -> syn::Result<()> {
     if input.peek(LitStr) {
-        return Err(input.error(format!("no quotes here: `{example}`")));
+        return Err(input.error(format!("unexpected string literal; remove the quotes, as in `{example}`")));
     }
     Ok(())
 }
@@ -174,7 +174,7 @@ pub(crate) fn collect_items<T>(
 }
 
 pub(crate) fn field_name(input: ParseStream<'_>, example: &str) -> syn::Result<Ident> {
-    input.parse().map_err(|error| syn::Error::new(error.span(), format!("expected the name of a field: `{example}`")))
+    input.parse().map_err(|error| syn::Error::new(error.span(), format!("expected a field name, as in `{example}`")))
 }
 
 fn parse_key(input: ParseStream<'_>, valid: &[&'static str], errors: &Diagnostics) -> Option<Key> {
@@ -217,7 +217,7 @@ impl<T> SingleValue<T> {
     /// Stores the value, or reports a duplicate key and keeps the first value.
     pub(crate) fn set(&mut self, key: &Key, value: T, errors: &Diagnostics) {
         if self.0.is_some() {
-            errors.push_at(key.span, format!("`{}` is given twice", key.name));
+            errors.push_at(key.span, format!("duplicate key `{}`", key.name));
         } else {
             self.0 = Some(value);
         }

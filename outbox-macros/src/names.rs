@@ -14,36 +14,33 @@ const RESERVED_PREFIX: &str = "outbox.";
 
 pub(crate) fn check_event_type(event_type: &LitStr, errors: &Diagnostics) {
     if event_type.value().starts_with(RESERVED_PREFIX) {
-        errors.push_spanned(
-            event_type,
-            format!("types that start with `{RESERVED_PREFIX}` are reserved for the outbox itself"),
-        );
+        errors.push_spanned(event_type, format!("the event type prefix `{RESERVED_PREFIX}` is reserved"));
     } else if let Err(problem) = check_name(&event_type.value(), MAX_EVENT_TYPE) {
-        errors.push_spanned(event_type, format!("the type of an event {problem}"));
+        errors.push_spanned(event_type, format!("event type {problem}"));
     }
 }
 
 pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Diagnostics) {
     if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
-        errors.push_spanned(name, format!("the name of an aggregate {problem}"));
+        errors.push_spanned(name, format!("aggregate name {problem}"));
     }
 }
 
 fn check_name(text: &str, max_length: usize) -> Result<(), String> {
     let length = text.chars().count();
     if length > max_length {
-        return Err(format!("has at most {max_length} characters; this one has {length}"));
+        return Err(format!("must be at most {max_length} characters long, found {length}"));
     }
     let Some(first) = text.chars().next() else {
         return Err("cannot be empty".into());
     };
     if !first.is_ascii_alphabetic() {
-        return Err(format!("starts with an ASCII letter, not with `{}`", first.escape_debug()));
+        return Err(format!("must start with an ASCII letter, found `{}`", first.escape_debug()));
     }
     let invalid = text.chars().find(|found| !found.is_ascii_alphanumeric() && !matches!(found, '.' | '_' | '-'));
     match invalid {
         Some(found) => {
-            Err(format!("consists of ASCII letters, digits, `.`, `_` and `-`; `{}` is none", found.escape_debug()))
+            Err(format!("must contain only ASCII letters, digits, `.`, `_` and `-`, found `{}`", found.escape_debug()))
         }
         None => Ok(()),
     }

@@ -13,15 +13,18 @@ fn mutated_inputs_do_not_panic() {
     let mut attributes = BTreeMap::new();
     for directory in ["pass", "fail"] {
         let inputs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/ui").join(directory);
-        for entry in fs::read_dir(inputs).expect("the ui files are beside this crate") {
-            let path = entry.expect("a readable entry").path();
+        for entry in fs::read_dir(inputs).expect("UI test directory should exist") {
+            let path = entry.expect("directory entry should be readable").path();
             if path.extension().is_some_and(|extension| extension == "rs") {
-                let source = fs::read_to_string(path).expect("a readable file");
-                collect_attributes(&syn::parse_file(&source).expect("a Rust file").items, &mut attributes);
+                let source = fs::read_to_string(path).expect("input should be readable");
+                collect_attributes(
+                    &syn::parse_file(&source).expect("input should be valid Rust").items,
+                    &mut attributes,
+                );
             }
         }
     }
-    assert!(attributes.len() > 100, "found {}", attributes.len());
+    assert!(attributes.len() > 100, "found only {} attributes", attributes.len());
     for ((name, _), args) in attributes {
         for args in mutations(&args) {
             if name == "aggregate" {

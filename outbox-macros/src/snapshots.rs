@@ -16,31 +16,31 @@ fn expansions_match_snapshots() {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let inputs = manifest_dir.join("../tests/ui/pass");
     let mut files: Vec<_> = fs::read_dir(&inputs)
-        .expect("the passing ui files are beside this crate")
-        .map(|entry| entry.expect("a readable entry").path())
+        .expect("tests/ui/pass should exist")
+        .map(|entry| entry.expect("directory entry should be readable").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "rs"))
         .collect();
     files.sort();
     assert!(!files.is_empty());
     let mut input_names = Vec::new();
     for path in files {
-        let source = fs::read_to_string(&path).expect("a readable file");
-        let file = syn::parse_file(&source).expect("a Rust file");
+        let source = fs::read_to_string(&path).expect("input should be readable");
+        let file = syn::parse_file(&source).expect("input should be valid Rust");
         let mut generated = TokenStream::new();
         expand_items(&file.items, &mut generated);
         assert!(!generated.is_empty(), "{} uses no macro", path.display());
-        let pretty = prettyplease::unparse(&syn::parse2(generated).expect("the macros generate items"));
-        assert!(!pretty.contains("compile_error"), "{} is refused:\n{pretty}", path.display());
+        let pretty = prettyplease::unparse(&syn::parse2(generated).expect("expansion should be valid Rust"));
+        assert!(!pretty.contains("compile_error"), "{} failed to expand:\n{pretty}", path.display());
         // The default crate path would compile too, so check the generated text.
         let renamed = path.ends_with("crate_override.rs");
         assert!(!renamed || !pretty.contains("outbox_runtime"), "a path ignores `crate = …`:\n{pretty}");
-        let name = path.file_name().expect("a file has a name").to_owned();
+        let name = path.file_name().expect("path should have a file name").to_owned();
         expect_file![manifest_dir.join("snapshots").join(&name)].assert_eq(&pretty);
         input_names.push(name);
     }
-    for entry in fs::read_dir(manifest_dir.join("snapshots")).expect("the snapshots") {
-        let name = entry.expect("a readable entry").file_name();
-        assert!(input_names.contains(&name), "{} has no input any more", Path::new(&name).display());
+    for entry in fs::read_dir(manifest_dir.join("snapshots")).expect("snapshot directory should exist") {
+        let name = entry.expect("directory entry should be readable").file_name();
+        assert!(input_names.contains(&name), "snapshot {} has no input file", Path::new(&name).display());
     }
 }
 
@@ -51,7 +51,7 @@ fn expand_items(items: &[Item], generated: &mut TokenStream) {
             Item::Struct(item) => &item.attrs,
             Item::Enum(item) => &item.attrs,
             Item::Mod(item) => {
-                let (_, items) = item.content.as_ref().expect("an inline module");
+                let (_, items) = item.content.as_ref().expect("module should be inline");
                 expand_items(items, generated);
                 continue;
             }
@@ -88,7 +88,7 @@ fn has_derive(attributes: &[Attribute], name: &str) -> bool {
                 found |= ends_with(&derive.path, name);
                 Ok(())
             })
-            .expect("a list of derives");
+            .expect("derive list should parse");
     }
     found
 }

@@ -24,10 +24,10 @@ pub type Json = serde_json::Value;
 
 /// A type that serde deserializes as `None` if the field is missing.
 #[diagnostic::on_unimplemented(
-    message = "this field is not always written, and without it nobody can read the event",
+    message = "this field may be skipped during serialization, but is required for deserialization",
     label = "not an `Option`",
-    note = "add `default` to its `#[serde(…)]`, make it an `Option`, or say `skip` if it is never written",
-    note = "of other types that hold an `Option` only serde knows that they may be missing: `default` does them no harm"
+    note = "add `#[serde(default)]`, make the field an `Option`, or use `#[serde(skip)]` if it is never serialized",
+    note = "this check cannot detect types that wrap an `Option`; adding `#[serde(default)]` to such fields is harmless"
 )]
 pub trait OptionalField {}
 

@@ -81,6 +81,7 @@ impl FailureBackoff {
 /// let policy = RetryPolicy::default().max_attempts(5).delays(Duration::from_secs(2), Duration::from_secs(120));
 /// ```
 #[derive(Clone, Copy, Debug)]
+#[doc(alias("backoff", "redelivery policy"))]
 pub struct RetryPolicy {
     max_attempts: u32,
     min_delay: Duration,

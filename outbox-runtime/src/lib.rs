@@ -91,7 +91,7 @@
 extern crate self as outbox_runtime;
 
 #[cfg(not(any(feature = "sqlite", feature = "postgres", feature = "mysql")))]
-compile_error!("outbox-runtime needs a database: switch on the feature `sqlite`, `postgres` or `mysql`");
+compile_error!("outbox-runtime requires a database backend; enable the `sqlite`, `postgres` or `mysql` feature");
 
 pub mod admin;
 mod aggregate;
@@ -257,7 +257,7 @@ pub use transport::{
 macro_rules! assert_schemas_locked {
     ($($directory:tt)*) => {
         ::core::compile_error!(
-            "`assert_schemas_locked!` needs the feature `testing` of `outbox-runtime`: switch it on in \
+            "`assert_schemas_locked!` requires the `testing` feature of `outbox-runtime`; enable it in \
              `[dev-dependencies]`"
         )
     };

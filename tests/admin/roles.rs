@@ -82,7 +82,7 @@ async fn errors_report_missing_privileges() {
         let consumer = Consumer::builder(unprivileged.clone(), "billing").on(add::<1>);
         let consumed = within(consumer.run(source)).await.unwrap_err();
         for text in [error_chain(&saved), error_chain(&started), error_chain(&consumed)] {
-            assert!(text.contains(" right on them") || text.contains("lacks a right"), "{text}");
+            assert!(text.contains("the role's privileges") || text.contains("lacks a required privilege"), "{text}");
         }
     })
     .await;

@@ -147,7 +147,7 @@ async fn dropping_unsaved_events_logs_warning() {
 
     drop(Order::place(4_321));
     let output = logs.take();
-    assert!(output.contains("WARN") && output.contains("never saved") && output.contains("order.placed"), "{output}");
+    assert!(output.contains("WARN") && output.contains("unsaved") && output.contains("order.placed"), "{output}");
     assert!(!output.contains("4321"), "payloads may hold personal data: {output}");
 
     Order::place(1).discard();
@@ -173,5 +173,5 @@ async fn dropping_unsaved_events_logs_warning() {
     drop(invalid);
     saved.raise(1);
     drop(saved);
-    assert_eq!(logs.take().matches("never saved").count(), 2);
+    assert_eq!(logs.take().matches("unsaved").count(), 2);
 }

@@ -128,5 +128,5 @@ impl Broker for FlakyBatchPublisher {
 async fn suite_detects_batch_that_continues_after_failure() {
     check(&FlakyBatchPublisher::new(false), Case::Batch).await.unwrap();
     let error = check(&FlakyBatchPublisher::new(true), Case::Batch).await.unwrap_err();
-    assert!(error.to_string().contains("came after event"), "{error}");
+    assert!(error.to_string().contains("is out of order"), "{error}");
 }

@@ -18,7 +18,7 @@ fn kafka_publisher_rejects_settings_that_could_lose_events() {
         ("message.timeout.ms", "0"),
     ] {
         let result = KafkaPublisher::new(kafka(name, value));
-        assert!(matches!(result, Err(BrokerError::InvalidSetting { .. })), "{name}={value}: {result:?}");
+        assert!(matches!(result, Err(BrokerError::InvalidConfig { .. })), "{name}={value}: {result:?}");
     }
     assert!(KafkaPublisher::new(kafka("acks", "all")).is_ok());
     assert!(matches!(KafkaPublisher::new(kafka("no.such.thing", "1")), Err(BrokerError::Client { .. })));
@@ -29,7 +29,7 @@ async fn kafka_source_rejects_settings_that_could_skip_events() {
     for value in ["latest", "error"] {
         let result = KafkaSource::subscribe(kafka("auto.offset.reset", value), "billing", &["outbox"]);
         assert!(
-            matches!(result, Err(BrokerError::InvalidSetting { name: "auto.offset.reset", .. })),
+            matches!(result, Err(BrokerError::InvalidConfig { name: "auto.offset.reset", .. })),
             "{value}: {result:?}"
         );
     }

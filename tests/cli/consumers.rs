@@ -60,7 +60,7 @@ each_database! {
         let replace = ["quarantine", "replace", &id, "--consumer", "billing", "--payload", path];
         std::fs::write(path, r#"{"amount": "many"}"#).unwrap();
         let failed = outbox(&db, &[&replace[..], &AUDIT].concat()).await;
-        assert!(failed.stderr.contains("does not parse") && failed.stderr.contains("amount"), "{failed:?}");
+        assert!(failed.stderr.contains("does not match") && failed.stderr.contains("amount"), "{failed:?}");
         std::fs::write(path, r#"{"amount": 7}"#).unwrap();
         outbox_ok(&db, &[&replace[..], &AUDIT].concat()).await;
         until(&mut status, |status| status.applied == 1).await;
@@ -81,23 +81,23 @@ each_database! {
         let early = event("a", 3);
         broker.settle(&early).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("`billing` has parked 1 (gap)"), "{doctor:?}");
+        assert!(doctor.stdout.contains("parked events of `billing`: 1 (gap)"), "{doctor:?}");
         let id = early.context.event_id.to_string();
         let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer", "billing"]).await;
         assert!(
-            shown.stdout.contains("reason      gap") && shown.stdout.contains("number 2 of its aggregate has not come"),
+            shown.stdout.contains("reason      gap") && shown.stdout.contains("sequence 2 of its aggregate is missing"),
             "{shown:?}"
         );
         let accept = [&["quarantine", "accept-gap", &id, "--consumer", "billing"][..], &AUDIT].concat();
         outbox_ok(&db, &[&accept[..], &["--dry-run"]].concat()).await;
         let retried = outbox(&db, &["quarantine", "retry", &id, "--consumer", "billing"]).await;
-        assert!(retried.stderr.contains("trying again does not help: number 2"), "{retried:?}");
+        assert!(retried.stderr.contains(&format!("cannot retry event {id}: sequence 2")), "{retried:?}");
         let skipped = outbox(&db, &[&["quarantine", "skip", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
-        assert!(skipped.stderr.contains("waits for number 2"), "{skipped:?}");
+        assert!(skipped.stderr.contains(&format!("cannot skip event {id}: sequence 2")), "{skipped:?}");
         let misspelt = outbox(&db, &["quarantine", "show", &id, "--consumer", "biling"]).await;
-        assert!(misspelt.stderr.contains("With --consumer: billing"), "{misspelt:?}");
+        assert!(misspelt.stderr.contains("known consumers: billing"), "{misspelt:?}");
         let list = outbox_ok(&db, &["quarantine", "list"]).await;
-        assert!(list.stdout.contains("With --consumer: billing"), "{list:?}");
+        assert!(list.stdout.contains("--consumer with one of: billing"), "{list:?}");
         outbox_ok(&db, &accept).await;
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 3]);
@@ -120,7 +120,7 @@ each_database! {
         tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
         broker.settle(&event("a", 1)).await;
         let status = outbox_ok(&db, &["status"]).await;
-        assert!(status.stdout.contains("for a rebuild") && status.stdout.contains(&id), "{status:?}");
+        assert!(status.stdout.contains("blocked by rebuild") && status.stdout.contains(&id), "{status:?}");
 
         assert_eq!(severity_of_rebuild(&db, &id).await, "problem");
         db.run("UPDATE outbox_replays SET state = 'running'").await;
@@ -174,7 +174,7 @@ each_database! {
         assert!(counts.contains(&(true, 1)) && counts.contains(&(false, 20_000)), "{counts:?}");
         let doctor = outbox(&db, &["doctor"]).await;
         assert_eq!(doctor.code, ExitCode::from(3), "{doctor:?}");
-        assert!(doctor.stdout.contains("`billing` has parked 1 (quarantined)"), "{doctor:?}");
+        assert!(doctor.stdout.contains("parked events of `billing`: 1 (quarantined)"), "{doctor:?}");
     }
 }
 
@@ -195,7 +195,7 @@ each_database! {
         tokio::spawn(new.run(source));
         until(&mut status, |status| status.applied == 1).await;
         let list = outbox_ok(&db, &["quarantine", "list", "--consumer", "billing"]).await;
-        assert_eq!(list.stdout.trim(), "Nothing of consumer `billing` waits for a repair.");
+        assert_eq!(list.stdout.trim(), "Consumer `billing` has no events awaiting repair.");
     }
 }
 
@@ -213,14 +213,14 @@ each_database! {
         save_orders(&db, 3, 1).await;
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("the broker does not answer"), "{doctor:?}");
+        assert!(doctor.stdout.contains("the broker may be unavailable"), "{doctor:?}");
         // The relay recovers without operator action.
         is_available.store(true, Ordering::SeqCst);
         publisher.recorder.wait_for(3).await;
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         let doctor = outbox(&db, &["doctor"]).await;
         assert_ne!(doctor.code, ExitCode::FAILURE);
-        assert!(!doctor.stdout.contains("the broker does not answer"), "{doctor:?}");
+        assert!(!doctor.stdout.contains("the broker may be unavailable"), "{doctor:?}");
         relay.stop().await.unwrap();
     }
 }

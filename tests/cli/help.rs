@@ -66,7 +66,7 @@ async fn connection_errors_omit_passwords() {
 #[tokio::test]
 async fn empty_database_url_is_treated_as_missing() {
     let (code, output) = run_cli(&["status", "--database-url", ""]).await;
-    assert!(code == ExitCode::from(2) && output.contains("which database?"), "{output}");
+    assert!(code == ExitCode::from(2) && output.contains("no database specified"), "{output}");
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn locked_schemas_are_shown_and_compared() {
     let (code, changes) = run_cli(&["schema", "diff", event_type, "1", "2", "--schemas", schemas]).await;
     assert!(code == ExitCode::SUCCESS && changes.contains(['+', '-', '~']), "{changes}");
     let (code, output) = run_cli(&["schema", "diff", event_type, "1", "99", "--schemas", schemas]).await;
-    assert!(code == ExitCode::FAILURE && output.contains("there are: 1, 2"), "{output}");
+    assert!(code == ExitCode::FAILURE && output.contains("locked versions: 1, 2"), "{output}");
     // The check fails because the example's event types are not linked into this binary.
     let (code, found) = run_cli(&["schema", "check", "--schemas", schemas]).await;
     assert!(code == ExitCode::from(3) && found.contains(event_type), "{found}");

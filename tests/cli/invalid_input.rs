@@ -4,6 +4,7 @@ use std::{net::Ipv4Addr, process::ExitCode};
 
 use outbox_runtime::{clap::Parser as _, cli::Cli};
 use proptest::{prelude::*, test_runner::TestRunner};
+use sea_orm::{ConnectionTrait as _, Statement};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -78,8 +79,20 @@ fn argument_parsing_never_panics() {
 async fn assert_no_sql_injection(db: &TestDb) {
     fixtures::create_tables(db).await;
     save_orders(db, 2, 2).await;
+    let texts = ["'; DROP TABLE outbox_events; --", "\" OR 1=1 --", "%", "\\", "?1", "$1", "é\u{202e}💥", "\u{1}"];
+    // Register the names, because the CLI rejects unknown ones before they reach a query.
+    let name = db.by_kind("?", "$1", "?");
+    for text in texts {
+        for sql in [
+            format!("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ({name})"),
+            format!("INSERT INTO outbox_sequences (aggregate_type, aggregate_id, last_sequence) SELECT {name}, 'a', 1"),
+        ] {
+            let insert = Statement::from_sql_and_values(db.conn.get_database_backend(), sql, [text.into()]);
+            db.conn.execute_raw(insert).await.unwrap();
+        }
+    }
     let before = db.stored("orders").await;
-    for text in ["'; DROP TABLE outbox_events; --", "\" OR 1=1 --", "%", "\\", "?1", "$1", "é\u{202e}💥", "\u{1}"] {
+    for text in texts {
         for args in [
             &["events", "list", "--aggregate-type", text][..],
             &["events", "list", "--aggregate-type", "order", "--aggregate-id", text, "--unpublished"],

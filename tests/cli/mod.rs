@@ -3,4 +3,5 @@
 pub mod consumers;
 pub mod help;
 pub mod invalid_input;
+pub mod mistakes;
 pub mod outbox;

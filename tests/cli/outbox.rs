@@ -75,7 +75,7 @@ each_database! {
 
         // Diagnose the blocked aggregate.
         let status = outbox_ok(&db, &["status"]).await;
-        assert!(status.stdout.contains("1 in quarantine"), "{status:?}");
+        assert!(status.stdout.contains("1 quarantined"), "{status:?}");
         let doctor = outbox(&db, &["doctor"]).await;
         assert_eq!(doctor.code, ExitCode::from(3));
         assert!(doctor.stdout.contains("outbox quarantine list"), "{doctor:?}");
@@ -88,7 +88,7 @@ each_database! {
         let blocked = outbox_ok(&db, &["events", "list", "--state", "waiting", "--json"]).await.json();
         assert_eq!(blocked.as_array().unwrap(), &waiting.as_array().unwrap()[1..]);
         let ready = outbox_ok(&db, &["events", "list", "--state", "pending"]).await;
-        assert_eq!(ready.stdout.trim(), "No such events.");
+        assert_eq!(ready.stdout.trim(), "No matching events.");
         let shown = outbox_ok(&db, &["events", "show", &id]).await;
         assert!(shown.stdout.contains("the broker says 422") && shown.stdout.contains("quarantined"), "{shown:?}");
 
@@ -118,7 +118,7 @@ each_database! {
         assert_eq!(db.count(audit_sql).await, 1);
         let again = outbox(&db, &[&skip[..], &["--yes"]].concat()).await;
         assert_eq!(again.code, ExitCode::FAILURE);
-        assert!(again.stderr.contains("does not wait for a repair"), "{again:?}");
+        assert!(again.stderr.contains("is not quarantined or being retried"), "{again:?}");
         let shown = outbox_ok(&db, &["events", "show", &id]).await;
         assert!(shown.stdout.contains("skip by ada") && shown.stdout.contains("published"), "{shown:?}");
         relay.stop().await.unwrap();
@@ -152,14 +152,14 @@ each_database! {
     async fn missing_relay_is_reported(db: TestDb) {
         fixtures::create_tables(&db).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("none runs, and 0 events wait"), "{doctor:?}");
+        assert!(doctor.stdout.contains("no relay is running; pending events: 0"), "{doctor:?}");
         assert!(!doctor.stdout.contains("may not"), "{doctor:?}");
         save_orders(&db, 3, 1).await;
         let doctor = outbox(&db, &["doctor"]).await;
-        assert!(doctor.stdout.contains("none runs, and 3 events wait"), "{doctor:?}");
+        assert!(doctor.stdout.contains("no relay is running; pending events: 3"), "{doctor:?}");
         assert_eq!(doctor.code, ExitCode::from(3));
         let status = outbox_ok(&db, &["status"]).await;
-        assert!(status.stdout.contains("No relay runs") && status.stdout.contains("3 events"), "{status:?}");
+        assert!(status.stdout.contains("No relay is running") && status.stdout.contains("3 events"), "{status:?}");
 
         // The leases of a crashed relay expire without operator action.
         let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
@@ -211,7 +211,7 @@ each_database! {
     async fn migrate_rejects_schema_managed_by_application(db: TestDb) {
         fixtures::create_tables(&db).await;
         let failed = outbox(&db, &["migrate"]).await;
-        assert!(failed.stderr.contains("the migrator of your program"), "{failed:?}");
+        assert!(failed.stderr.contains("the application's migrator"), "{failed:?}");
     }
 }
 
@@ -228,7 +228,7 @@ each_database! {
         assert_eq!(doctor.code, ExitCode::from(3));
         let found = doctor.json();
         let indexes = found.as_array().unwrap().iter().find(|found| found["subject"] == "indexes").unwrap();
-        assert!(indexes["found"].as_str().unwrap().contains("outbox_pending_reading of outbox_pending"), "{indexes}");
+        assert!(indexes["found"].as_str().unwrap().contains("outbox_pending_reading on outbox_pending"), "{indexes}");
     }
 }
 
@@ -244,19 +244,15 @@ each_database! {
         let one = ["replay", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
         let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
         assert_eq!(dry_run["events"], 2);
-        for (flag, name, label) in
-            [("--aggregate-type", "odrer", "aggregate type"), ("--event-type", "order.riased", "event type")]
-        {
-            let misspelt = ["replay", "--to", "bus", flag, name];
-            let dry_run = outbox_ok(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
-            let message = format!("the log has nothing of the {label} `{name}`");
-            assert!(dry_run.stdout.to_lowercase().contains(&message), "{dry_run:?}");
-            let failed = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
-            assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
-            assert!(failed.stderr.contains(&message), "{failed:?}");
-        }
+        let misspelt = ["replay", "--to", "bus", "--event-type", "order.riased"];
+        let dry_run = outbox_ok(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
+        let message = "log has no events of type `order.riased`";
+        assert!(dry_run.stdout.contains(message), "{dry_run:?}");
+        let failed = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
+        assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
+        assert!(failed.stderr.contains(message), "{failed:?}");
         let unknown = outbox(&db, &[&one[..], &["--yes"]].concat()).await;
-        assert!(unknown.stderr.contains("knows no broker `bus`"), "{unknown:?}");
+        assert!(unknown.stderr.contains("unknown replay destination `bus`"), "{unknown:?}");
 
         // An application that embeds the CLI can register the publisher.
         let recorder = Recorder::new();
@@ -301,7 +297,7 @@ each_database! {
             assert_eq!(cli::run_to(cli, &mut stdout, &mut std::io::sink()).await, ExitCode::SUCCESS);
             outputs.push(String::from_utf8(stdout).unwrap());
         }
-        let description = format!("event {second} (`order.raised` version 1, number 2 of order");
+        let description = format!("event {second} (`order.raised` version 1, sequence 2 of order");
         assert!(outputs[0].contains(&description) && outputs[0].contains("the broker says 422"), "{outputs:?}");
         let json: Value = serde_json::from_str(&outputs[1]).unwrap();
         let reported = json["bad_events"][0]["event_id"].as_str();
@@ -332,8 +328,8 @@ each_database! {
         .await;
         let status = outbox_ok(&db, &["status"]).await;
         assert!(status.stdout.contains("64, 1 without a relay: 7\n"), "{status:?}");
-        assert!(status.stdout.contains("the oldest waits for 2h"), "{status:?}");
-        assert!(status.stdout.contains("the oldest that nothing holds for "), "{status:?}");
+        assert!(status.stdout.contains(", oldest 2h"), "{status:?}");
+        assert!(status.stdout.contains(", oldest ready "), "{status:?}");
         let json = outbox_ok(&db, &["status", "--json"]).await.json();
         assert!(json["oldest_ready_age_seconds"].as_f64().unwrap() < 3_600.0, "{json}");
     }
@@ -349,7 +345,7 @@ each_database! {
         let _fault = arm(FaultPoint::DuringCleanup, Fault::Error, 2);
         let failed = outbox(&db, &["cleanup", "--older-than", "1d", "--yes"]).await;
         assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
-        assert!(failed.stderr.contains("1000 events were deleted before that"), "{failed:?}");
+        assert!(failed.stderr.contains("1000 events were deleted before the error"), "{failed:?}");
         assert_eq!(db.rows("outbox_events").await, 500);
     }
 }

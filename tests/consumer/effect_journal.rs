@@ -51,7 +51,8 @@ each_database! {
         until(&mut status, |status| status.quarantined == 1).await;
         assert_eq!(*calls.lock().unwrap(), [1, 2]);
         let error = last_errors(&db.conn, "a").await.remove(0);
-        assert!(error.contains("`mail` has succeeded and is not repeated") && error.contains("65537 bytes"), "{error}");
+        assert!(error.contains("`mail` succeeded and will not be repeated"), "{error}");
+        assert!(error.contains("65537 bytes"), "{error}");
         assert_eq!(states(&db).await, ["succeeded", "succeeded"]);
     }
 }
@@ -77,7 +78,7 @@ each_database! {
                     Ok("out of ink".to_owned())
                 };
                 match effects.at_least_once("print", print).await {
-                    Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("refused") => Ok(()),
+                    Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("rejected") => Ok(()),
                     other => Err(format!("{other:?}").into()),
                 }
             },
@@ -192,7 +193,7 @@ each_database! {
         broker.settle(&event("b", 1)).await;
         let status = until(&mut status, |status| status.quarantined == 1).await;
         assert_eq!(status.applied, 1);
-        assert!(last_errors(&db.conn, "b").await[0].contains("another step of this event has it"));
+        assert!(last_errors(&db.conn, "b").await[0].contains("already used by another step"));
         let mut keys = keys.lock().unwrap().clone();
         keys.sort();
         keys.dedup();

@@ -150,7 +150,7 @@ each_database! {
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'quarantined'", 1).await;
         broker.settle(&event("b", 1)).await;
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 3", "2 behind_parked 0"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was refused"));
+        assert!(last_errors(&db.conn, "a").await[0].contains("`charge` was rejected"));
         // The blocked event is not charged. The other aggregate is unaffected.
         assert_eq!((gateway.total(), effects(&db.conn, "b").await), (1, vec![1]));
         assert!(states(&db).await.contains(&"failed".to_owned()));
@@ -276,7 +276,7 @@ each_database! {
         gateway.inject(Fault::Hangs);
         broker.settle(&event("a", 1)).await;
         until(&mut status, |status| status.applied == 1).await;
-        assert_eq!(*seen.lock().unwrap(), ["no answer within 2s", "1"]);
+        assert_eq!(*seen.lock().unwrap(), ["call timed out after 2s", "1"]);
         assert_eq!(gateway.total(), 2, "both calls should have charged");
     }
 }

@@ -227,7 +227,7 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 1)).await;
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
-        assert!(last_errors(&db.conn, "a").await[0].contains("a statement failed inside the transaction"));
+        assert!(last_errors(&db.conn, "a").await[0].contains("rolled back: a statement failed"));
         assert!(effects(&db.conn, "a").await.is_empty());
         assert_eq!(inbox_rows(&db.conn).await, 0);
     }

@@ -22,7 +22,7 @@ async fn consumer_is_live_until_stopped_and_ready_while_queries_succeed() {
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
     db.run("ALTER TABLE consumer_parked RENAME TO away").await;
-    until(&mut status, |status| has_reason(&status.health(), "the database does not answer")).await;
+    until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     assert!(status.borrow().health().live);
     db.run("ALTER TABLE away RENAME TO consumer_parked").await;
     until(&mut status, |status| status.health().ready).await;
@@ -42,6 +42,6 @@ async fn health_reports_unresponsive_database() {
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
     tap.withhold_replies(Some("consumer_parked"));
-    until(&mut status, |status| has_reason(&status.health(), "the database does not answer")).await;
+    until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     run.abort();
 }

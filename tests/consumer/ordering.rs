@@ -32,7 +32,7 @@ each_database! {
         let snapshot = until(&mut status, |status| status.duplicates == 1).await;
         assert_eq!((snapshot.quarantined, snapshot.overdue_gaps, snapshot.applied), (1, 1, 1));
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
-        assert_eq!(last_errors(&db.conn, "a").await[0], "number 3 has come, and number 2 is missing");
+        assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
         let audit = Audit { actor: "ada", reason: "lost" };
         let result = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
         assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 2, .. })), "{result:?}");
@@ -154,7 +154,7 @@ each_database! {
             snapshot = scenario => snapshot,
         };
         assert_eq!((snapshot.applied, snapshot.write_errors), (1, 0));
-        assert!(last_errors(&db.conn, "a").await[0].contains("a statement failed inside the transaction"));
+        assert!(last_errors(&db.conn, "a").await[0].contains("rolled back: a statement failed"));
     }
 }
 

@@ -306,7 +306,7 @@ async fn n4_relay_reports_missing_notifications_and_polls() {
     let relay = fast_relay(&db.conn, recorder.clone()).listen_on(other_db.conn.clone()).start().await.unwrap();
     wait_for_status(
         &relay,
-        |status| matches!(&status.notifications, Notifications::NotArriving(reason) if reason.contains("hear")),
+        |status| matches!(&status.notifications, Notifications::NotArriving(reason) if reason.contains("probe")),
     )
     .await;
     insert_without_notification(&db, 1).await;
@@ -319,7 +319,7 @@ async fn notifications_require_postgres() {
     let db = TestDb::new(Kind::Sqlite).await;
     assert!(matches!(Notifier::start(&db.conn), Err(NotifierError::NotPostgres)));
     let result = fast_relay(&db.conn, Recorder::new()).listen(true).start().await;
-    assert!(matches!(result, Err(RelayError::Setting(text)) if text.contains("PostgreSQL")));
+    assert!(matches!(result, Err(RelayError::InvalidConfig(text)) if text.contains("PostgreSQL")));
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(relay.status().borrow().notifications, Notifications::Off);
     relay.stop().await.unwrap();

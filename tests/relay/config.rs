@@ -20,7 +20,7 @@ impl Publisher for WithClientTimeout {
 each_database! {
     async fn invalid_settings_are_rejected(db: TestDb) {
         let setting_error = |error: RelayError| match error {
-            RelayError::Setting(text) => text,
+            RelayError::InvalidConfig(text) => text,
             other => panic!("{other:?}"),
         };
         let builder = || Relay::builder(db.conn.clone(), WithClientTimeout).lease(Duration::from_secs(10));

@@ -178,7 +178,7 @@ each_database! {
         let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
         recorder.wait_for(200).await;
         let status = relay.status().wait_for(|status| status.last_error.is_some()).await.unwrap().clone();
-        assert!(status.last_error.unwrap().contains("the log has no such event"));
+        assert!(status.last_error.unwrap().contains("event is missing from the log"));
         relay.stop().await.unwrap();
         assert_eq!(pending(&db).await, 1, "the orphaned row must be kept");
     }

@@ -245,7 +245,7 @@ impl ArchiveSink for NullSink {
 each_database! {
     async fn conflicting_retention_settings_are_rejected(db: TestDb) {
         let config_error = async |builder: RelayBuilder<Recorder>| match builder.start().await {
-            Err(RelayError::Setting(text)) => text,
+            Err(RelayError::InvalidConfig(text)) => text,
             other => panic!("{other:?}"),
         };
         let relay = || Relay::builder(db.conn.clone(), Recorder::new());

@@ -41,7 +41,7 @@ fn shared_aggregate_name_is_reported_unless_listed_twice() {
         let found = bill_problems();
         let [text] = &found[..] else { panic!("{found:?}") };
         assert!(text.contains("::after::Invoice`") && text.contains("::before::Bill`"), "{text}");
-        assert!(text.contains("aggregates.txt on a line for each"), "{text}");
+        assert!(text.contains("aggregates.txt once per aggregate"), "{text}");
     }
     locks.replace("aggregates.txt", "bill\n", "bill\nbill\n");
     assert!(bill_problems().is_empty());

@@ -67,7 +67,10 @@ fn unreadable_revision_is_reported() {
     let locks = LockDir::new();
     locks.add("second");
     let (problem, text) = single_problem(locks.lock().against("main").check_events(events_in("second")));
-    assert!(matches!(problem, LockProblem::Git { .. }) && text.contains("`main` cannot be read"), "{text}");
+    assert!(
+        matches!(problem, LockProblem::Git { .. }) && text.contains("failed to read the lock files of `main`"),
+        "{text}"
+    );
 }
 
 #[test]

@@ -40,7 +40,7 @@ fn unversioned_change_is_reported_with_suggestion() {
         assert_eq!(suggestion, "#[changed(in = 2, added(city = String::new()))]");
         assert!(compatibility.breaks_producers && !compatibility.breaks_consumers);
         let text = packed.to_string();
-        assert!(text.contains("+ city: string") && text.contains("Set `version = 2`"), "{text}");
+        assert!(text.contains("+ city: string") && text.contains("set `version = 2`"), "{text}");
         // Only a nested type changed in this event.
         let text = paid.to_string();
         assert!(text.contains("`locked.paid` changed") && text.contains("+ price.currency: string"), "{text}");
@@ -57,7 +57,7 @@ fn new_version_with_matching_changelog_is_added() {
     let (problem, text) = locks.problem("second");
     assert!(matches!(problem, LockProblem::NotLocked { version: 2, .. }), "{problem:?}");
     assert!(
-        text.contains("breaking for consumers and producers") && text.contains("Deploy all consumers first"),
+        text.contains("breaking for consumers and producers") && text.contains("deploy all consumers first"),
         "{text}"
     );
     let report = locks.add("second");
@@ -86,7 +86,7 @@ fn wrong_or_incomplete_changelog_is_reported() {
             panic!("{error}")
         };
         assert_eq!(found, field, "{module}");
-        assert!(error.to_string().contains("does not lead back to version 1"), "{error}");
+        assert!(error.to_string().contains("does not match locked version 1"), "{error}");
         assert!(!locks.read("locked.packed.json").contains("\"2\""), "an invalid version must not be locked");
     }
 }
@@ -131,7 +131,7 @@ fn decreased_version_is_reported() {
     let packed = events_in("first").filter(|event| event.event_type == "locked.packed");
     let (problem, text) = single_problem(locks.lock().check_events(packed));
     assert!(matches!(problem, LockProblem::VersionDecreased { locked: 2, declared: 1, .. }), "{problem:?}");
-    assert!(text.contains("by a new version 3"), "{text}");
+    assert!(text.contains("in a new version 3"), "{text}");
 }
 
 #[test]

@@ -60,7 +60,7 @@ fn skipped_field_without_default_in_old_version_is_reported() {
     let locks = LockDir::new();
     let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in("defaulted")));
     assert!(matches!(problem, LockProblem::RequiredFieldOmitted { version: 1, .. }), "{problem:?}");
-    assert!(text.contains("missing field `tags`") && text.contains("of its own"), "{text}");
+    assert!(text.contains("missing field `tags`") && text.contains("field-level"), "{text}");
 }
 
 #[test]

@@ -141,7 +141,7 @@ each_database! {
 
 async fn assert_lane_count_rejected<M: MigratorTrait>(db: &TestDb) {
     let result = M::up(&db.conn, None).await;
-    assert!(matches!(&result, Err(DbErr::Migration(text)) if text.contains("1 to 1024 lanes")), "{result:?}");
+    assert!(matches!(&result, Err(DbErr::Migration(text)) if text.contains("between 1 and 1024")), "{result:?}");
     assert_eq!(library_tables(db).await, Vec::<String>::new());
     assert_eq!(M::get_applied_migrations(&db.conn).await.unwrap().len(), 0);
 }

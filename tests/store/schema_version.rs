@@ -89,6 +89,7 @@ each_database! {
     async fn cli_commands_check_the_schemas_they_use(kind: Kind) {
         let db = TestDb::empty(kind).await;
         outbox_ok(&db, &["migrate"]).await;
+        db.run("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await;
         let shared = ["status", "top --count 1", "migrate", "migrate --dry-run"];
         let outbox_only = vec![
             "events list",

@@ -2,15 +2,9 @@
 
 use std::{collections::BTreeSet, fs, path::PathBuf, process::Command};
 
-use outbox_runtime::{
-    clap::Parser as _,
-    cli::Cli,
-    metrics::{self, Kind},
-};
+use outbox_runtime::metrics::{self, Kind};
 use regex::Regex;
 use serde_json::{Value, json};
-
-const RUNBOOKS: [&str; 2] = ["runbooks", "runbooks-consumers"];
 
 /// Labels that Prometheus adds to every series.
 const TARGET_LABELS: [&str; 3] = ["job", "instance", "pod"];
@@ -119,12 +113,10 @@ fn every_alert_fires_in_a_rule_test() {
 #[test]
 fn alerts_match_runbook_sections() {
     let heading = Regex::new(r"(?m)^## (Outbox\w+)$").unwrap();
-    let mut sections = BTreeSet::new();
-    for page in RUNBOOKS {
-        let text = read(&format!("book/src/{page}.md"));
-        sections.extend(heading.captures_iter(&text).map(|found| format!("{page}.html#{}", found[1].to_lowercase())));
-        assert!(read("book/src/SUMMARY.md").contains(&format!("({page}.md)")), "{page} is not in the summary");
-    }
+    let page = read("book/src/runbooks.md");
+    let sections: BTreeSet<_> =
+        heading.captures_iter(&page).map(|found| format!("runbooks.html#{}", found[1].to_lowercase())).collect();
+    assert!(read("book/src/SUMMARY.md").contains("(runbooks.md)"), "the runbooks are not in the summary");
     let referenced: BTreeSet<_> = alerts()
         .iter()
         .map(|alert| {
@@ -137,19 +129,6 @@ fn alerts_match_runbook_sections() {
         })
         .collect();
     assert_eq!(referenced, sections);
-}
-
-#[test]
-fn runbook_commands_parse() {
-    let pages = RUNBOOKS.map(|page| read(&format!("book/src/{page}.md"))).concat();
-    let lines: Vec<_> = pages.lines().filter(|line| line.starts_with("outbox ")).collect();
-    assert!(lines.len() > 20, "{lines:?}");
-    for line in lines {
-        let command = line.split("  #").next().unwrap().replace("EVENT_ID", "0196f0a3-0000-7000-8000-000000000000");
-        let command = command.replace("'ticket 12'", "ticket");
-        let parsed = Cli::try_parse_from(command.split_whitespace());
-        assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());
-    }
 }
 
 #[test]

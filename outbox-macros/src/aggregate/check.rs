@@ -78,11 +78,10 @@ pub(super) fn check(entity: Entity, args: Args, errors: &Diagnostics) -> Option<
 
 fn check_required_keys(args: &Args, errors: &Diagnostics) {
     if !args.seen_keys.contains(&"root") {
-        errors.push_at(Span::call_site(), "`root` is missing, the name of the type to generate: `root = Order`");
+        errors.push_at(Span::call_site(), "missing `root`: add the name of the type to generate, as in `root = Order`");
     }
     if !args.seen_keys.contains(&"name") {
-        let message =
-            "`name` is missing, the name under which the aggregate is stored in every event: `name = \"order\"`";
+        let message = "missing `name`: add the aggregate type to store with each event, as in `name = \"order\"`";
         errors.push_at(Span::call_site(), message);
     }
 }
@@ -90,8 +89,10 @@ fn check_required_keys(args: &Args, errors: &Diagnostics) {
 /// Reports an error and returns `false` if `root` collides with a SeaORM type.
 fn check_root(root: Option<&Ident>, errors: &Diagnostics) -> bool {
     let Some(root) = root.filter(|root| SEA_ORM_NAMES.iter().any(|reserved| *root == reserved)) else { return true };
-    errors
-        .push_spanned(root, format!("`root` is the name of a new type, and SeaORM calls another one `{root}` already"));
+    errors.push_spanned(
+        root,
+        format!("`root = {root}` conflicts with a type that SeaORM generates; choose another name"),
+    );
     false
 }
 
@@ -104,7 +105,7 @@ fn check_names(args: &Args, errors: &Diagnostics) {
     {
         errors.push_spanned(
             formerly,
-            "`formerly` is the name before a renaming, so it differs from `name`: change it or leave it out",
+            "`formerly` must differ from `name`; set it to the aggregate's previous name or remove it",
         );
     }
 }
@@ -115,8 +116,7 @@ fn row_kind(args: &Args, errors: &Diagnostics) -> RowKind {
     if args.nested {
         errors.push_spanned(
             field,
-            "`version` cannot be checked where `nested` saves children: leave it out and load with a lock, which \
-             `nested` roots do",
+            "`version` cannot be combined with `nested`; remove `version`, since nested roots are loaded with a lock",
         );
         return kind;
     }
@@ -126,7 +126,7 @@ fn row_kind(args: &Args, errors: &Diagnostics) -> RowKind {
         column.set_span(field.span());
         return RowKind::Versioned { field: field.clone(), column };
     }
-    errors.push_spanned(field, format!("`{field}` cannot be a column of an entity"));
+    errors.push_spanned(field, format!("`{field}` is not a valid column name"));
     kind
 }
 
@@ -155,16 +155,13 @@ impl EventSetBuilder {
     fn reject_generated_name(&mut self, path: &Path, errors: &Diagnostics) -> bool {
         let Self { root, enum_name: set, .. } = self;
         if path.is_ident(root) {
-            errors.push_spanned(
-                path,
-                format!("`{root}` is the root that is generated here: list the events that it has"),
-            );
+            errors.push_spanned(path, format!("expected an event, found the aggregate root `{root}`"));
         } else if path.is_ident(set) {
             errors.push_spanned(
                 path,
                 format!(
-                    "`{set}` is the enum that is generated here of all events of `{root}`: list the events \
-                     themselves, and rename one that is called so"
+                    "`{set}` is the generated event enum of `{root}`; list the individual events, and rename any \
+                     event called `{set}`"
                 ),
             );
             self.has_name_conflict = true;
@@ -181,7 +178,7 @@ impl EventSetBuilder {
         }
         let Some(segment) = path.segments.last().filter(|segment| matches!(segment.arguments, PathArguments::None))
         else {
-            errors.push_spanned(path, "an event has no type parameters: its schema must be one fixed schema");
+            errors.push_spanned(path, "events cannot have generic arguments");
             return false;
         };
         let (text, variant) = (source_text(path), segment.ident.clone());
@@ -190,9 +187,9 @@ impl EventSetBuilder {
                 path,
                 match *first {
                     "events" if list == "reads" => {
-                        format!("`{text}` is in `events` already, and what is emitted is read too")
+                        format!("`{text}` is already listed in `events`; remove it from `reads`")
                     }
-                    first => format!("`{text}` is in `{first}` already"),
+                    first => format!("`{text}` is already listed in `{first}`"),
                 },
             );
             return false;
@@ -202,8 +199,8 @@ impl EventSetBuilder {
             errors.push_spanned(
                 path,
                 format!(
-                    "`{other}` and `{text}` would both be the variant `{variant}` of `{set}`: \
-                     import one of them under another name, `use … as …;`, and list that"
+                    "`{other}` and `{text}` would both generate the variant `{set}::{variant}`; import one with `use \
+                     … as …;` and list the alias"
                 ),
             );
             return false;
@@ -219,9 +216,9 @@ impl EventSetBuilder {
         }
         let text = source_text(&split.old);
         if let Some((.., list)) = self.entries.iter().find(|(_, other, _)| *other == text) {
-            errors.push_spanned(&split.old, format!("`{text}` is in `{list}` as it is, so it cannot be split too"));
+            errors.push_spanned(&split.old, format!("cannot split `{text}`: it is already listed in `{list}`"));
         } else if self.splits.iter().any(|(_, other)| *other == text) {
-            errors.push_spanned(&split.old, format!("`{text}` is split twice"));
+            errors.push_spanned(&split.old, format!("duplicate `split` for `{text}`"));
         } else {
             self.splits.push((split, text));
         }

@@ -33,13 +33,12 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Entity> {
         let ident = if input.peek(syn::Ident) { input.parse()? } else { keyword };
         input.parse::<TokenStream>()?;
         if !is_struct || (ident != MODEL && ident != MODEL_EX) {
-            let message = "`#[aggregate]` goes on a SeaORM entity struct, which is named `Model`";
+            let message = "`#[aggregate]` must be applied to a SeaORM entity struct named `Model`";
             return Err(syn::Error::new(ident.span(), message));
         }
         if ident == MODEL && !may_be_entity {
-            let message = "`#[aggregate]` goes on a SeaORM entity: this `Model` has no `#[sea_orm(…)]` attribute and \
-                           derives no entity. If a derive above `#[aggregate]` makes it one, put `#[aggregate]` above \
-                           that derive";
+            let message = "`#[aggregate]` requires a SeaORM entity, but this `Model` has no `#[sea_orm(…)]` attribute \
+                           or entity derive; if the derive is above `#[aggregate]`, move it below";
             return Err(syn::Error::new(ident.span(), message));
         }
         Ok(Entity { vis, ident })

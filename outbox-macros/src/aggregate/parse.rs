@@ -78,10 +78,10 @@ fn event_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Pa
     keys::each_item(list, errors, |item| {
         if item.peek(syn::Ident) && item.peek2(syn::token::Paren) {
             return Err(item.error(format!(
-                "`events` lists events by path: `{EVENTS_EXAMPLE}`; a split goes into `{READS_EXAMPLE}`"
+                "expected an event path, as in `{EVENTS_EXAMPLE}`; declare splits in `{READS_EXAMPLE}`"
             )));
         }
-        events.push(keys::path(item, &format!("an event is named by its path: `{EVENTS_EXAMPLE}`"))?);
+        events.push(keys::path(item, &format!("expected an event path, as in `{EVENTS_EXAMPLE}`"))?);
         Ok(())
     })?;
     Ok(events)
@@ -93,10 +93,8 @@ fn read_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Rea
         if item.peek(syn::Ident) && item.peek2(syn::token::Paren) {
             reads.push(ReadEntry::Split(split_entry(item)?));
         } else {
-            reads.push(ReadEntry::Event(keys::path(
-                item,
-                &format!("an event is named by its path: `{READS_EXAMPLE}`"),
-            )?));
+            reads
+                .push(ReadEntry::Event(keys::path(item, &format!("expected an event path, as in `{READS_EXAMPLE}`"))?));
         }
         Ok(())
     })?;

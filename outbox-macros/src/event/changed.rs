@@ -111,7 +111,10 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Option<Change
         })
     }))?;
     if !seen_keys.contains(&"in") {
-        errors.push_at(attribute.path().span(), "`in` is missing, the version that this change led to: `in = 2`");
+        errors.push_at(
+            attribute.path().span(),
+            "missing `in`: add the version that introduced this change, as in `in = 2`",
+        );
     }
     Some(Change {
         span: attribute.path().span(),
@@ -143,7 +146,7 @@ fn parse_renamed(input: ParseStream<'_>) -> syn::Result<Renamed> {
     const EXAMPLE: &str = "renamed(old => new)";
     let old = field_name(input, EXAMPLE)?;
     if !input.peek(Token![=>]) {
-        return Err(input.error(format!("expected `=>` and the new name: `{EXAMPLE}`")));
+        return Err(input.error(format!("expected `=>` and the new name, as in `{EXAMPLE}`")));
     }
     input.parse::<Token![=>]>()?;
     Ok(Renamed { old, new: field_name(input, EXAMPLE)? })
@@ -153,7 +156,7 @@ fn parse_typed_field(input: ParseStream<'_>, example: &str) -> syn::Result<(Vec<
     let attributes = input.call(Attribute::parse_outer)?;
     let field = field_name(input, example)?;
     if !input.peek(Token![:]) {
-        return Err(input.error(format!("expected `:` and the type that it had: `{example}`")));
+        return Err(input.error(format!("expected `:` and the field's previous type, as in `{example}`")));
     }
     input.parse::<Token![:]>()?;
     Ok((attributes, field, input.parse()?))
@@ -173,7 +176,7 @@ fn parse_retyped(input: ParseStream<'_>) -> syn::Result<Retyped> {
         input.parse::<Token![,]>()?;
         if !input.is_empty() {
             let key: Ident = input.parse().map_err(|error| {
-                syn::Error::new(error.span(), format!("expected `with` or `try_with`: `{EXAMPLE}`"))
+                syn::Error::new(error.span(), format!("expected `with` or `try_with`, as in `{EXAMPLE}`"))
             })?;
             conversion = if key == "with" {
                 let key = Key { name: "with", span: key.span() };
@@ -183,8 +186,7 @@ fn parse_retyped(input: ParseStream<'_>) -> syn::Result<Retyped> {
                 Conversion::TryWith(key.path(input, "try_with = path")?)
             } else {
                 let message = format!(
-                    "unknown key `{key}`: expected `with` or `try_with`; `retyped` takes one field, so another one \
-                     has a `retyped` of its own"
+                    "unknown key `{key}`: expected `with` or `try_with`; use a separate `retyped` for each field"
                 );
                 return Err(syn::Error::new(key.span(), message));
             };
@@ -194,7 +196,7 @@ fn parse_retyped(input: ParseStream<'_>) -> syn::Result<Retyped> {
         }
     }
     if !input.is_empty() {
-        return Err(input.error(format!("`retyped` takes one field: `{EXAMPLE}`")));
+        return Err(input.error(format!("`retyped` takes one field, as in `{EXAMPLE}`")));
     }
     Ok(Retyped { attributes, field, old, conversion })
 }

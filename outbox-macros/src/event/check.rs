@@ -102,9 +102,12 @@ fn check_former_names(args: &Args, errors: &Diagnostics) {
     for (index, name) in args.formerly.iter().enumerate() {
         names::check_event_type(name, errors);
         if args.event_type.as_ref().is_some_and(|event_type| event_type.value() == name.value()) {
-            errors.push_spanned(name, "this is the name that the event has now: `formerly` is another one");
+            errors.push_spanned(
+                name,
+                "`formerly` must differ from `type`; set it to the event's previous name or remove it",
+            );
         } else if args.formerly.iter().take(index).any(|other| other.value() == name.value()) {
-            errors.push_spanned(name, "this former name is given twice");
+            errors.push_spanned(name, "duplicate `formerly` name");
         }
     }
 }
@@ -127,18 +130,18 @@ fn check_struct(input: &DeriveInput, is_retired: bool, errors: &Diagnostics) -> 
             }
             Fields::Unnamed(fields) => errors.push_spanned(
                 fields,
-                format!("an event has named fields, so that one can be added later: `struct {ident} {{ … }}`"),
+                format!("tuple structs cannot be events; use named fields: `struct {ident} {{ … }}`"),
             ),
             Fields::Unit => {
-                errors.push_spanned(ident, format!("an event without fields is written `struct {ident} {{}}`"));
+                errors.push_spanned(ident, format!("unit structs cannot be events; use `struct {ident} {{}}`"));
             }
         },
         Data::Enum(data) => errors.push_spanned(
             data.enum_token,
-            "an event is a struct with named fields; an enum of events derives `EventSet` instead",
+            "`DomainEvent` requires a struct with named fields; derive `EventSet` for an enum of events",
         ),
         Data::Union(data) => {
-            errors.push_spanned(data.union_token, "an event is a struct with named fields, not a union");
+            errors.push_spanned(data.union_token, "`DomainEvent` requires a struct with named fields");
         }
     }
     for attribute in input.attrs.iter().filter(|attribute| attribute.path().is_ident("serde")) {
@@ -147,8 +150,8 @@ fn check_struct(input: &DeriveInput, is_retired: bool, errors: &Diagnostics) -> 
             if meta.path.is_ident("tag") {
                 errors.push_spanned(
                     &meta.path,
-                    "`tag` writes the name of the Rust struct into each payload, so that nobody could rename it: the \
-                     type of an event stands beside its payload",
+                    "`#[serde(tag)]` is not supported on events because it stores the struct's name in every payload; \
+                     remove it, since the envelope already contains the event type",
                 );
             }
             if meta.input.peek(syn::Token![=]) {
@@ -168,15 +171,18 @@ fn check_generics(generics: &Generics, is_borrowed: bool, errors: &Diagnostics) 
         return;
     }
     if !generics.params.iter().all(|param| matches!(param, GenericParam::Lifetime(_))) {
-        errors.push_spanned(generics, "an event cannot be generic: its schema must be one fixed schema");
+        errors.push_spanned(generics, "events cannot be generic, because each version must have a single schema");
     } else if !is_borrowed {
-        errors.push_spanned(generics, "an event owns what it holds, so it has no lifetimes: `String`, not `Cow<str>`");
+        errors.push_spanned(
+            generics,
+            "events cannot have lifetime parameters; use owned types, such as `String` instead of `Cow<str>`",
+        );
     }
 }
 
 fn reject_misplaced_attributes(attributes: &[Attribute], errors: &Diagnostics) {
     for attribute in attributes.iter().filter(|a| a.path().is_ident("event") || a.path().is_ident("changed")) {
-        errors.push_spanned(attribute, "this attribute goes on the struct, not on a field");
+        errors.push_spanned(attribute, "this attribute must be applied to the struct, not to a field");
     }
 }
 
@@ -186,26 +192,24 @@ fn check_required_keys(ident: &Ident, args: &Args, errors: &Diagnostics) {
     let Some((span, seen_keys)) = &args.attribute else {
         errors.push_spanned(
             ident,
-            format!("`{ident}` needs a wire name and a version: `#[event(type = \"{suggested}\", version = 1)]`"),
+            format!("missing `event` attribute on `{ident}`: add `#[event(type = \"{suggested}\", version = 1)]`"),
         );
         return;
     };
     if !seen_keys.contains(&"type") {
-        errors.push_at(
-            *span,
-            format!("`type` is missing, the name under which `{ident}` is stored: `type = \"{suggested}\"`"),
-        );
+        errors
+            .push_at(*span, format!("missing `type`: add the event type of `{ident}`, as in `type = \"{suggested}\"`"));
     }
     if !seen_keys.contains(&"version") {
-        errors.push_at(*span, format!("`version` is missing, the version of the shape of `{ident}`: `version = 1`"));
+        errors.push_at(*span, format!("missing `version`: add the schema version of `{ident}`, as in `version = 1`"));
     }
 }
 
 fn check_version(version: &LitInt, errors: &Diagnostics) -> Option<u16> {
     match version.base10_parse::<u16>() {
-        Ok(0) => errors.push_spanned(version, "versions are counted from 1"),
+        Ok(0) => errors.push_spanned(version, "`version` must be at least 1"),
         Ok(number) => return Some(number),
-        Err(_) => errors.push_spanned(version, "a version is a whole number from 1 to 65535"),
+        Err(_) => errors.push_spanned(version, "`version` must be an integer from 1 to 65535"),
     }
     None
 }

@@ -29,7 +29,7 @@ pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
     let mut attributes = input.attrs.iter().filter(|attribute| attribute.path().is_ident("event"));
     let args = attributes.next().map(|attribute| parse_attribute(attribute, errors)).unwrap_or_default();
     for duplicate in attributes {
-        errors.push_spanned(duplicate, "an event has one `#[event(…)]`: write all keys into the first one");
+        errors.push_spanned(duplicate, "duplicate `#[event(…)]` attribute; merge it into the first one");
     }
     args
 }
@@ -72,14 +72,14 @@ fn redacted_fields(key: &Key, input: syn::parse::ParseStream<'_>, errors: &Diagn
     if input.is_empty() {
         return Err(syn::Error::new(
             key.span,
-            format!("`redact` names the fields that people may not see: `{REDACT_EXAMPLE}`"),
+            format!("`redact` requires at least one field, as in `{REDACT_EXAMPLE}`"),
         ));
     }
     let mut fields = Vec::new();
     let field = |input: syn::parse::ParseStream<'_>| {
         let field = field_name(input, REDACT_EXAMPLE)?;
         if input.peek(syn::Token![.]) {
-            return Err(input.error(format!("a field is redacted with everything in it: `redact({field})`")));
+            return Err(input.error(format!("cannot redact part of a field; use `redact({field})`")));
         }
         Ok(field)
     };

@@ -38,7 +38,7 @@ pub(super) fn mark_fields(
     };
     for (position, name) in names.iter().enumerate() {
         if names.iter().take(position).any(|other| other == name) {
-            errors.push_spanned(name, format!("`{name}` is redacted already"));
+            errors.push_spanned(name, format!("`{name}` is already listed in `redact`"));
             continue;
         }
         let mut is_known = false;
@@ -55,7 +55,7 @@ pub(super) fn mark_fields(
             if !is_known && skipped.get(index).is_some_and(|is_skipped| *is_skipped) {
                 errors.push_spanned(
                     name,
-                    format!("`{name}` is never written (`#[serde(skip)]`), so there is nothing to redact"),
+                    format!("cannot redact `{name}`: fields with `#[serde(skip)]` are not in the payload"),
                 );
             }
             is_known = true;
@@ -82,7 +82,7 @@ fn unknown_field_message(
     let valid: Vec<String> = written.chain(removed).map(Ident::to_string).collect();
     let valid: Vec<&str> = valid.iter().map(String::as_str).collect();
     if valid.is_empty() {
-        return format!("`{ident}` has no field `{name}`; it has none at all");
+        return format!("unknown field `{name}`: `{ident}` has no serialized fields");
     }
     format!("`{ident}` has no field `{name}`: {}", keys::suggest(&name.to_string(), &valid))
 }

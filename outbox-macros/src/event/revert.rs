@@ -86,10 +86,7 @@ impl Reverter<'_> {
         let (errors, has_upcaster) = (self.errors, self.has_upcaster);
         let Some(history) = self.find(&field) else { return };
         if !matches!(history.conversion, Conversion::None) {
-            errors.push_spanned(
-                &field,
-                format!("`{field}` is retyped twice: a line names the one type that it had before"),
-            );
+            errors.push_spanned(&field, format!("duplicate `retyped` for `{field}` in this version"));
             return;
         }
         if let Conversion::With(path) | Conversion::TryWith(path) = &conversion
@@ -97,7 +94,7 @@ impl Reverter<'_> {
         {
             errors.push_spanned(
                 path,
-                "the whole payload is converted by the line's own `with`: this one is never called",
+                "this field conversion is never called, because the attribute's `with` converts the whole payload",
             );
         }
         if let Some(definition) = &mut history.old {
@@ -126,8 +123,8 @@ impl Reverter<'_> {
             errors.push_spanned(
                 &new,
                 format!(
-                    "`{new}` was `{first}`, so it was not `{old}` too: if it is made of both, say `removed({old}: \
-                     …)` and convert the whole payload, `with = path`"
+                    "cannot rename both `{first}` and `{old}` to `{new}`; to merge them, use `removed({old}: …)` and \
+                     an upcaster, `with = path`"
                 ),
             );
             return;
@@ -138,8 +135,8 @@ impl Reverter<'_> {
             errors.push_spanned(
                 &old,
                 format!(
-                    "`{old}` would be read under the name that `rename` gives to `{new}` now: give the attributes \
-                     that it had, as in `retyped(#[serde()] {new}: {ty}), renamed({old} => {new})` if it had none"
+                    "`{old}` would inherit the serde `rename` of `{new}`; specify its previous attributes, or use \
+                     `retyped(#[serde()] {new}: {ty}), renamed({old} => {new})` if it had none"
                 ),
             );
         }
@@ -154,7 +151,9 @@ impl Reverter<'_> {
             let old_field = &old_field.name;
             errors.push_spanned(
                 &field,
-                format!("`{field}` was `{old_field}`, so it is not new: say `renamed` or `added`, not both"),
+                format!(
+                    "`{field}` cannot be both added and renamed from `{old_field}`; use either `added` or `renamed`"
+                ),
             );
             return;
         }
@@ -162,19 +161,19 @@ impl Reverter<'_> {
             (None, false) => errors.push_spanned(
                 &field,
                 format!(
-                    "old payloads have no `{field}`: give a default, `added({field} = …)`, or convert the whole \
-                     payload, `with = path`"
+                    "added field `{field}` needs a value for old payloads; provide a default, `added({field} = …)`, \
+                     or an upcaster, `with = path`"
                 ),
             ),
             (Some(default), true) => {
-                errors.push_spanned(default, "the whole payload is converted by `with`: this default is never used");
+                errors.push_spanned(default, "this default is never used, because `with` converts the whole payload");
             }
             _ => {}
         }
         if history.old.take().is_none() {
-            errors.push_spanned(&field, format!("`{field}` is added twice"));
+            errors.push_spanned(&field, format!("`{field}` is already listed in `added`"));
         } else if !matches!(history.conversion, Conversion::None) {
-            errors.push_spanned(&field, format!("`{field}` is new in version {version}, so it had no other type"));
+            errors.push_spanned(&field, format!("`{field}` cannot be both added and retyped in version {version}"));
         }
         history.default = default;
     }
@@ -187,7 +186,7 @@ impl Reverter<'_> {
                 let previous = version - 1;
                 self.errors.push_spanned(
                     &definition.name,
-                    format!("version {previous} would have two fields `{}`", definition.name),
+                    format!("version {previous} would have two fields named `{}`", definition.name),
                 );
             } else {
                 previous_fields.push(definition.clone());
@@ -197,7 +196,7 @@ impl Reverter<'_> {
             if previous_fields.iter().any(|definition| definition.name == field) {
                 let message = match self.fields.iter().find(|definition| definition.name == field) {
                     Some(definition) => not_removed_message(version, definition, &attributes, &ty),
-                    None => format!("version {} would have two fields `{field}`", version - 1),
+                    None => format!("version {} would have two fields named `{field}`", version - 1),
                 };
                 self.errors.push_spanned(&field, message);
             } else {
@@ -230,13 +229,13 @@ impl Reverter<'_> {
 
 fn unchanged_type_message(field: &Ident, key: &Ident) -> String {
     let (effect, example) = if key == "with" || key == "deserialize_with" {
-        ("how it is read now", format!("#[serde({key} = \"…\")] #[schemars(…)]"))
+        ("how it is deserialized", format!("#[serde({key} = \"…\")] #[schemars(…)]"))
     } else {
-        ("that it is left out now", "#[serde(default)]".to_owned())
+        ("whether it is omitted", "#[serde(default)]".to_owned())
     };
     format!(
-        "`{field}` keeps its type, and `{key}` says {effect}: give all attributes that it had before, those of \
-         schemars too, as in `retyped({example} {field}: …)`, or `#[serde()]` if it had none"
+        "`{field}` is retyped to the same type, and `{key}` may have changed {effect}; specify all its previous serde \
+         and schemars attributes, as in `retyped({example} {field}: …)`, or `#[serde()]` if it had none"
     )
 }
 
@@ -244,23 +243,23 @@ fn unchanged_type_message(field: &Ident, key: &Ident) -> String {
 fn not_removed_message(version: u16, definition: &PayloadField, attributes: &[Attribute], ty: &Type) -> String {
     let field = &definition.name;
     let Some(key) = find_serde_key(&definition.attributes, &["skip", "skip_serializing"]) else {
-        return format!("`{field}` is still a field in version {version}, so it was not removed");
+        return format!("`{field}` is listed in `removed` but still exists in version {version}");
     };
     let (arguments, ty) = (if attributes.is_empty() { "" } else { "…" }, source_text(ty));
     format!(
-        "`{field}` is still a field in version {version}, but not written any more (`{key}`): say what it was, \
-         `retyped(#[serde({arguments})] {field}: {ty})`"
+        "`{field}` is listed in `removed` but still exists in version {version} with `{key}`; use \
+         `retyped(#[serde({arguments})] {field}: {ty})` instead"
     )
 }
 
 fn unknown_field_message(version: u16, field: &Ident, fields: &[PayloadField]) -> String {
     let names: Vec<String> = fields.iter().map(|definition| format!("`{}`", definition.name)).collect();
     if names.is_empty() {
-        return format!("version {version} has no field `{field}`; it has none at all");
+        return format!("unknown field `{field}`: version {version} has no fields");
     }
     let flattened = fields.iter().find(|definition| find_serde_key(&definition.attributes, &["flatten"]).is_some());
     let hint = flattened.map_or_else(String::new, |PayloadField { name, .. }| {
-        format!("; those within `{name}` change with its type: `retyped({name}: OldType, with = path)`")
+        format!("; to change a field of the flattened `{name}`, use `retyped({name}: OldType, with = path)`")
     });
     format!("version {version} has no field `{field}`; its fields are {}{hint}", names.join(", "))
 }

@@ -39,8 +39,8 @@ pub(super) fn check_names(attributes: &[Attribute], definitions: &[PayloadField]
         errors.push_spanned(
             rename.as_ref().or(rename_all.as_ref()).unwrap_or(name),
             format!(
-                "`{name}` is written as `{serialize_name}` and read as `{deserialize_name}`, so what is stored is \
-                 not found again: give it one name, or add `alias = \"{serialize_name}\"` to the field"
+                "`{name}` is serialized as `{serialize_name}` but deserialized as `{deserialize_name}`, so stored \
+                 values cannot be read back; use one name, or add `alias = \"{serialize_name}\"` to the field"
             ),
         );
     }
@@ -61,11 +61,11 @@ pub(super) fn check_omissible<'f>(
     }
     if find_serde_key(&field.attrs, &["with", "deserialize_with"]).is_some() {
         let (frequency, alternative) =
-            if key == "skip_serializing" { ("never", ", or say `skip` instead") } else { ("not always", "") };
+            if key == "skip_serializing" { ("never", ", or use `skip` instead") } else { ("not always", "") };
         errors.push_spanned(
             key,
             format!(
-                "`{name}` is {frequency} written, and without it nobody can read the event: add `default`{alternative}"
+                "`{name}` is {frequency} serialized but is required for deserialization; add `default`{alternative}"
             ),
         );
         return None;
@@ -80,7 +80,7 @@ pub(super) fn check_omissible<'f>(
 pub(super) fn reject_borrowed(attributes: &[Attribute], ty: &Type, errors: &Diagnostics) -> bool {
     let is_deserialized = find_serde_key(attributes, &["skip", "skip_deserializing"]).is_none();
     let Some((borrowed, owned)) = find_borrowed(ty).filter(|_| is_deserialized) else { return false };
-    errors.push_spanned(borrowed, format!("an event owns what it holds: `{owned}`"));
+    errors.push_spanned(borrowed, format!("event fields cannot borrow; use `{owned}`"));
     true
 }
 

@@ -83,8 +83,8 @@ pub(super) fn reconstruct_versions(
                 errors.push_at(
                     change.span,
                     format!(
-                        "the struct behind `from` knows version {number} and those before: move the line of version \
-                         {lower} there"
+                        "the `from` struct defines versions up to {number}; move `#[changed(in = {lower}, …)]` to \
+                         that struct"
                     ),
                 );
             }
@@ -112,13 +112,13 @@ pub(super) fn reconstruct_versions(
 /// Formats a single error for a range of versions without a `#[changed]` attribute.
 fn missing_change_message(previous: u16, number: u16) -> String {
     if number - previous == 1 {
-        return format!("no `#[changed(in = {number}, …)]` line says how version {previous} became version {number}");
+        return format!("missing `#[changed(in = {number}, …)]` to upcast version {previous} to version {number}");
     }
-    let hint = if previous == 1 { "; an event that is new has `version = 1`" } else { "" };
+    let hint = if previous == 1 { ", or use `version = 1` for a new event" } else { "" };
     let first = previous + 1;
     format!(
-        "no `#[changed(in = …)]` lines say how version {previous} became version {number}: each version from {first} \
-         to {number} has one{hint}"
+        "missing `#[changed(in = …)]` attributes after version {previous}: add one for each version from {first} to \
+         {number}{hint}"
     )
 }
 
@@ -153,18 +153,20 @@ fn index_by_version(latest: u16, changes: Vec<Change>, errors: &Diagnostics) -> 
     for change in changes {
         let Some(literal) = change.version.clone() else { continue };
         match literal.base10_parse::<u16>() {
-            Ok(0 | 1) => errors.push_spanned(&literal, "nothing came before version 1: the first change is `in = 2`"),
+            Ok(0 | 1) => {
+                errors.push_spanned(&literal, "`in` must be at least 2, because version 1 is the initial version")
+            }
             Ok(target) if target > latest => errors.push_spanned(&literal, version_too_low_message(target, latest)),
             Ok(target) if by_version.contains_key(&target) => {
                 errors.push_spanned(
                     &literal,
-                    format!("version {target} has a line already: write all its changes into one"),
+                    format!("duplicate `#[changed]` attribute for version {target}; merge it into the first one"),
                 );
             }
             Ok(target) => {
                 by_version.insert(target, change);
             }
-            Err(_) => errors.push_spanned(&literal, "a version is a whole number from 1 to 65535"),
+            Err(_) => errors.push_spanned(&literal, "`in` must be an integer from 2 to 65535"),
         }
     }
     by_version
@@ -186,38 +188,31 @@ fn revert_change(
         if has_field_changes || json.is_some() {
             errors.push_at(
                 span,
-                "`from` names the whole payload that came before: this line says nothing else but `with`",
+                "`from` defines the whole previous payload and can only be combined with `in` and `with`",
             );
         }
         if is_json {
-            errors.push_spanned(
-                &old,
-                format!("version {number} is JSON without a struct, so only another `json` can lead to it"),
-            );
+            errors
+                .push_spanned(&old, format!("cannot use `from`: version {number} is untyped JSON; use `json = path`"));
         }
         return (UpcastStep::Handwritten(old, with), Vec::new());
     }
     if let Some(path) = json {
         if has_field_changes || with.is_some() {
-            errors.push_at(span, "`json` converts the whole payload: this line says nothing else");
+            errors.push_at(span, "`json` converts the whole payload and can only be combined with `in`");
         }
         return (UpcastStep::Json(path), Vec::new());
     }
     if is_json {
-        errors.push_at(
-            span,
-            format!(
-                "version {number} is JSON without a struct, so there are no fields to change: convert it, `json = path`"
-            ),
-        );
+        errors.push_at(span, format!("cannot change fields: version {number} is untyped JSON; use `json = path`"));
         return (UpcastStep::Fields(Vec::new()), Vec::new());
     }
     if !has_changes {
         errors.push_at(
             span,
             format!(
-                "this line does not say what changed in version {number}: expected `added`, `renamed`, `removed`, \
-                 `retyped`, `with`, `from` or `json`"
+                "no changes listed for version {number}: expected `added`, `renamed`, `removed`, `retyped`, `with`, \
+                 `from` or `json`"
             ),
         );
     }

@@ -23,13 +23,14 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> Eve
         }
         Data::Struct(data) => errors.push_spanned(
             data.struct_token,
-            "a set of events is an enum with one event per variant; a single event derives `DomainEvent` instead",
+            "`EventSet` requires an enum with one event per variant; derive `DomainEvent` for a single event",
         ),
-        Data::Union(data) => errors.push_spanned(data.union_token, "a set of events is an enum, not a union"),
+        Data::Union(data) => {
+            errors.push_spanned(data.union_token, "`EventSet` requires an enum with one event per variant")
+        }
     }
     if !input.generics.params.is_empty() {
-        errors
-            .push_spanned(&input.generics, "a set of events cannot be generic: each event it holds is one fixed type");
+        errors.push_spanned(&input.generics, "event sets cannot be generic");
         // The variants may use the type parameters, so expanding them would cause follow-up errors.
         entries.clear();
     }
@@ -38,10 +39,10 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> Eve
         if entries.iter().any(|entry| is_same_type(&entry.ty, &split.old)) {
             errors.push_spanned(
                 &split.old,
-                format!("`{}` has a variant of its own, so it cannot be split too", source_text(&split.old)),
+                format!("cannot split `{}`: it is already a variant of this enum", source_text(&split.old)),
             );
         } else if splits.iter().any(|other: &Split| is_same_type(&other.old, &split.old)) {
-            errors.push_spanned(&split.old, format!("`{}` is split twice", source_text(&split.old)));
+            errors.push_spanned(&split.old, format!("duplicate `split` for `{}`", source_text(&split.old)));
         } else {
             splits.push(split);
         }
@@ -57,7 +58,7 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> Eve
 
 fn check_variant(variant: &Variant, errors: &Diagnostics) -> Option<EventVariant> {
     for attribute in variant.attrs.iter().filter(|attribute| attribute.path().is_ident("event")) {
-        errors.push_spanned(attribute, "`#[event(…)]` goes on the enum, not on a variant");
+        errors.push_spanned(attribute, "`#[event(…)]` must be applied to the enum, not to a variant");
     }
     let ident = &variant.ident;
     let Fields::Unnamed(fields) = &variant.fields else {
@@ -72,17 +73,14 @@ fn check_variant(variant: &Variant, errors: &Diagnostics) -> Option<EventVariant
 }
 
 fn invalid_variant_message(variant: &Ident) -> String {
-    format!("a variant holds exactly one event struct, as in `{variant}({variant})`")
+    format!("each variant must wrap exactly one event struct, as in `{variant}({variant})`")
 }
 
 fn check_unique(ty: &Type, entries: &[EventVariant], errors: &Diagnostics) -> bool {
     match entries.iter().find(|entry| is_same_type(&entry.ty, ty)) {
         Some(first) => {
             let (ty_text, first) = (source_text(ty), &first.variant);
-            errors.push_spanned(
-                ty,
-                format!("`{ty_text}` is the variant `{first}` already: a stored event is read as one of them"),
-            );
+            errors.push_spanned(ty, format!("duplicate event: `{ty_text}` is already used by the variant `{first}`"));
             false
         }
         None => true,

@@ -78,8 +78,8 @@ fn assert_distinct_types(set: &EventSet) -> TokenStream {
 
 fn assert_distinct_pair(first: &TokenStream, second: &TokenStream, krate: &TokenStream) -> TokenStream {
     let message = format!(
-        "`{}` and `{}` have a name in common (`type` or `formerly`), and what is stored under it is read as one of \
-         them: keep one of them in this set, or leave the name to the event that was stored under it",
+        "`{}` and `{}` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep \
+         the name only on the event that was stored under it",
         source_text(first),
         source_text(second),
     );

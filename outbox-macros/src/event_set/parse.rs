@@ -35,7 +35,7 @@ pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
 
 /// Parses the contents of `split(…)`.
 pub(crate) fn parse_split(input: ParseStream<'_>) -> syn::Result<Split> {
-    let message = format!("a split names the old event and a function: `{SPLIT_EXAMPLE}`");
+    let message = format!("expected an event and a function, as in `{SPLIT_EXAMPLE}`");
     let old = keys::path(input, &message)?;
     if !input.peek(Token![,]) {
         return Err(input.error(message));

@@ -28,7 +28,8 @@ use crate::{
 /// # Ok(()) }
 /// ```
 #[derive(Clone, derive_more::Debug)]
-#[must_use = "nothing is deleted before `run`"]
+#[must_use = "a cleanup does nothing until `run` is called"]
+#[doc(alias("purge", "prune"))]
 pub struct Cleanup {
     retention: Duration,
     sink: Option<SharedSink>,

@@ -83,9 +83,9 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     let mut tables = doctor::table_names(db).await?;
     let schemas: Vec<Schema> = Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
     if schemas.is_empty() {
-        let found = "this database has no tables of the outbox, or this login may not see them";
-        let remedy = "look at the URL, which names a schema if it is not the usual one: \
-            `postgres://…/shop?options=-csearch_path%3DNAME`. Where there are none yet, run `outbox migrate`";
+        let found = "no outbox or inbox tables exist, or this role cannot access them";
+        let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
+            `postgres://…/shop?options=-csearch_path%3DNAME`";
         return Ok(vec![finding("tables", Severity::Problem, found, remedy)]);
     }
     tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));
@@ -95,7 +95,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         findings.extend(check_version(db, schema).await?);
     }
     if findings.is_empty() {
-        findings.push(passed("tables", format!("{} there", tables.len())));
+        findings.push(passed("tables", format!("{} present", tables.len())));
     }
     findings.push(check_indexes(db, &tables).await?);
     findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?));
@@ -114,7 +114,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         // Continue, because other findings usually show the cause, such as a missing index or privilege.
         Err(error) => {
             let found = format!("the tables cannot be read: {}", telemetry::chain(&error));
-            findings.push(finding("relays", Severity::Problem, found, "mend what else is found, and look again"));
+            findings.push(finding("relays", Severity::Problem, found, "fix the other findings, then check again"));
         }
     }
     if has_outbox {
@@ -122,10 +122,10 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     }
     for (activity, error) in doctor::probe_privileges(db, &tables).await {
         findings.push(match error {
-            None => passed("rights", format!("this login may {activity}")),
+            None => passed("privileges", format!("this role may {activity}")),
             Some(error) => {
-                let found = format!("this login may not {activity}: {error}");
-                finding("rights", Severity::Note, found, "grant what the role needs, if it is meant to")
+                let found = format!("this role may not {activity}: {error}");
+                finding("privileges", Severity::Note, found, "if it should, see \"Database privileges\" in the guide")
             }
         });
     }
@@ -164,10 +164,10 @@ async fn check_version(db: &DatabaseConnection, schema: Schema) -> Result<Option
 async fn check_indexes(db: &DatabaseConnection, tables: &BTreeSet<String>) -> Result<Finding, StoreError> {
     let missing = doctor::missing_indexes(db, tables).await?;
     if missing.is_empty() {
-        return Ok(passed("indexes", "all there"));
+        return Ok(passed("indexes", "all present"));
     }
-    let names: Vec<_> = missing.iter().map(|(table, index)| format!("{index} of {table}")).collect();
-    let remedy = "create them anew as the migration does (PostgreSQL: REINDEX INDEX CONCURRENTLY for an invalid one)";
+    let names: Vec<_> = missing.iter().map(|(table, index)| format!("{index} on {table}")).collect();
+    let remedy = "recreate them as in the migration; on PostgreSQL, fix invalid ones with REINDEX INDEX CONCURRENTLY";
     Ok(finding("indexes", Severity::Problem, format!("missing or invalid: {}", names.join(", ")), remedy))
 }
 
@@ -175,15 +175,14 @@ async fn check_transactions(db: &DatabaseConnection) -> Result<Vec<Finding>, Sto
     let Some(transactions) = doctor::open_transactions(db).await? else { return Ok(Vec::new()) };
     let mut findings = Vec::new();
     if !transactions.all_visible {
-        let found = "this login does not see for how long others have transactions open";
-        let remedy = "GRANT pg_read_all_stats TO it, if it may read the statements of all: one that is never ended \
-            keeps VACUUM from removing rows";
+        let found = "this role cannot see the age of other roles' transactions";
+        let remedy = "grant pg_read_all_stats to detect long transactions that hold back VACUUM. This also reveals \
+            the statements of all sessions";
         findings.push(finding("transactions", Severity::Note, found, remedy));
     }
     if transactions.oldest > MAX_TRANSACTION_AGE {
-        let found = format!("a transaction is open for {} minutes", transactions.oldest.as_secs() / 60);
-        let remedy =
-            "end it (pg_stat_activity names it): VACUUM removes no row that it could still see, so tables grow";
+        let found = format!("a transaction has been open for {} minutes", transactions.oldest.as_secs() / 60);
+        let remedy = "find it in pg_stat_activity and end it; it prevents VACUUM from removing dead rows";
         findings.push(finding("transactions", Severity::Warning, found, remedy));
     }
     Ok(findings)
@@ -202,37 +201,36 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>) -> Ve
     match backend {
         DbBackend::Postgres => {
             let off = equals("autovacuum", "off") || equals("track_counts", "off");
-            let remedy = "ALTER SYSTEM SET autovacuum = on, track_counts likewise, then SELECT pg_reload_conf(): the \
-                queue is written all the time, and its dead rows slow every read down until they are removed";
-            report_if(off, Severity::Problem, "autovacuum is switched off", remedy);
-            let remedy = "ALTER SYSTEM SET fsync = on, then SELECT pg_reload_conf(): after a power cut the database \
-                may be damaged";
+            let remedy = "enable autovacuum and track_counts with ALTER SYSTEM, then SELECT pg_reload_conf(); \
+                otherwise dead rows accumulate in the queue and slow down every read";
+            report_if(off, Severity::Problem, "autovacuum is disabled", remedy);
+            let remedy = "ALTER SYSTEM SET fsync = on, then SELECT pg_reload_conf(); otherwise a power failure can \
+                corrupt the database";
             report_if(equals("fsync", "off"), Severity::Problem, "fsync is off", remedy);
-            let remedy = "set it to `on` for the writers: a crash of the server may undo the last commits, events \
-                and rows alike";
+            let remedy = "set it to `on` for producers; otherwise a server crash can lose recent commits";
             report_if(equals("synchronous_commit", "off"), Severity::Note, "synchronous_commit is off", remedy);
-            let found = "this server only reads: it is a replica, or was told so";
+            let found = "the server is a replica or is configured as read-only";
             report_if(equals("transaction_read_only", "on"), Severity::Problem, found, "use the URL of the primary");
             let found = "transactions are serializable by default";
-            let remedy =
-                "nothing, if saves run inside `transact`, which runs them again; else READ COMMITTED is enough";
+            let remedy = "save inside `transact`, which retries serialization failures, or use READ COMMITTED";
             report_if(serializable("default_transaction_isolation"), Severity::Note, found, remedy);
         }
         DbBackend::MySql => {
             let logs_statements = equals("log_bin", "ON") && equals("binlog_format", "STATEMENT");
-            let found = "the binary log writes statements, which InnoDB refuses at READ COMMITTED, where repairs run";
+            let found = "binlog_format is STATEMENT, which InnoDB rejects in the READ COMMITTED transactions of \
+                repairs";
             report_if(logs_statements, Severity::Problem, found, "SET GLOBAL binlog_format = 'ROW' (or MIXED)");
             let defers_flush = settings.get("innodb_flush_log_at_trx_commit").is_some_and(|value| value != "1");
-            let remedy = "set it to 1: a crash of the machine may undo the last commits, events and rows alike";
+            let remedy = "set it to 1; otherwise a crash can lose recent commits";
             report_if(defers_flush, Severity::Note, "innodb_flush_log_at_trx_commit is not 1", remedy);
             let max_packet =
                 settings.get("max_allowed_packet").and_then(|bytes| bytes.parse().ok()).unwrap_or(u64::MAX);
-            let remedy = "set max_allowed_packet to 16M or more: a save with more than that in it fails";
+            let remedy = "set max_allowed_packet to at least 16M; saves that exceed it fail";
             report_if(max_packet < 4 << 20, Severity::Warning, "max_allowed_packet is below 4 MiB", remedy);
-            let remedy = "use the address of the primary";
-            report_if(equals("read_only", "ON"), Severity::Problem, "this server only reads", remedy);
+            let remedy = "use the URL of the primary";
+            report_if(equals("read_only", "ON"), Severity::Problem, "the server is read-only", remedy);
             let found = "transactions are serializable by default";
-            let remedy = "nothing, if saves run inside `transact`, which runs them again; else the default is enough";
+            let remedy = "save inside `transact`, which retries serialization failures, or use REPEATABLE READ";
             report_if(
                 serializable("tx_isolation") || serializable("transaction_isolation"),
                 Severity::Note,
@@ -242,24 +240,27 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>) -> Ve
         }
         _ => {
             let blocks = !equals("journal_mode", "wal") && !equals("journal_mode", "memory");
-            let remedy = "PRAGMA journal_mode = WAL, once: the relay then reads while a save writes";
+            let remedy = "run PRAGMA journal_mode = WAL once, so that the relay can read during writes";
             report_if(blocks, Severity::Warning, "readers and writers block each other", remedy);
         }
     }
     if findings.is_empty() {
-        findings.push(passed("settings", "nothing that hurts"));
+        findings.push(passed("settings", "no problems found"));
     }
     findings
 }
 
 fn check_clock((ahead, margin): (TimeDelta, Duration)) -> Finding {
-    let found =
-        format!("the database is {} ms ahead of this machine, ± {} ms", ahead.num_milliseconds(), margin.as_millis());
+    let found = format!(
+        "database clock offset from this machine is {:+} ms ± {} ms",
+        ahead.num_milliseconds(),
+        margin.as_millis()
+    );
     if ahead.abs() <= MAX_CLOCK_SKEW + TimeDelta::from_std(margin).unwrap_or_default() {
         return passed("clock", found);
     }
-    let remedy = "let both follow a time server: leases and retries go by the database's clock alone, but \
-        `occurred_at`, lags and what you schedule come from programs";
+    let remedy = "synchronize both clocks with NTP. Skew affects `occurred_at`, reported lag and scheduled times, but \
+        not leases or retries";
     finding("clock", Severity::Warning, found, remedy)
 }
 
@@ -269,32 +270,33 @@ fn check_relays(status: &Status) -> Vec<Finding> {
     let mut findings = Vec::new();
     findings.push(if live == 0 {
         let severity = if status.backlog.pending > 0 { Severity::Problem } else { Severity::Note };
-        let found = format!("none runs, and {} events wait", status.backlog.pending);
-        finding("relays", severity, found, "start the program that has the relay, and look why it ended")
+        let found = format!("no relay is running; pending events: {}", status.backlog.pending);
+        finding("relays", severity, found, "start a relay; if one has exited, check its logs")
     } else if free > 0 {
-        let found = format!("{live} run, and {free} of {} lanes belong to none", status.lanes.len());
+        let found = format!("{live} running, but {free} of {} lanes are unclaimed", status.lanes.len());
         let remedy =
-            "look again after a lease (15 s unless set): if they stay free, a relay has no connection, or stops";
+            "check again after one lease period (15 s by default). If lanes remain unclaimed, a relay is disconnected \
+             from the database or shutting down";
         finding("relays", Severity::Warning, found, remedy)
     } else {
-        passed("relays", format!("{live} run and hold all {} lanes", status.lanes.len()))
+        passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
     });
     if let Some(oldest) = status.backlog.oldest_ready.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
         let age = oldest.as_secs();
         let severity = if oldest > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
-        let found = format!("relays run, and the oldest event waits for {age} s");
-        let remedy = "look whether `outbox top` shows a backlog that shrinks. If not, the broker does not answer or \
-            refuses the login: the relay's log and its `health` say which. Nothing is lost, and it goes on by \
-            itself";
+        let found = format!("relays are running, but the oldest ready event has been pending for {age} s");
+        let remedy = "watch the backlog with `outbox top`. If it does not shrink, the broker may be unavailable or \
+            rejecting the credentials; check the relay's logs and health. Publishing resumes automatically, and no \
+            events are lost";
         findings.push(finding("broker", severity, found, remedy));
     }
     if live > status.lanes.len() {
         let found = format!("{live} relays share {} lanes", status.lanes.len());
-        findings.push(finding("relays", Severity::Warning, found, "run fewer: a relay without a lane does nothing"));
+        findings.push(finding("relays", Severity::Warning, found, "run at most one relay per lane"));
     }
     if status.backlog.quarantined > 0 {
-        let found = format!("{} aggregates wait for a repair", status.backlog.quarantined);
-        findings.push(finding("quarantine", Severity::Problem, found, "look at `outbox quarantine list`"));
+        let found = format!("aggregates blocked by a quarantined event: {}", status.backlog.quarantined);
+        findings.push(finding("quarantine", Severity::Problem, found, "run `outbox quarantine list`"));
     }
     findings
 }
@@ -303,8 +305,8 @@ fn check_relays(status: &Status) -> Vec<Finding> {
 fn check_parked(parked: &ParkedCount) -> Option<Finding> {
     let reason = parked.reason.as_ref()?;
     let (consumer, events, age) = (&parked.consumer, parked.events, parked.oldest.as_secs());
-    let found = format!("`{consumer}` has parked {events} ({reason}), the oldest for {age} s");
-    let remedy = format!("look at `outbox quarantine list --consumer {consumer}`");
+    let found = format!("parked events of `{consumer}`: {events} ({reason}), oldest {age} s");
+    let remedy = format!("run `outbox quarantine list --consumer {consumer}`");
     let needs_operator = matches!(reason, Reason::Quarantined | Reason::SequenceConflict);
     let severity = if needs_operator { Severity::Problem } else { Severity::Warning };
     Some(finding("consumers", severity, found, &remedy))
@@ -313,35 +315,34 @@ fn check_parked(parked: &ParkedCount) -> Option<Finding> {
 /// Reports a rebuild. It blocks its consumer until it finishes, even if its process has died.
 fn check_rebuild(rebuild: &RebuildInfo) -> Finding {
     let RebuildInfo { consumer, replay_id, age, is_running } = rebuild;
-    let found =
-        format!("`{consumer}` has applied nothing for {} s: replay {replay_id} builds its state anew", age.as_secs());
-    let resume = "resume it with `Replay::resume_rebuild`, or begin another with `Replay::replaces`";
+    let found = format!("`{consumer}` has been blocked for {} s by rebuild {replay_id}", age.as_secs());
+    let resume = "resume it with `Replay::resume_rebuild`, or replace it with `Replay::replaces`";
     match is_running {
-        Some(false) => finding("consumers", Severity::Problem, format!("{found}, and nobody runs it"), resume),
+        Some(false) => finding("consumers", Severity::Problem, format!("{found}, which is not running"), resume),
         // The replay's heartbeat is unavailable, so judge by age.
         None if *age > STUCK_THRESHOLD => {
-            let remedy = format!("look whether the program that does it still runs. If not, {resume}");
+            let remedy = format!("check whether the rebuild's process is still running. If not, {resume}");
             finding("consumers", Severity::Problem, found, &remedy)
         }
-        _ => finding("consumers", Severity::Note, found, "let it come to its end"),
+        _ => finding("consumers", Severity::Note, found, "wait for the rebuild to finish"),
     }
 }
 
 async fn check_notifications(db: &DatabaseConnection) -> Result<Option<Finding>, StoreError> {
     let Some(usage) = overview::notification_queue_usage(db).await? else { return Ok(None) };
     Ok(Some(if usage > 0.5 {
-        let found = format!("the server's queue of notifications is full to {:.0} %", usage * 100.0);
-        let remedy = "end the session that listens inside an open transaction: when the queue is full, commits fail";
+        let found = format!("the notification queue is {:.0}% full", usage * 100.0);
+        let remedy = "end the listening session that has an open transaction; NOTIFY fails once the queue is full";
         finding("notifications", Severity::Problem, found, remedy)
     } else if is_behind_pooler(db) {
-        let found = "this connection is set up for a pooler, through which none arrive";
+        let found = "this connection is configured for a pooler, which does not deliver notifications";
         finding(
             "notifications",
             Severity::Note,
             found,
-            "give relays a direct connection to listen on, or let them poll",
+            "give relays a direct connection for LISTEN, or rely on polling",
         )
     } else {
-        passed("notifications", "the server's queue is empty enough")
+        passed("notifications", "the notification queue is at most half full")
     }))
 }

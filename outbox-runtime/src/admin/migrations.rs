@@ -16,7 +16,7 @@ use crate::{
 #[non_exhaustive]
 pub enum MigrateError {
     /// The tables exist, but were not created by [`migrate`].
-    #[error("the migrator of your program has made these tables: run that, so that one alone looks after them")]
+    #[error("cannot migrate tables that were created by the application's migrator; run that migrator instead")]
     ExternallyManaged,
     /// A migration failed, or the migration history could not be read.
     #[error(transparent)]

@@ -7,7 +7,9 @@ mod doctor;
 pub mod events;
 mod idempotency;
 mod migrations;
+mod names;
 mod publication;
+#[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
 #[cfg(feature = "metrics")]
 mod sampler;
@@ -17,6 +19,7 @@ pub use cleanup::Cleanup;
 pub use doctor::{Finding, Severity, examine};
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
 pub use migrations::{MigrateError, check_schema, installed_schemas, migrate, pending_migrations};
+pub use names::{aggregate_types, consumers};
 pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;

@@ -100,6 +100,7 @@ pub struct ParkedCount {
 ///     Ok(backlog.quarantined > 0 || backlog.oldest_ready.is_some_and(|age| age.as_secs() > 60))
 /// }
 /// ```
+#[doc(alias("lag", "queue depth"))]
 pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     measure(db).await
 }

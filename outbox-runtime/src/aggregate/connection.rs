@@ -37,7 +37,7 @@ use crate::db::Tx;
 /// # fn main() {}
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot carry an aggregate and its events",
+    message = "`{Self}` cannot be used to load or save an aggregate",
     label = "expected `DatabaseConnection`, `DatabaseTransaction` or `Tx`",
     note = "the row and its events must be written in one transaction"
 )]
@@ -60,7 +60,7 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot lock an aggregate's row",
     label = "expected `Tx` or `DatabaseTransaction`",
-    note = "a lock lasts as long as its transaction: load, change and save inside \
+    note = "row locks require a transaction: load, modify and save inside \
             `transact(&db, TxPolicy::default(), async |tx| …)`"
 )]
 pub trait OutboxTransaction: OutboxConnection {}

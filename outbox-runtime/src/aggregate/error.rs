@@ -29,7 +29,7 @@ use crate::{
 #[non_exhaustive]
 pub enum SaveError {
     /// A statement or entity hook failed, or the database was unreachable.
-    #[error("the database refused to store aggregate `{aggregate}`{}", hint(.source))]
+    #[error("failed to save aggregate `{aggregate}`{}", hint(.source))]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -45,7 +45,7 @@ pub enum SaveError {
     #[error(transparent)]
     Tx(#[from] TxError),
     /// An event's payload is invalid. Remove the event with `retract(event_id)` and emit a valid one.
-    #[error("event `{event_type}` ({event_id}) cannot be stored")]
+    #[error("invalid payload in event `{event_type}` ({event_id})")]
     Payload {
         /// The event's type.
         event_type: &'static str,
@@ -57,8 +57,7 @@ pub enum SaveError {
     },
     /// The row to update or delete does not exist.
     #[error(
-        "aggregate `{aggregate}` has no row with this key: it was deleted, or never inserted (use \
-         `{root}::new` for a new one)"
+        "aggregate `{aggregate}` not found: its row was deleted or never inserted; use `{root}::new` to insert one"
     )]
     NotFound {
         /// The aggregate's name.
@@ -67,26 +66,23 @@ pub enum SaveError {
         root: &'static str,
     },
     /// Another transaction changed the row after it was read. `transact` retries on this error.
-    #[error(
-        "aggregate `{aggregate}` was changed by another transaction since it was read: load it again, or use `transact`"
-    )]
+    #[error("aggregate `{aggregate}` was modified by another transaction; reload it, or use `transact` to retry")]
+    #[doc(alias("optimistic locking", "optimistic concurrency"))]
     Conflict {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The version column is not set or would overflow.
     #[error(
-        "the version column of aggregate `{aggregate}` is not set or at its end: build the root from a row that was \
-         read"
+        "version column of aggregate `{aggregate}` is not set or would overflow; load the root from the database, or \
+         use a wider integer type"
     )]
     Version {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.
-    #[error(
-        "aggregate `{aggregate}` was already saved in a transaction that may have rolled back: rebuild it from the row"
-    )]
+    #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
     Spent {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -94,15 +90,15 @@ pub enum SaveError {
     /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would undo the save while the root still appeared
     /// saved. Save on the savepoint, or end it first.
     #[error(
-        "aggregate `{aggregate}` cannot be saved on a transaction while a savepoint of it is open: save on the \
-         savepoint, or end it first"
+        "cannot save aggregate `{aggregate}` on a transaction with an open savepoint; save on the savepoint, or end \
+         it first"
     )]
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The root was deleted.
-    #[error("aggregate `{aggregate}` was deleted: nothing more can be saved on it")]
+    #[error("cannot save aggregate `{aggregate}` after it was deleted")]
     Deleted {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -113,7 +109,7 @@ pub enum SaveError {
     /// On a `DatabaseConnection`, this means that all events are stored; if only some are, the error is
     /// [`SaveError::Db`]. In a joined transaction, it means that at least one is stored. A [`Tx`](crate::Tx) then
     /// refuses to commit, and you must roll back a `DatabaseTransaction` yourself.
-    #[error("the events of aggregate `{aggregate}` are stored already (`{event_id}`): rebuild the root from the row")]
+    #[error("events of aggregate `{aggregate}` are already stored (first event: {event_id}); reload the aggregate")]
     AlreadyCommitted {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -121,13 +117,13 @@ pub enum SaveError {
         event_id: Uuid,
     },
     /// `delete` cannot store an event from `emit_with`, which requires the saved row.
-    #[error("`{event_type}` was emitted by `emit_with`, which needs the saved row: use `emit` before `delete`")]
+    #[error("cannot store event `{event_type}` on `delete`: `emit_with` requires the saved row; use `emit` instead")]
     NoRow {
         /// The event's type.
         event_type: &'static str,
     },
     /// The primary key cannot be encoded as an aggregate ID.
-    #[error("the primary key of aggregate `{aggregate}` cannot be an aggregate id: {problem}")]
+    #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
     Key {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -139,10 +135,10 @@ pub enum SaveError {
 /// Suggests a remedy. Acquire timeouts are common on SQLite, where SeaORM's pool defaults to one connection.
 fn hint(error: &DbErr) -> &'static str {
     if matches!(error, DbErr::ConnectionAcquire(_)) {
-        ": no connection came free; a `save(&db)` inside an open transaction needs a second one, so pass the \
+        ": no connection available; inside an open transaction, `save(&db)` needs a second connection, so pass the \
          transaction instead"
     } else if may_be_missing_table(error) {
-        "; if the outbox tables are missing: add `outbox_runtime::migrations()` to your `Migrator` and run it"
+        "; if the outbox tables are missing, add `outbox_runtime::migrations()` to your `Migrator` and run it"
     } else if is_permission_denied(error) {
         PERMISSION_HINT
     } else {
@@ -155,7 +151,7 @@ fn hint(error: &DbErr) -> &'static str {
 #[non_exhaustive]
 pub enum LoadError {
     /// No row has the given primary key.
-    #[error("aggregate `{aggregate}` has no row with this key")]
+    #[error("aggregate `{aggregate}` not found")]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -163,15 +159,15 @@ pub enum LoadError {
     /// The [`Tx`](crate::Tx) has an open savepoint. Rolling it back would release the row lock, so a later `save` could
     /// overwrite concurrent changes. Load on the savepoint, or end it first.
     #[error(
-        "aggregate `{aggregate}` cannot be locked in a transaction while a savepoint of it is open: load it on the \
-         savepoint, or end that first"
+        "cannot lock aggregate `{aggregate}` on a transaction with an open savepoint; load it on the savepoint, or \
+         end the savepoint first"
     )]
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The query failed, or the database was unreachable.
-    #[error("aggregate `{aggregate}` could not be read")]
+    #[error("failed to load aggregate `{aggregate}`")]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,

@@ -42,7 +42,8 @@ impl<'t> HookConnection<'t> {
             self.failed.store(true, Ordering::Release);
         }
         if self.liveness.is_lost() {
-            let message = "a statement of a hook failed, and the database has ended the transaction: return the error";
+            let message = "the database ended the transaction after a statement in an entity hook failed; return that \
+                           error from the hook";
             return Err(DbErr::Custom(message.into()));
         }
         Ok(self.tx)

@@ -109,6 +109,7 @@ impl IdempotencyKey {
 /// assert!(place(&db, "8e03978e", "9900").await.is_err());
 /// # Ok(()) }
 /// ```
+#[doc(alias = "idempotent request")]
 pub async fn transact_once<T, E, F>(
     db: &DatabaseConnection,
     request: IdempotencyKey,
@@ -181,14 +182,15 @@ impl<E: From<IdempotencyError>> From<TxError> for WorkError<E> {
 #[non_exhaustive]
 pub enum IdempotencyError {
     /// The key was already used for a request with a different fingerprint.
-    #[error("the idempotency key `{key}` belongs to another request: send this one with a key of its own")]
+    #[error("idempotency key `{key}` was already used for a different request; use a new key")]
     Reused {
         /// The idempotency key.
         key: String,
     },
     /// The key is empty, too long, or contains U+0000.
     #[error(
-        "an idempotency key has 1 to {MAX_IDEMPOTENCY_KEY} characters, none of them U+0000; this one has {characters}"
+        "invalid idempotency key of length {characters}: expected 1 to {MAX_IDEMPOTENCY_KEY} characters other than \
+         U+0000"
     )]
     Key {
         /// The length of the key.
@@ -196,19 +198,20 @@ pub enum IdempotencyError {
     },
     /// The response exceeds [`MAX_STORED_RESPONSE`].
     #[error(
-        "the answer has {bytes} bytes as JSON, and {MAX_STORED_RESPONSE} can be stored: answer with an id, and read \
-         the rest by it"
+        "cannot store the response: {bytes} bytes of JSON exceed the limit of {MAX_STORED_RESPONSE}; return a smaller \
+         value, such as an ID"
     )]
     TooLarge {
         /// The size of the serialized response.
         bytes: usize,
     },
     /// The response could not be serialized to JSON and deserialized again.
-    #[error("the answer cannot be written as JSON and read back")]
+    #[error("failed to round-trip the response through JSON")]
     Response(#[source] serde_json::Error),
     /// The stored response could not be deserialized, usually because its type has changed.
     #[error(
-        "the answer stored for the key `{key}` is not of this type any more: give new fields a `#[serde(default)]`"
+        "failed to deserialize the stored response for idempotency key `{key}`; if its type has new fields, mark them \
+         `#[serde(default)]`"
     )]
     Changed {
         /// The idempotency key.
@@ -221,13 +224,14 @@ pub enum IdempotencyError {
     #[error(transparent)]
     Tx(#[from] TxError),
     /// Claiming the key or storing the response failed.
-    #[error("the database refused to look up a request or to store its answer{}", hint(.0))]
+    #[error("failed to claim the idempotency key or store its response{}", hint(.0))]
     Store(#[source] StoreError),
 }
 
 fn hint(error: &StoreError) -> &'static str {
     if error.database_error().is_some_and(may_be_missing_table) {
-        "; if the table `outbox_idempotency_keys` is missing: run the migrations of this version"
+        "; if table `outbox_idempotency_keys` is missing, add `outbox_runtime::migrations()` to your `Migrator` and \
+         run it"
     } else {
         ""
     }

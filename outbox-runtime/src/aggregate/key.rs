@@ -15,7 +15,7 @@ use crate::event::MAX_AGGREGATE_ID;
 pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
-        problem: format!("its type is not supported: {found:?}; use an integer, text, UUID or enum key"),
+        problem: format!("unsupported key type {found:?}; use an integer, text, UUID or enum key"),
     };
     let mut parts = Vec::new();
     for value in key {
@@ -27,11 +27,11 @@ pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String,
     };
     let length = id.chars().count();
     if length > MAX_AGGREGATE_ID {
-        let problem = format!("it has {length} characters, at most {MAX_AGGREGATE_ID} are stored");
+        let problem = format!("key has {length} characters, but the limit is {MAX_AGGREGATE_ID}");
         return Err(SaveError::Key { aggregate, problem });
     }
     if id.contains('\0') {
-        return Err(SaveError::Key { aggregate, problem: "it contains the character U+0000".into() });
+        return Err(SaveError::Key { aggregate, problem: "key contains U+0000".into() });
     }
     Ok(id)
 }

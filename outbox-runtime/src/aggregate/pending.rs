@@ -23,6 +23,7 @@ use crate::{
 /// order.discard();
 /// # }
 /// ```
+#[doc(alias = "uncommitted event")]
 pub struct PendingEvent<M> {
     event_id: Uuid,
     occurred_at: DateTime<Utc>,

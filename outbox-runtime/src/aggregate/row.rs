@@ -203,7 +203,7 @@ fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
 
 /// An integer type that can be used as a version column.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot count the versions of a row",
+    message = "`{Self}` cannot be used as a version column",
     label = "the column named by `version = …` must be an integer",
     note = "use one of i16, i32, i64, u16, u32, u64"
 )]

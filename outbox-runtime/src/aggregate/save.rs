@@ -134,7 +134,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     if let Some(event) = state.pending().iter().find(|event| event.needs_row()) {
         return Err(SaveError::NoRow { event_type: event.event_type() });
     }
-    let unset = || SaveError::Key { aggregate: A::NAME, problem: "it is not set".into() };
+    let unset = || SaveError::Key { aggregate: A::NAME, problem: "key is not set".into() };
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
     let new_events = build_events::<A>(state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);

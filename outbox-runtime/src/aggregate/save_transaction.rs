@@ -20,7 +20,7 @@ use crate::{
 const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT outbox_save";
 const ROLLBACK_TO_SAVEPOINT: &str = "ROLLBACK TO SAVEPOINT outbox_save";
 /// Always fails, which aborts a PostgreSQL transaction so that `COMMIT` stores nothing.
-const ABORT_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION 'an aggregate was saved half-way: roll back'; END $$";
+const ABORT_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION 'aggregate was partially saved; roll back'; END $$";
 
 /// The IDs of the events that a save appends.
 pub(super) struct EventIds {
@@ -186,7 +186,7 @@ where
         Err(mut failure) => {
             if savepoint.is_some() {
                 if let Err(error) = rollback_savepoint(tx).await {
-                    tracing::debug!(%error, "the savepoint of a failed save could not be undone");
+                    tracing::debug!(%error, "failed to roll back the savepoint of a failed save");
                     failure.transaction_lost = true;
                     detect_rollback(tx).await;
                 }

@@ -103,6 +103,7 @@ impl TxPolicy {
 /// }
 /// # fn main() {}
 /// ```
+#[doc(alias("unit of work", "UnitOfWork", "transactional"))]
 pub async fn transact<T, E, F>(db: &DatabaseConnection, policy: TxPolicy, work: F) -> Result<T, E>
 where
     // With `AsyncFn`, the compiler cannot prove that the future of a borrowing closure is `Send`, so callers could not

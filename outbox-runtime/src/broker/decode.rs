@@ -65,7 +65,7 @@ pub(super) fn envelope(
 fn validation_error(envelope: &Envelope) -> Option<String> {
     let context = &envelope.context;
     if context.aggregate_sequence < 1 {
-        return Some("`sequence` is below 1, with which an aggregate begins".into());
+        return Some("`sequence` must be at least 1".into());
     }
     let names = [
         ("type", &envelope.event_type, MAX_EVENT_TYPE),

@@ -37,7 +37,7 @@ impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fixed(name) => name.fmt(f),
-            Self::PerEvent(_) => f.write_str("by event"),
+            Self::PerEvent(_) => f.write_str("<per event>"),
         }
     }
 }

@@ -7,8 +7,8 @@ use crate::event::BoxError;
 #[non_exhaustive]
 pub enum BrokerError {
     /// A client setting would break the delivery or ordering guarantees.
-    #[error("`{name}` may not be `{value}`: {reason}")]
-    InvalidSetting {
+    #[error("invalid value `{value}` for `{name}`: {reason}")]
+    InvalidConfig {
         /// The name of the setting.
         name: &'static str,
         /// The rejected value.
@@ -17,7 +17,7 @@ pub enum BrokerError {
         reason: &'static str,
     },
     /// The client library rejected the configuration.
-    #[error("the broker's client refuses its settings")]
+    #[error("invalid broker client configuration")]
     Client {
         /// The underlying error.
         #[source]

@@ -41,6 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 /// assert!(publisher().is_ok());
 /// ```
 #[derive(Clone)]
+#[doc(alias = "webhook")]
 pub struct HttpPublisher {
     client: Client,
     url: Destination,
@@ -126,7 +127,7 @@ fn check_status(response: &Response) -> Result<(), PublishError> {
     if status.is_success() {
         return Ok(());
     }
-    let reason = format!("the receiver answered {status}");
+    let reason = format!("HTTP endpoint returned {status}");
     Err(match status {
         StatusCode::BAD_REQUEST
         | StatusCode::PAYLOAD_TOO_LARGE

@@ -21,16 +21,16 @@ const CHANNEL_CAPACITY: usize = 64;
 #[non_exhaustive]
 pub enum LocalBusError {
     /// No consumer was declared, so every event would be acknowledged and lost.
-    #[error("a bus without consumers would lose every event: name them in `LocalBus::new`")]
+    #[error("local bus has no consumers; pass at least one name to `LocalBus::new`")]
     NoConsumers,
     /// The same consumer name was declared more than once.
-    #[error("the consumer `{0}` is declared twice: give each a name of its own")]
+    #[error("duplicate consumer `{0}`; names passed to `LocalBus::new` must be unique")]
     DuplicateConsumer(String),
     /// The consumer was not declared in [`LocalBus::new`].
-    #[error("the consumer `{0}` was not declared: name it in `LocalBus::new`")]
+    #[error("unknown consumer `{0}`; declare it in `LocalBus::new`")]
     UnknownConsumer(String),
     /// A source for this consumer already exists.
-    #[error("the consumer `{0}` runs already: drop its source first, or declare another name")]
+    #[error("consumer `{0}` is already running; drop its source first or declare another consumer")]
     AlreadyRunning(String),
 }
 
@@ -53,6 +53,7 @@ pub enum LocalBusError {
 /// # Ok::<(), LocalBusError>(())
 /// ```
 #[derive(Clone)]
+#[doc(alias("event bus", "in-memory transport"))]
 pub struct LocalBus {
     shared: Arc<Shared>,
 }
@@ -121,7 +122,7 @@ impl LocalBus {
 
     fn not_running_error(&self, index: usize) -> PublishError {
         let name = self.shared.names.get(index).map_or("", String::as_str);
-        PublishError::unavailable(format!("the consumer `{name}` is not running"))
+        PublishError::unavailable(format!("consumer `{name}` is not running"))
     }
 }
 

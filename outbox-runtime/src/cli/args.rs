@@ -312,7 +312,7 @@ pub(super) enum QuarantineCommand {
         #[command(flatten)]
         mode: ModeArgs,
     },
-    /// Replace an event's payload; the event type must be linked into this program
+    /// Replace an event's payload and retry it
     Replace {
         /// ID of the event
         event_id: Uuid,
@@ -321,6 +321,10 @@ pub(super) enum QuarantineCommand {
         /// JSON file with a payload of the current schema version, or `-` for standard input
         #[arg(long, value_name = "FILE")]
         payload: PathBuf,
+        /// Validate against the latest locked schema in this directory; required unless the event type is linked into
+        /// this program
+        #[arg(long, value_name = "DIR")]
+        schemas: Option<PathBuf>,
         #[command(flatten)]
         args: RepairArgs,
     },

@@ -36,11 +36,11 @@ pub(super) async fn publisher(to: &str, registered: &[(String, BoxPublisher)]) -
             let names: Vec<_> =
                 registered.iter().map(|(name, _)| name.as_str()).chain(SCHEMES.iter().copied()).collect();
             let names = if names.is_empty() {
-                "none: build it with the feature of your broker".into()
+                "none (rebuild with the Cargo feature for your broker)".into()
             } else {
                 names.join(", ")
             };
-            Err(format!("this program knows no broker `{}`; it knows {names}", strip_credentials(to)).into())
+            Err(format!("unknown replay destination `{}`; available: {names}", strip_credentials(to)).into())
         }
     }
 }

@@ -36,11 +36,13 @@ pub(super) async fn run(
     bar.finish_and_clear();
     let report = result.map_err(|error| match deleted {
         0 => CliError::from(error),
-        _ => format!("{}\n{} deleted before that", error_chain(&error), plural(deleted, "event was", "events were"))
-            .into(),
+        _ => {
+            format!("{}\n{} deleted before the error", error_chain(&error), plural(deleted, "event was", "events were"))
+                .into()
+        }
     })?;
     let text = format!(
-        "{} deleted, {} kept: not published yet, or published late.",
+        "{} deleted, {} kept (unpublished or published too recently).",
         plural(report.deleted, "event", "events"),
         report.kept
     );

@@ -20,7 +20,7 @@ pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
         Severity::Problem => "PROBLEM",
     };
     let mut text = table(
-        &["", "SUBJECT", "FOUND"],
+        &["", "SUBJECT", "FINDING"],
         findings
             .iter()
             .map(|finding| vec![label(finding.severity).into(), finding.subject.into(), finding.found.clone()]),

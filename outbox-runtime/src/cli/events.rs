@@ -8,16 +8,21 @@ use serde_json::{Value, json};
 use super::{
     args::{EventsCommand, UnpublishedState},
     error::CliError,
+    names,
     output::{Output, format_elapsed, format_time, table, truncate, visible_payload, with_fields},
 };
 use crate::{
     ArchivedEvent,
-    admin::events::{self, EventFilter, EventState, LoggedEvent},
+    admin::{
+        events::{self, EventFilter, EventState, LoggedEvent},
+        repair::Target,
+    },
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
     match command {
         EventsCommand::List { aggregate_type, aggregate_id, event_type, unpublished, state, page } => {
+            names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
             let state = state.map(|state| match state {
                 UnpublishedState::Pending => EventState::Pending,
                 UnpublishedState::Waiting => EventState::Waiting,
@@ -38,8 +43,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
             Some((event, stored)) => Ok(show(&event, &stored, display.reveal)),
             None => Err(format!(
-                "the log has no event {event_id}: it was never committed, or it was published and has left the \
-                 log since"
+                "event {event_id} is not in the log; it was never committed, or was deleted after publication"
             )
             .into()),
         },
@@ -58,11 +62,11 @@ fn list(events: &[LoggedEvent], limit: u32) -> Output {
             event.error.as_deref().map(|error| truncate(error, 60)).unwrap_or_default(),
         ]
     });
-    let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "NUMBER", "STATE", "ERROR"], rows);
+    let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "SEQUENCE", "STATE", "ERROR"], rows);
     match events.last() {
-        None => "No such events.".clone_into(&mut text),
+        None => "No matching events.".clone_into(&mut text),
         Some(last) if events.len() == limit as usize => {
-            let _ = write!(text, "\n\nThere may be more: --after {}", last.event_id);
+            let _ = write!(text, "\n\nNext page: --after {}", last.event_id);
         }
         Some(_) => {}
     }
@@ -95,7 +99,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
     line("type", &format_args!("{} version {}", event.event_type, event.schema_version));
     line(
         "aggregate",
-        &format_args!("{} {}, number {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence),
+        &format_args!("{} {}, sequence {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence),
     );
     line("emitted", &format_time(stored.occurred_at));
     line("recorded", &format_args!("{} ({} ago)", format_time(event.recorded_at), format_elapsed(event.recorded_at)));
@@ -106,7 +110,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
         }
     } else {
         line("attempts", &event.attempts);
-        line("relay", &event.relay.as_deref().unwrap_or("none that lives has its lane"));
+        line("relay", &event.relay.as_deref().unwrap_or("none (no live relay owns its lane)"));
     }
     if let Some(error) = &event.error {
         line("error", error);

@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run: bool) -> Result<Output, CliError> {
     if !(1..=MAX_LANES).contains(&lanes) {
-        return Err(CliError::Usage(format!("an outbox has 1 to {MAX_LANES} lanes, not {lanes}")));
+        return Err(CliError::Usage(format!("--lanes must be between 1 and {MAX_LANES}, got {lanes}")));
     }
     let schemas: &[Schema] = match part {
         Part::Outbox => &[Schema::Outbox],
@@ -29,9 +29,9 @@ pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run
     };
     let count = plural(names.len() as u64, "migration", "migrations");
     let text = match (names.is_empty(), dry_run) {
-        (true, _) => "The tables are there, and of this version.".to_owned(),
-        (false, true) => format!("{count} would run: {}", names.join(", ")),
-        (false, false) => format!("{count} done: {}", names.join(", ")),
+        (true, _) => "The schema is up to date.".to_owned(),
+        (false, true) => format!("Would apply {count}: {}", names.join(", ")),
+        (false, false) => format!("Applied {count}: {}", names.join(", ")),
     };
     Ok(Output::new(text, json!({ "migrations": names, "dry_run": dry_run })))
 }

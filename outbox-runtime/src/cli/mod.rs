@@ -1,8 +1,8 @@
 //! The `outbox` command line. Requires the `cli` feature.
 //!
 //! The standalone binary works with any database that has the tables. When [embedded](Cli) in your application, the
-//! commands can also validate replacement payloads, show the fields that are not redacted and replay to your own
-//! publishers.
+//! commands can also validate replacement payloads without `--schemas`, show the fields that are not redacted and
+//! replay to your own publishers.
 //!
 //! ```no_run
 //! use outbox_runtime::{clap::Parser as _, cli};
@@ -20,7 +20,9 @@ mod cleanup;
 mod doctor;
 mod error;
 mod events;
+mod locked_schema;
 mod migrate;
+mod names;
 mod output;
 mod prompt;
 mod quarantine;

@@ -12,11 +12,12 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<(), CliError> {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(CliError::NotConfirmed(format!("{question} There is nobody to ask: say --yes to confirm.")));
+        let message = format!("cannot prompt without a terminal; pass --yes to confirm: {question}");
+        return Err(CliError::NotConfirmed(message));
     }
     match Confirm::new().with_prompt(question).default(false).interact_opt() {
         Ok(Some(true)) => Ok(()),
-        Ok(_) => Err(CliError::NotConfirmed("not confirmed, so nothing was changed".into())),
+        Ok(_) => Err(CliError::NotConfirmed("not confirmed; nothing was changed".into())),
         Err(error) => Err(CliError::Failed(error.into())),
     }
 }

@@ -9,16 +9,20 @@ use uuid::Uuid;
 use super::{
     args::{PageArgs, QuarantineCommand, RepairArgs},
     error::CliError,
+    locked_schema, names,
     output::{Output, format_elapsed, format_time, plural, table, truncate, visible_payload, with_fields},
     prompt::confirm,
 };
 use crate::admin::{
     self,
-    repair::{self, Action, Reason, RepairError, RepairFilter, StuckEvent, Target},
+    repair::{self, Action, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
     let target = command.target();
+    if let Target::Consumer(consumer) = target {
+        names::check_consumer(db, consumer).await?;
+    }
     match command {
         QuarantineCommand::List { page, .. } => list(db, target, *page).await,
         QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display.reveal).await,
@@ -28,8 +32,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
             retry_all(db, target, &filter, mode.dry_run).await
         }
         QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
-        QuarantineCommand::Replace { event_id, payload, args, .. } => {
-            replace(db, target, *event_id, payload, args).await
+        QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {
+            replace(db, target, *event_id, payload, schemas.as_deref(), args).await
         }
         QuarantineCommand::Skip { event_id, args, .. } => skip(db, target, *event_id, args).await,
         QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
@@ -39,12 +43,12 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
 async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Result<Output, CliError> {
     let events = repair::list(db, target, page.after, page.limit).await?;
     let Some(last) = events.last() else {
-        let scope = match target {
-            Target::Outbox => String::new(),
-            Target::Consumer(consumer) => format!(" of consumer `{consumer}`"),
+        let text = match target {
+            Target::Outbox => "No quarantined events in the outbox.".to_owned(),
+            Target::Consumer(consumer) => format!("Consumer `{consumer}` has no events awaiting repair."),
         };
         let hint = consumer_hint(db, target).await?;
-        return Ok(Output::new(format!("Nothing{scope} waits for a repair.{hint}"), json!([])));
+        return Ok(Output::new(format!("{text}{hint}"), json!([])));
     };
     let rows = events.iter().map(|event| {
         vec![
@@ -57,9 +61,9 @@ async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Re
             truncate(&explain(event).unwrap_or_default(), 60),
         ]
     });
-    let mut text = table(&["EVENT", "SINCE", "TYPE", "AGGREGATE", "TRIED", "REASON", "ERROR"], rows);
+    let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "ATTEMPTS", "REASON", "ERROR"], rows);
     if events.len() == page.limit as usize {
-        let _ = write!(text, "\n\nThere may be more: --after {}", last.event_id);
+        let _ = write!(text, "\n\nNext page: --after {}", last.event_id);
     }
     Ok(Output::new(text, events.iter().map(to_json).collect()))
 }
@@ -70,9 +74,9 @@ async fn show(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, revea
     let text = format!(
         "event       {event_id}\n\
          type        {} version {}\n\
-         aggregate   {} {}, number {}\n\
+         aggregate   {} {}, sequence {}\n\
          reason      {}\n\
-         tried       {} times\n\
+         attempts    {}\n\
          since       {} ({} ago)\n\
          error       {}\n\
          payload\n{payload:#}",
@@ -94,17 +98,15 @@ async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, dry_
     let event = find(db, target, event_id).await?;
     if event.reason == Reason::Gap {
         let cause = explain(&event).unwrap_or_default();
-        let remedy = "`replay` sends it once more, `accept-gap` goes on without it";
-        return Err(format!("trying again does not help: {cause}. {remedy}").into());
+        let remedy = "resend with `outbox replay`, or run `outbox quarantine accept-gap`";
+        return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
     }
     if dry_run {
         repair::check(db, target, event_id, Action::Retry).await?;
     } else {
         repair::retry(db, target, event_id).await?;
     }
-    let mut output = report(&event, "retry", "tried again", dry_run);
-    output.text.push_str(" Look again in some seconds.");
-    Ok(output)
+    Ok(report(&event, "retry", "scheduled for retry", dry_run))
 }
 
 async fn retry_all(
@@ -113,12 +115,13 @@ async fn retry_all(
     filter: &RepairFilter<'_>,
     dry_run: bool,
 ) -> Result<Output, CliError> {
+    names::check_aggregate_type(db, target, filter.aggregate_type).await?;
     let (count, verb) = if dry_run {
         (repair::count_quarantined(db, target, filter).await?, "would")
     } else {
         (repair::retry_all(db, target, filter).await?, "will")
     };
-    let text = format!("{} {verb} be tried again.", plural(count, "event", "events"));
+    let text = format!("{} {verb} be retried.", plural(count, "event", "events"));
     Ok(Output::new(text, json!({ "events": count, "dry_run": dry_run })))
 }
 
@@ -127,26 +130,30 @@ async fn replace(
     target: Target<'_>,
     event_id: Uuid,
     file: &Path,
+    schemas: Option<&Path>,
     args: &RepairArgs,
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let event = find(db, target, event_id).await?;
+    repair::check(db, target, event_id, Action::Replace).await?;
     let payload = read_payload(file)?;
     // Reject an invalid payload before prompting, and in a dry run.
-    repair::validate_payload(&event.event_type, &payload).map_err(|error| match error {
-        RepairError::UnknownType(event_type) => CliError::from(format!(
-            "this program does not know the type `{event_type}`, so it cannot check the payload: run `replace` with \
-             the service's own program, where this command line is mounted"
-        )),
-        error => CliError::from(error),
-    })?;
-    if args.mode.dry_run {
-        repair::check(db, target, event_id, Action::Replace).await?;
-    } else {
-        confirm(&format!("Replace the payload of {}?", describe(&event)), args.yes)?;
-        repair::replace_json(db, target, event_id, payload, args.audit()).await?;
+    let version = match schemas {
+        Some(directory) => locked_schema::validate(directory, &event.event_type, &payload)?,
+        None => repair::validate_payload(&event.event_type, &payload).map_err(|error| match error {
+            RepairError::UnknownType(event_type) => CliError::Usage(format!(
+                "cannot validate the replacement: event type `{event_type}` is not linked into this program; pass \
+                 --schemas DIR to validate it against the locked schemas"
+            )),
+            error => CliError::from(error),
+        })?,
+    };
+    let replacement = Replacement::new(&event.event_type, version, &payload)?;
+    if !args.mode.dry_run {
+        confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
+        repair::replace_unchecked(db, target, event_id, replacement, args.audit()).await?;
     }
-    Ok(report(&event, "replace", "given another payload", args.mode.dry_run))
+    Ok(report(&event, "replace", "replaced", args.mode.dry_run))
 }
 
 async fn skip(
@@ -159,7 +166,7 @@ async fn skip(
     let event = find(db, target, event_id).await?;
     repair::check(db, target, event_id, Action::Skip).await?;
     if !args.mode.dry_run {
-        confirm(&format!("Skip {}? Its effect will never happen.", describe(&event)), args.yes)?;
+        confirm(&format!("Skip {}? Its payload will not be processed.", describe(&event)), args.yes)?;
         repair::skip(db, target, event_id, args.audit()).await?;
     }
     Ok(report(&event, "skip", "skipped", args.mode.dry_run))
@@ -177,11 +184,11 @@ async fn accept_gap(
     if args.mode.dry_run {
         repair::check(db, target, event_id, Action::AcceptGap).await?;
     } else {
-        let cause = explain(&event).unwrap_or_else(|| "nothing is missing".to_owned());
-        confirm(&format!("Go on at {}, though {cause}?", describe(&event)), args.yes)?;
+        let cause = explain(&event).unwrap_or_else(|| "no event is missing".to_owned());
+        confirm(&format!("Accept the gap before {} ({cause})?", describe(&event)), args.yes)?;
         repair::accept_gap(db, consumer, event_id, args.audit()).await?;
     }
-    Ok(report(&event, "accept_gap", "handed on, gap accepted", args.mode.dry_run))
+    Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
 }
 
 async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<StuckEvent, CliError> {
@@ -189,14 +196,14 @@ async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Re
         return Ok(event);
     }
     let advice = match target {
-        Target::Outbox => "look at `events show` for where it stands.",
-        Target::Consumer(_) => "perhaps it was applied meanwhile, or only waits behind another event of its aggregate.",
+        Target::Outbox => "is not quarantined or being retried; check its state with `outbox events show`",
+        Target::Consumer(_) => "is not awaiting repair; it may have been applied or be blocked by an earlier event",
     };
     let hint = consumer_hint(db, target).await?;
-    Err(format!("event {event_id} does not wait for a repair: {advice}{hint}").into())
+    Err(format!("event {event_id} {advice}{hint}").into())
 }
 
-/// Lists the other consumers with parked events, in case `--consumer` is missing or misspelled.
+/// Lists the other consumers with parked events, in case `--consumer` is missing or names the wrong one.
 async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>) -> Result<String, CliError> {
     let mut consumers: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
     consumers.dedup();
@@ -204,34 +211,34 @@ async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>) -> Result<St
     if consumers.is_empty() {
         return Ok(String::new());
     }
-    Ok(format!(" Consumers have parked events. With --consumer: {}.", consumers.join(", ")))
+    Ok(format!("\nTo see a consumer's parked events, pass --consumer with one of: {}", consumers.join(", ")))
 }
 
 fn read_payload(file: &Path) -> Result<Value, CliError> {
     let text = if file == Path::new("-") {
         io::read_to_string(io::stdin())?
     } else {
-        std::fs::read_to_string(file).map_err(|error| format!("{}: {error}", file.display()))?
+        std::fs::read_to_string(file).map_err(|error| format!("failed to read {}: {error}", file.display()))?
     };
-    serde_json::from_str(&text).map_err(|error| CliError::from(format!("{} holds no JSON: {error}", file.display())))
+    serde_json::from_str(&text).map_err(|error| CliError::from(format!("invalid JSON in {}: {error}", file.display())))
 }
 
 fn report(event: &StuckEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
-    let verb = if dry_run { "would be" } else { "is" };
-    let text = format!("{} {verb} {outcome}.", describe(event));
+    let verb = if dry_run { "would be" } else { "was" };
+    let text = format!("Event {} {verb} {outcome}.", describe(event));
     Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
 }
 
 fn describe(event: &StuckEvent) -> String {
     let StuckEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
-    format!("{event_id} (`{event_type}`, number {aggregate_sequence} of {aggregate_type} {aggregate_id})")
+    format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {aggregate_type} {aggregate_id})")
 }
 
 /// Returns the event's last error, or else a description of the condition that it is waiting for.
 fn explain(event: &StuckEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
         Reason::Gap => Some(describe_gap(event)),
-        Reason::NewerVersion => Some("it waits for a newer consumer, and then goes on by itself".to_owned()),
+        Reason::NewerVersion => Some("will be applied automatically once the consumer is upgraded".to_owned()),
         _ => None,
     })
 }
@@ -239,10 +246,10 @@ fn explain(event: &StuckEvent) -> Option<String> {
 fn describe_gap(event: &StuckEvent) -> String {
     let (first, last) = (event.last_applied_sequence.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1);
     match last - first {
-        0 => format!("number {first} of its aggregate has not come"),
-        1.. => format!("numbers {first} to {last} of its aggregate have not come"),
+        0 => format!("sequence {first} of its aggregate is missing"),
+        1.. => format!("sequences {first} to {last} of its aggregate are missing"),
         // The gap has closed, but the consumer has not retried the event yet.
-        _ => "it is about to go on".to_owned(),
+        _ => "the gap has closed and the event will be applied shortly".to_owned(),
     }
 }
 

@@ -16,11 +16,13 @@ use super::{
     args::ReplayArgs,
     broker,
     error::{CliError, EXIT_FAILURE, error_chain},
+    names,
     output::{Output, plural},
     prompt::confirm,
 };
 use crate::{
     BoxPublisher,
+    admin::repair::Target,
     replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
 };
 
@@ -32,25 +34,31 @@ pub(super) async fn run(
     args: &ReplayArgs,
     publishers: &[(String, BoxPublisher)],
 ) -> Result<Output, CliError> {
+    names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
     let selection = build_selection(args);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
-    let unmatched = if total == 0 && args.resume.is_none() { unmatched_filter(db, args).await? } else { None };
+    // An event type that matches nothing even without the other filters is probably misspelled.
+    let mut unmatched = None;
+    if let Some(name) = &args.event_type
+        && total == 0
+        && Selection::all().event_type(name).count(db).await? == 0
+    {
+        unmatched = Some(name);
+    }
     if args.mode.dry_run {
-        let mut text = format!("{} would be sent again.", plural(total, "event", "events"));
+        let mut text = format!("{} would be replayed.", plural(total, "event", "events"));
         if let Some(name) = unmatched {
-            let _ = write!(text, " The log has nothing of the {name}.");
+            let _ = write!(text, " The log has no events of type `{name}`.");
         }
         return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
     }
     if let Some(name) = unmatched {
-        return Err(
-            format!("the log has nothing of the {name}: `outbox events list` shows the names that it has").into()
-        );
+        return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }
     let publisher = broker::publisher(&args.to, publishers).await?;
     let question = match args.resume {
-        None => format!("Send {} again, to all who listen there?", plural(total, "event", "events")),
-        Some(id) => format!("Go on with replay {id}?"),
+        None => format!("Replay {} to all subscribers of the destination?", plural(total, "event", "events")),
+        Some(id) => format!("Resume replay {id}?"),
     };
     confirm(&question, args.yes)?;
     let mut replay = match args.resume {
@@ -84,8 +92,8 @@ pub(super) async fn run(
             () = &mut stall_timer, if !stall_checked => {
                 stall_checked = true;
                 if bar.position() == 0 {
-                    let warning = "Nothing was sent yet: the broker does not answer, or the first event waits for \
-                        a relay. Both are tried again and again. Ctrl-C stops.";
+                    let warning = "warning: no events sent yet; the broker is unavailable, or a relay has not \
+                        published the first event. Still retrying; press Ctrl-C to stop.";
                     // The reader may have closed the pipe.
                     let _ = writeln!(io::stderr(), "{warning}");
                 }
@@ -96,29 +104,16 @@ pub(super) async fn run(
     outcome.map(|outcome| report(id, &outcome)).map_err(|error| CliError::from(describe_error(id, &error)))
 }
 
-/// Describes the first type filter that matches no event on its own, which suggests a typo.
-async fn unmatched_filter(db: &DatabaseConnection, args: &ReplayArgs) -> Result<Option<String>, CliError> {
-    if let Some(name) = &args.aggregate_type
-        && Selection::of(name).count(db).await? == 0
-    {
-        return Ok(Some(format!("aggregate type `{name}`")));
-    }
-    if let Some(name) = &args.event_type
-        && Selection::all().event_type(name).count(db).await? == 0
-    {
-        return Ok(Some(format!("event type `{name}`")));
-    }
-    Ok(None)
-}
-
 fn describe_error(id: Uuid, error: &ReplayError) -> String {
     let remedy = match error {
-        ReplayError::HistoryGap { .. } => "begin again with --accept-gaps to send what is left".to_owned(),
-        ReplayError::Undecodable { .. } | ReplayError::Rejected { .. } => {
-            format!("mend the cause, or add --continue-on-error; then --resume {id}")
+        ReplayError::HistoryGap { .. } => {
+            "to replay the remaining events, run the command again with --accept-gaps".to_owned()
         }
-        ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "begin a new one".to_owned(),
-        _ => format!("go on with --resume {id}"),
+        ReplayError::Undecodable { .. } | ReplayError::Rejected { .. } => {
+            format!("fix the cause or add --continue-on-error, then continue with --resume {id}")
+        }
+        ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "omit --resume to start a new replay".to_owned(),
+        _ => format!("continue with --resume {id}"),
     };
     format!("{}\n{remedy}", error_chain(error))
 }
@@ -126,22 +121,19 @@ fn describe_error(id: Uuid, error: &ReplayError) -> String {
 fn report(id: Uuid, outcome: &Outcome) -> Output {
     let sent = plural(outcome.sent, "event", "events");
     let mut text = if outcome.was_stopped {
-        format!("Stopped after {sent}: go on with --resume {id}")
+        format!("Stopped after {sent}. Continue with --resume {id}")
     } else {
-        format!("{sent} sent again, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
+        format!("{sent} replayed, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
     };
     for event in &outcome.bad_events {
         let _ = write!(text, "\n{event}: {}", event.problem.replace('\n', " "));
     }
     let omitted = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.bad_events.len() as u64);
     if omitted > 0 {
-        let _ = write!(
-            text,
-            "\n{omitted} more are not named: an earlier run has met them, or they come after the first thousand."
-        );
+        let _ = write!(text, "\n{omitted} more not shown (from an earlier run, or beyond the first 1,000).");
     }
     for (aggregate_type, aggregate_id, from) in &outcome.held {
-        let _ = write!(text, "\n{aggregate_type} {aggregate_id} is held: nothing was sent from number {from} on.");
+        let _ = write!(text, "\n{aggregate_type} {aggregate_id} is held; sequence {from} and later were not sent.");
     }
     let held: Vec<_> = outcome
         .held

@@ -13,7 +13,7 @@ use super::{
     args::{Cli, Command, DatabaseCommand},
     cleanup, doctor,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
-    events, migrate,
+    events, migrate, names,
     output::{Output, sanitize},
     quarantine, replay, status, top,
 };
@@ -86,7 +86,10 @@ fn redact_urls(cli: &Cli, message: String) -> String {
         Command::Database(DatabaseCommand::Replay(args)) if args.to.contains("://") => Some(args.to.as_str()),
         _ => None,
     };
-    cli.database_url().into_iter().chain(broker_url).fold(message, |message, url| message.replace(url, "this URL"))
+    cli.database_url()
+        .into_iter()
+        .chain(broker_url)
+        .fold(message, |message, url| message.replace(url, "<redacted URL>"))
 }
 
 /// Runs the command. Returns `None` if it has written its own output.
@@ -121,7 +124,7 @@ async fn execute_on(
     out: &mut (dyn Write + Send),
 ) -> Result<Option<Output>, CliError> {
     for schema in required_schemas(db, command).await? {
-        admin::check_schema(db, schema).await?;
+        check_schema(db, command, schema).await?;
     }
     Ok(Some(match command {
         DatabaseCommand::Migrate { part, lanes, mode } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
@@ -151,16 +154,37 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
     })
 }
 
+/// Checks the version of `schema`. If the database has only the other schema, the error suggests different arguments.
+async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema: Schema) -> Result<(), CliError> {
+    let Err(error) = admin::check_schema(db, schema).await else { return Ok(()) };
+    // The error is not conclusive, because MySQL reports a missing table to restricted roles as a missing privilege.
+    let installed = admin::installed_schemas(db).await.unwrap_or_default();
+    let message = match (schema, installed.as_slice()) {
+        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Quarantine(_)) => {
+            let known = names::format_list(&admin::consumers(db).await?);
+            format!("found only inbox tables in this database; pass --consumer NAME; known consumers: {known}")
+        }
+        (Schema::Outbox, [Schema::Inbox]) => {
+            "found only inbox tables in this database; connect to the producer's database".to_owned()
+        }
+        (Schema::Inbox, [Schema::Outbox]) => {
+            "found only outbox tables in this database; --consumer requires the consumer's database".to_owned()
+        }
+        _ => return Err(error.into()),
+    };
+    Err(CliError::Usage(message))
+}
+
 async fn connect(url: Option<&str>) -> Result<DatabaseConnection, CliError> {
     let Some(url) = url else {
-        return Err(CliError::Usage("which database? Say --database-url, or set DATABASE_URL".into()));
+        return Err(CliError::Usage("no database specified; pass --database-url or set DATABASE_URL".into()));
     };
     // SeaORM only recognizes the MySQL scheme.
     let url = url.strip_prefix("mariadb://").map_or_else(|| url.to_owned(), |rest| format!("mysql://{rest}"));
     let mut options = ConnectOptions::new(url.clone());
     options.max_connections(4).sqlx_logging(false).connect_timeout(CONNECT_TIMEOUT).acquire_timeout(CONNECT_TIMEOUT);
     Database::connect(options).await.map_err(|error| {
-        let cause = error_chain(&error).replace(&url, "this URL");
-        format!("the database cannot be reached; does it run, and are address and login right? {cause}").into()
+        let cause = error_chain(&error).replace(&url, "<redacted URL>");
+        format!("failed to connect to the database: {cause}").into()
     })
 }

@@ -22,7 +22,7 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
         SchemaCommand::Show { files, event_type: None } => {
             let types = SchemaLock::new(&files.schemas).event_types()?;
             let text = if types.is_empty() {
-                format!("{} holds no schemas.", files.schemas.display())
+                format!("No locked schemas in {}.", files.schemas.display())
             } else {
                 types.join("\n")
             };
@@ -31,7 +31,7 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
         SchemaCommand::Show { files, event_type: Some(event_type) } => {
             let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
             if schemas.is_empty() {
-                return Err(format!("`{event_type}` has no file: `outbox schema show` lists those there are").into());
+                return Err(format!("`{event_type}` is not locked; list locked types with `outbox schema show`").into());
             }
             let json: Value = schemas.iter().map(|(version, schema)| (version.to_string(), schema.clone())).collect();
             Ok(Output::new(format!("{json:#}"), json))
@@ -42,11 +42,11 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
                 schemas.get(number).ok_or_else(|| {
                     let known: Vec<_> = schemas.keys().map(ToString::to_string).collect();
                     let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-                    CliError::from(format!("`{event_type}` has no locked version {number}; there are: {known}"))
+                    CliError::from(format!("`{event_type}` has no locked version {number}; locked versions: {known}"))
                 })
             };
             let lines = diff(version(old)?, version(new)?);
-            let text = if lines.is_empty() { "They describe the same payloads.".to_owned() } else { lines.join("\n") };
+            let text = if lines.is_empty() { "No differences.".to_owned() } else { lines.join("\n") };
             Ok(Output::new(text, json!(lines)))
         }
     }
@@ -55,8 +55,10 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
 fn check(lock: &SchemaLock) -> Output {
     match lock.check() {
         Ok(report) => {
-            let mut text =
-                format!("{} as locked.", plural(report.event_types as u64, "event type is", "event types are"));
+            let mut text = format!(
+                "{} the lock files.",
+                plural(report.event_types as u64, "event type matches", "event types match")
+            );
             let rows = report.added.iter().map(|added| vec![added.event_type.clone(), added.version.to_string()]);
             if !report.added.is_empty() {
                 text = format!("{text}\n\n{}", table(&["ADDED", "VERSION"], rows));

@@ -28,20 +28,21 @@ pub(super) fn to_text(status: &Status) -> String {
     if !status.parked.is_empty() {
         let rows = status.parked.iter().map(|parked| {
             let is_rebuilding = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
-            let blocker = if is_rebuilding { "for a rebuild" } else { "behind another" };
+            let blocker = if is_rebuilding { "blocked by rebuild" } else { "blocked by earlier event" };
             let reason = parked.reason.as_ref().map_or_else(|| blocker.to_owned(), ToString::to_string);
             vec![parked.consumer.clone(), reason, parked.events.to_string(), format_age(parked.oldest)]
         });
         let _ = write!(text, "\n\n{}", table(&["CONSUMER", "PARKED", "EVENTS", "OLDEST"], rows));
     }
     for rebuild in &status.rebuilds {
-        let warning = if rebuild.is_running == Some(false) { ", and nobody runs it: see `outbox doctor`" } else { "" };
+        let warning =
+            if rebuild.is_running == Some(false) { ", but is no longer running; see `outbox doctor`" } else { "" };
         let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, format_age(rebuild.age));
-        let _ = write!(text, "\n\nReplay {replay} has been building the state of {consumer} anew for {age}{warning}.");
+        let _ = write!(text, "\n\nRebuild {replay} of consumer `{consumer}` started {age} ago{warning}.");
     }
     if text.is_empty() {
         // The database has only the inbox tables.
-        text.push_str("Nothing is parked.");
+        text.push_str("No parked events.");
     }
     text.trim_start().to_owned()
 }
@@ -49,36 +50,31 @@ pub(super) fn to_text(status: &Status) -> String {
 fn outbox_text(status: &Status) -> String {
     let backlog = &status.backlog;
     let about = if backlog.is_estimated { "about " } else { "" };
-    let oldest =
-        backlog.oldest.map_or_else(String::new, |oldest| format!(", the oldest waits for {}", format_age(oldest)));
+    let oldest = backlog.oldest.map_or_else(String::new, |oldest| format!(", oldest {}", format_age(oldest)));
     // A rejected event can be days old, so also show the delay of the other events.
     let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
-    let ready =
-        ready.map_or_else(String::new, |ready| format!(", the oldest that nothing holds for {}", format_age(ready)));
+    let ready = ready.map_or_else(String::new, |ready| format!(", oldest ready {}", format_age(ready)));
     let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
     let more = if status.recorded_last_minute >= Status::RECENT_LIMIT { "more than " } else { "" };
     let stored = plural(status.recorded_last_minute, "event", "events");
-    let _ = writeln!(
-        text,
-        "last minute {more}{stored} stored, {} of them wait, behind older ones if there are",
-        status.pending_last_minute
-    );
+    let _ =
+        writeln!(text, "recorded   {more}{stored} in the last minute, {} still pending", status.pending_last_minute);
     let retrying = backlog.retrying();
     let _ = writeln!(
         text,
-        "held       {}: {} in quarantine, {retrying} tried again, {} scheduled",
+        "held       {}: {} quarantined, {retrying} retrying, {} scheduled",
         plural(backlog.held, "aggregate", "aggregates"),
         backlog.quarantined,
         backlog.scheduled
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
     if status.relays.is_empty() {
-        text.push_str("\nNo relay runs: nothing is published.");
+        text.push_str("\nNo relay is running, so events are not being published.");
     } else {
         let rows = status.relays.iter().map(|relay| {
             let state = relay
                 .heartbeat_overdue
-                .map_or_else(|| "live".to_owned(), |overdue| format!("silent for {}", format_age(overdue)));
+                .map_or_else(|| "live".to_owned(), |overdue| format!("expired {} ago", format_age(overdue)));
             vec![relay.relay.clone(), state, relay.lanes.to_string(), format_age(relay.age)]
         });
         let _ = write!(text, "\n{}", table(&["RELAY", "STATE", "LANES", "AGE"], rows));
@@ -88,7 +84,7 @@ fn outbox_text(status: &Status) -> String {
         lanes.sort_by(|a, b| b.1.cmp(a.1));
         let rows = lanes.iter().take(MAX_LISTED_LANES).map(|(lane, events)| {
             let owner = status.lanes.iter().find(|owner| owner.lane == **lane).and_then(|owner| owner.relay.clone());
-            vec![lane.to_string(), events.to_string(), owner.unwrap_or_else(|| "nobody".to_owned())]
+            vec![lane.to_string(), events.to_string(), owner.unwrap_or_else(|| "none".to_owned())]
         });
         if !lanes.is_empty() {
             let _ = write!(text, "\n\n{}", table(&["LANE", "PENDING", "RELAY"], rows));

@@ -48,7 +48,7 @@ pub(super) async fn run(
             writeln!(out, "{line}")?;
         } else {
             let clear = if clear_screen { "\x1b[2J\x1b[H" } else { "" };
-            let change = change.map_or_else(String::new, |change| format!("backlog    {change:+.0} events a second\n"));
+            let change = change.map_or_else(String::new, |change| format!("backlog    {change:+.0} events/s\n"));
             writeln!(out, "{clear}{change}{}\n", sanitize(&status::to_text(&current)))?;
         }
         out.flush()?;

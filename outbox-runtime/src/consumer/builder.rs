@@ -78,7 +78,8 @@ use crate::{
 /// consumer therefore sets `idle_in_transaction_session_timeout` to one minute, unless the connection already has a
 /// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
 /// limit counts as a failed attempt after at most three occurrences.
-#[must_use = "a consumer does nothing until it is `run`"]
+#[must_use = "a consumer does nothing until you call `run` or `run_until`"]
+#[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
 pub struct Consumer<H = NoHandlers> {
     db: DatabaseConnection,
     name: Arc<str>,
@@ -160,6 +161,7 @@ impl<H> Consumer<H> {
 
     /// Declares how long after an event a duplicate can still arrive, through redelivery or a replay. This is the lower
     /// bound for [`inbox_retention`](Self::inbox_retention) and has no default.
+    #[doc(alias = "deduplication window")]
     pub fn redelivery_window(mut self, window: Duration) -> Self {
         self.config.retention.redelivery_window = Some(window);
         self
@@ -234,6 +236,7 @@ impl<H: Dispatch> Consumer<H> {
     ///     Ok(())
     /// }
     /// ```
+    #[doc(alias("subscribe", "event handler", "event listener"))]
     pub fn on<E, F>(self, handler: F) -> Consumer<On<E, F, H>>
     where
         E: EventSet,
@@ -376,6 +379,7 @@ impl<H: Handlers> Consumer<H> {
     /// # Errors
     ///
     /// See [`Consumer::run`].
+    #[doc(alias("graceful shutdown", "shutdown", "with_graceful_shutdown"))]
     pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
         let _ended = self.status.end_guard();
         let name = Arc::clone(&self.name);
@@ -385,8 +389,8 @@ impl<H: Handlers> Consumer<H> {
         };
         if let Err(error) = &result {
             // The result of a spawned task is often discarded.
-            let (consumer, cause) = (&*name, chain(error));
-            tracing::error!(consumer, cause, "the consumer has ended, and takes nothing more");
+            let (consumer, error) = (&*name, chain(error));
+            tracing::error!(consumer, error, "consumer terminated with an error");
         }
         result
     }

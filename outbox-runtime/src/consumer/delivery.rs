@@ -18,6 +18,7 @@ use crate::{
 /// rolled back, so make them in [`Consumer::effects`](crate::Consumer::effects), or use [`Delivery::event_id`] as their
 /// idempotency key.
 #[derive(Clone, Debug)]
+#[doc(alias("message context", "ConsumeContext"))]
 pub struct Delivery {
     event: Arc<RawEvent>,
     consumer: Arc<str>,

@@ -13,16 +13,16 @@ use crate::{
 #[non_exhaustive]
 pub enum ConsumeError {
     /// The consumer's tables cannot be read or written at startup, or have another schema version.
-    #[error("the consumer's tables cannot be used{}", remedy(.0))]
+    #[error("failed to access the inbox tables{}", remedy(.0))]
     Tables(#[source] StoreError),
     /// The connection pool was closed. Unfinished deliveries were not acknowledged.
-    #[error("the database connection was closed while the consumer ran: stop the consumer with `run_until` first")]
+    #[error("the consumer's connection pool was closed; stop the consumer with `run_until` before closing the pool")]
     Closed(#[source] StoreError),
     /// The configuration is invalid. The source was not read.
-    #[error("the consumer was not started: {0}")]
+    #[error("invalid consumer configuration: {0}")]
     InvalidConfig(String),
     /// The source failed permanently.
-    #[error("the source is broken")]
+    #[error("failed to read from the event source")]
     Source(#[from] SourceError),
 }
 
@@ -31,7 +31,7 @@ fn remedy(error: &StoreError) -> &'static str {
     if matches!(error, StoreError::SchemaVersion { .. }) || error.database_error().is_some_and(is_permission_denied) {
         ""
     } else {
-        ": add `outbox_runtime::inbox_migrations()` (or `migrations()`) to your `Migrator` and run it"
+        "; add `outbox_runtime::inbox_migrations()` (or `migrations()`) to your `Migrator` and run it"
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
 /// The return type `Consumer<impl Handlers>` hides whether the handlers' futures are `Send`, so such a consumer can be
 /// awaited but not spawned. To spawn it, return the future of [`Consumer::run`](crate::Consumer::run) instead.
 #[diagnostic::on_unimplemented(
-    message = "this consumer handles no events",
+    message = "this consumer has no handlers",
     label = "no handler",
     note = "call `.on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| Ok(()))` before `run`"
 )]

@@ -628,7 +628,7 @@ fn identify(event: &RawEvent) -> (AggregateRef<'_>, Uuid, i64) {
 
 fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
     let missing = position.saturating_add(1);
-    let error = Some(format!("number {sequence} has come, and number {missing} is missing"));
+    let error = Some(format!("received sequence {sequence}, but sequence {missing} is missing"));
     ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
 }
 

@@ -80,8 +80,8 @@ impl<'a> Poller<'a> {
                 }
                 Err(error) => {
                     outage.get_or_insert_with(|| status.outage_guard());
-                    let cause = chain(&error);
-                    tracing::warn!(cause, "parked events could not be read, trying again");
+                    let error = chain(&error);
+                    tracing::warn!(error, "failed to query parked events; retrying");
                     POLL_INTERVAL
                 }
             };

@@ -52,8 +52,8 @@ impl<S: Source> Reader<S> {
             };
             match result {
                 Err(SourceError::Unavailable { source }) => {
-                    let cause = chain(&*source);
-                    tracing::warn!(cause, "the source is unavailable, trying again");
+                    let error = chain(&*source);
+                    tracing::warn!(error, "source is unavailable; retrying");
                     self.retry_at = Some(Instant::now() + self.delays.next());
                     self.status.set_source_unavailable(true);
                 }

@@ -23,12 +23,12 @@ impl InboxRetention {
     pub(super) fn validate(&self) -> Result<(), ConsumeError> {
         match (self.duration, self.redelivery_window) {
             (Some(duration), Some(window)) if duration < window => Err(ConsumeError::InvalidConfig(format!(
-                "inbox rows are kept for {duration:?}, but a duplicate may come after {window:?} \
-                 (`redelivery_window`): keep them at least that long"
+                "`inbox_retention` ({duration:?}) must be at least `redelivery_window` ({window:?}) to detect \
+                 duplicates"
             ))),
             (Some(duration), None) => Err(ConsumeError::InvalidConfig(format!(
-                "inbox rows are kept for {duration:?}, but nothing says how late a duplicate may come: \
-                 declare it with `redelivery_window`"
+                "`inbox_retention` ({duration:?}) requires `redelivery_window`; set it to the maximum delay of a \
+                 duplicate"
             ))),
             _ => Ok(()),
         }

@@ -176,8 +176,8 @@ impl<'a> Retry<'a> {
             ErrorClass::Rejection => return Ok(Err(error)),
             ErrorClass::Conflict | ErrorClass::Outage => {}
         }
-        let cause = chain(&error);
-        tracing::error!(cause, "the database refuses the consumer's work: nothing is acknowledged until it takes it");
+        let error = chain(&error);
+        tracing::error!(error, "database operation failed; retrying");
         instance.sleep(self.outage_delays.next()).await.map(Ok)
     }
 }

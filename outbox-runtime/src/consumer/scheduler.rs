@@ -42,8 +42,8 @@ impl UnackedDelivery {
 async fn acknowledge(acknowledger: Box<dyn Acknowledge>) {
     if let Err(error) = acknowledger.acknowledge().await {
         // The broker will redeliver the event, and the inbox will detect the duplicate.
-        let cause = chain(&error);
-        tracing::warn!(cause, "a settled delivery could not be acknowledged");
+        let error = chain(&error);
+        tracing::warn!(error, "failed to acknowledge a processed delivery");
     }
 }
 

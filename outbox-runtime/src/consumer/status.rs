@@ -86,15 +86,15 @@ impl ConsumerStatus {
     /// ```
     pub fn health(&self) -> Health {
         if self.ended {
-            Health::terminated("the consumer's run has ended", None)
+            Health::terminated("the consumer has stopped", None)
         } else if !self.running {
-            Health::not_ready("the consumer has not found its tables yet", None)
+            Health::not_ready("the consumer has not completed startup", None)
         } else if self.database_unavailable {
-            Health::not_ready("the database does not answer", None)
+            Health::not_ready("the database is unreachable, read-only or full", None)
         } else if self.source_unavailable {
             Health::not_ready("the source is unavailable", None)
         } else if let Some(rebuild) = self.blocked_by_rebuild {
-            Health::not_ready("events are parked until this rebuild is done", Some(&rebuild.to_string()))
+            Health::not_ready("the consumer is blocked by a rebuild", Some(&rebuild.to_string()))
         } else {
             Health::healthy()
         }
@@ -129,7 +129,7 @@ impl StatusReporter {
 
     fn set_running(&self, running: bool) {
         self.status.send_modify(|status| status.running = running);
-        tracing::info!(consumer = &*self.consumer, running, "consumer");
+        tracing::info!(consumer = &*self.consumer, running, "consumer state changed");
     }
 
     /// Reports the consumer as ended when the guard is dropped.
@@ -169,7 +169,7 @@ impl StatusReporter {
             tracing::warn!(
                 consumer = &*self.consumer,
                 rebuild,
-                "events are parked until this rebuild is done: if it does not run any more, resume it or take its place"
+                "parking events until the rebuild completes; if it was interrupted, resume or replace it"
             );
         }
     }
@@ -221,13 +221,13 @@ impl StatusReporter {
             Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "no handler knows this type of event: it is skipped"
+                    "no handler for event type; skipping event"
                 );
             }
             Outcome::GapOverdue(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
                 tracing::error!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "the event before this one is still missing: look for it at the producer's side"
+                    "sequence gap is overdue; check the producer's outbox for the missing event"
                 );
             }
             _ => {}
@@ -270,13 +270,13 @@ impl StatusReporter {
     pub(super) fn record_write_error(&self, (aggregate_type, aggregate_id): AggregateRef<'_>, error: &StoreError) {
         self.status.send_modify(|status| status.write_errors += 1);
         metrics::count_labeled(metrics::CONSUMER_WRITE_ERRORS, "consumer", &self.consumer);
-        let cause = chain(error);
+        let error = chain(error);
         tracing::error!(
             consumer = &*self.consumer,
             aggregate_type,
             aggregate_id,
-            cause,
-            "the database refuses this event: it is not acknowledged and tried again, its aggregate waits"
+            error,
+            "database rejected a write for an event; blocking its aggregate and retrying"
         );
     }
 
@@ -287,11 +287,11 @@ impl StatusReporter {
         match reason {
             ParkReason::Quarantined => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
-                "event quarantined: later events of this aggregate wait until it is repaired"
+                "event quarantined; its aggregate is blocked until the event is repaired"
             ),
             ParkReason::SequenceConflict => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                "event has a number that was passed, but was never seen: was a producer restored from a backup?"
+                "unknown event reuses a processed sequence; check whether the producer was restored from a backup"
             ),
             ParkReason::NewerVersion => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, error,
@@ -299,14 +299,15 @@ impl StatusReporter {
             ),
             ParkReason::Failing => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
-                "handler failed, it will be tried again"
+                "handler failed; event parked for retry"
             ),
             ParkReason::Gap => tracing::warn!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                "event parked until the one before it arrives"
+                "sequence gap detected; event parked until its predecessor arrives"
             ),
             ParkReason::BehindParked => tracing::debug!(
-                consumer, %event_id, aggregate_type, aggregate_id, sequence, "event parked behind a parked one"
+                consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                "event parked behind an earlier parked event"
             ),
         }
     }

@@ -173,7 +173,7 @@ pub enum Failure {
 impl Failure {
     pub(super) fn from_panic(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-        Self::Handler(format!("the handler panicked: {}", text.unwrap_or("no message")).into())
+        Self::Handler(format!("the handler panicked: {}", text.unwrap_or("non-string panic payload")).into())
     }
 
     /// Returns whether a newer deployment of the consumer may be able to decode the event.

@@ -6,7 +6,7 @@ use super::classify::{is_permission_denied, is_transient};
 
 /// Suffix for error messages about a missing privilege.
 pub(crate) const PERMISSION_HINT: &str =
-    ": its login lacks a right, and the book's page \"Who may do what in the database\" has those of each role";
+    ": the database role lacks a required privilege; see \"Database privileges\" in the guide";
 
 /// An error reading or writing the outbox or inbox tables.
 #[derive(Debug, thiserror::Error)]
@@ -14,7 +14,7 @@ pub(crate) const PERMISSION_HINT: &str =
 pub enum StoreError {
     /// A statement failed, or the database was unreachable.
     #[error(
-        "the database refused a statement on the outbox tables{}",
+        "database operation on the outbox or inbox tables failed{}",
         if is_permission_denied(.0) { PERMISSION_HINT } else { "" }
     )]
     Db(#[from] DbErr),
@@ -23,8 +23,8 @@ pub enum StoreError {
     Tx(#[from] TxError),
     /// The tables are missing or uninitialized. MySQL and MariaDB also hide tables on which the role has no privilege.
     #[error(
-        "the outbox tables are not there: add `outbox_runtime::migrations()` to your `Migrator` and run it; if they \
-         are, this connection looks in another schema, or its login has no right on them"
+        "outbox tables not found; add `outbox_runtime::migrations()` to your `Migrator` and run it, or check the \
+         connection's schema and the role's privileges"
     )]
     NotMigrated,
     /// The tables were migrated for a different version of this library.
@@ -41,13 +41,13 @@ pub enum StoreError {
         expected: i32,
     },
     /// The Cargo feature for this database is disabled.
-    #[error("this build of outbox-runtime cannot talk to {0:?}: switch on its feature")]
+    #[error("database backend {0:?} is not enabled; enable its Cargo feature in outbox-runtime")]
     Backend(DbBackend),
     /// The operation did not complete within the given timeout.
-    #[error("the database did not answer within {0:?}")]
+    #[error("database operation timed out after {0:?}")]
     TimedOut(std::time::Duration),
     /// A row contains a value that is invalid for this version of the library.
-    #[error("table `{table}` holds a value that this version never writes: {found}")]
+    #[error("invalid data in table `{table}`: {found}")]
     Corrupt {
         /// The name of the table.
         table: &'static str,
@@ -89,19 +89,22 @@ fn schema_remedy(found: i32, expected: i32) -> &'static str {
 #[non_exhaustive]
 pub enum TxError {
     /// No connection could be acquired, or `BEGIN` failed.
-    #[error("no transaction could be opened{}", begin_hint(.0))]
+    #[error("failed to begin a transaction{}", begin_hint(.0))]
     Begin(#[source] DbErr),
     /// `COMMIT` returned an error. The transaction may or may not have committed.
-    #[error("COMMIT failed, so it is not known whether it took place")]
+    #[error("COMMIT failed; the outcome of the transaction is unknown")]
     Commit(#[source] DbErr),
     /// A statement failed, but the closure returned `Ok`. The transaction was rolled back.
     #[error(
-        "a statement failed inside the transaction and the closure returned `Ok`: the transaction was rolled back; \
-         return the error, or undo the statement with a savepoint (`tx.begin()`)"
+        "transaction rolled back: a statement failed, but the closure returned `Ok`; return the error, or run the \
+         statement in a savepoint (`tx.begin()`) and roll that back"
     )]
     Aborted,
     /// A `save` was cancelled, for example by a timeout, or a savepoint was left open. The transaction was rolled back.
-    #[error("a `save` was dropped before it ended and the closure returned `Ok`: the transaction was rolled back")]
+    #[error(
+        "transaction rolled back: a `save` was cancelled or a savepoint was left open; await every `save` and end \
+         every savepoint before returning `Ok`"
+    )]
     Unfinished,
 }
 
@@ -117,9 +120,10 @@ impl TxError {
 
 fn begin_hint(error: &DbErr) -> &'static str {
     if matches!(error, DbErr::ConnectionAcquire(_)) {
-        ": no connection came free; inside an open transaction pass the transaction, not the connection"
+        ": no connection available; inside an open transaction, pass the transaction instead of the connection"
     } else if is_transient(DbBackend::Sqlite, error) {
-        ": another transaction holds the database; inside an open transaction pass the transaction, not the connection"
+        ": another transaction holds the database lock; inside an open transaction, pass the transaction instead of \
+         the connection"
     } else {
         ""
     }

@@ -77,7 +77,7 @@ pub struct CloudEventMessage {
 #[non_exhaustive]
 pub enum CloudEventError {
     /// An attribute is missing or malformed.
-    #[error("the attribute `{name}` is {problem}: was this message published by an outbox?")]
+    #[error("CloudEvents attribute `{name}` is {problem}; check that an outbox published this message")]
     Attribute {
         /// The attribute name, without the protocol binding's prefix.
         name: &'static str,
@@ -85,7 +85,7 @@ pub enum CloudEventError {
         problem: &'static str,
     },
     /// The body is not valid JSON or, in structured mode, not a JSON object.
-    #[error("the body is no JSON")]
+    #[error("failed to parse message body as JSON")]
     Body {
         /// The parse error.
         #[source]
@@ -183,7 +183,7 @@ impl CloudEvents {
         }
         // Deserializing directly into a map would quote the body in the error, which could leak sensitive data.
         let Value::Object(mut document) = serde_json::from_slice(body).map_err(invalid_body)? else {
-            return Err(invalid_body(serde_json::Error::custom("it is no object")));
+            return Err(invalid_body(serde_json::Error::custom("expected a JSON object")));
         };
         let payload = document.remove("data").unwrap_or(Value::Null);
         let into_string = |value| match value {
@@ -201,12 +201,14 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
     let event_type = take("type")?;
     let aggregate_id = take("subject")?;
     let aggregate_type = take("aggregatetype")?;
-    let aggregate_sequence = take("sequence")?.parse().map_err(|_| invalid("sequence", "not a whole number"))?;
-    let schema_version = take("schemaversion")?.parse().map_err(|_| invalid("schemaversion", "not a version"))?;
-    let occurred_at = DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| invalid("time", "not a time"))?;
+    let aggregate_sequence = take("sequence")?.parse().map_err(|_| invalid("sequence", "not an integer"))?;
+    let schema_version =
+        take("schemaversion")?.parse().map_err(|_| invalid("schemaversion", "not a version number"))?;
+    let occurred_at =
+        DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
     let extra_headers = attributes.remove("headers").unwrap_or_else(|| json!({}).to_string());
     let mut headers: BTreeMap<String, String> =
-        serde_json::from_str(&extra_headers).map_err(|_| invalid("headers", "not a JSON object of texts"))?;
+        serde_json::from_str(&extra_headers).map_err(|_| invalid("headers", "not a JSON object of strings"))?;
     headers.extend(attributes.into_iter().filter(|(name, _)| !RESERVED_ATTRIBUTES.contains(&&**name)));
     let context = EventContext {
         event_id,

@@ -48,7 +48,7 @@ pub(crate) fn deserialize_payload<P: Payload + DeserializeOwned>(payload: &Value
             // Serde's errors quote the offending value. A missing field error is safe: it contains only a field name
             // from the source code.
             if !source.to_string().starts_with("missing field `") {
-                source = serde_json::Error::custom("what is wrong is not told, since it is redacted");
+                source = serde_json::Error::custom("details omitted because the field is redacted");
             }
         }
         DecodeError::Payload { event_type: P::TYPE, version: P::VERSION, path, source }

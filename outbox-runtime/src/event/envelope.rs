@@ -28,6 +28,7 @@ pub const MAX_AGGREGATE_ID: usize = 255;
 pub const REPLAY_HEADER: &str = "outbox-replay";
 
 /// String headers attached to an event, such as `traceparent`.
+#[doc(alias = "metadata")]
 pub type Headers = BTreeMap<String, String>;
 
 /// The metadata of an event. Part of every [`Envelope`] and [`RawEvent`], and passed to upcasters.
@@ -92,6 +93,7 @@ impl RawEvent {
 /// ```
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
+#[doc(alias = "message")]
 pub struct Envelope {
     /// The event's metadata.
     #[serde(flatten)]

@@ -20,13 +20,13 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 #[non_exhaustive]
 pub enum DecodeError {
     /// The event type does not match the payload type or any event in the set.
-    #[error("no event of type `{event_type}` is known here")]
+    #[error("unknown event type `{event_type}`")]
     UnknownType {
         /// The stored event type.
         event_type: String,
     },
     /// The event has a newer schema version than this program supports. Upgrade the consumer to decode it.
-    #[error("`{event_type}` has version {found}, this program knows up to {known}: deploy the newer consumer")]
+    #[error("`{event_type}` version {found} is newer than the latest supported version {known}; upgrade the consumer")]
     NewerVersion {
         /// The event type.
         event_type: &'static str,
@@ -36,7 +36,7 @@ pub enum DecodeError {
         known: u16,
     },
     /// The schema version is 0. Versions start at 1.
-    #[error("`{event_type}` has version {found}; versions are counted from 1")]
+    #[error("invalid version {found} of `{event_type}`: versions start at 1")]
     BadVersion {
         /// The event type.
         event_type: &'static str,
@@ -44,7 +44,7 @@ pub enum DecodeError {
         found: u16,
     },
     /// The payload does not match its schema. The error omits the contents of redacted fields.
-    #[error("`{event_type}` version {version} does not fit its shape at `{path}`")]
+    #[error("`{event_type}` version {version} does not match its schema at `{path}`")]
     Payload {
         /// The event type.
         event_type: &'static str,
@@ -57,7 +57,7 @@ pub enum DecodeError {
         source: serde_json::Error,
     },
     /// Upcasting from an older version failed.
-    #[error("`{event_type}` could not be converted from version {from}")]
+    #[error("failed to upcast `{event_type}` from version {from}")]
     Upcast {
         /// The event type.
         event_type: &'static str,

@@ -107,9 +107,10 @@ impl<P: Payload> Payload for Box<P> {
 /// ```
 #[diagnostic::on_unimplemented(
     message = "no upcaster from `{Old}` to `{Self}`",
-    label = "cannot be made of the older version",
-    note = "name a function in the `#[changed(…)]` line, `with = path`, or implement `UpcastFrom<{Old}>` for `{Self}`"
+    label = "missing upcaster",
+    note = "add `with = path` to the `#[changed(…)]` attribute, or implement `UpcastFrom<{Old}>` for `{Self}`"
 )]
+#[doc(alias("upcaster", "event versioning", "schema evolution"))]
 pub trait UpcastFrom<Old>: Sized {
     /// Converts `old` to this version. Must be deterministic, because it runs every time the event is decoded.
     ///
@@ -124,10 +125,11 @@ pub trait UpcastFrom<Old>: Sized {
 /// implement [`Payload`] but not this trait.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be emitted",
-    label = "not an event that may still be emitted",
-    note = "derive it: `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]`; \
-            an event marked `retired` can be read but not emitted"
+    label = "does not implement `DomainEvent`",
+    note = "add `#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]`; events marked `retired` can be decoded \
+            but not emitted"
 )]
+#[doc(alias = "integration event")]
 pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static {}
 
 /// An event that the aggregate root `Root` can emit.
@@ -173,9 +175,9 @@ pub trait EventOf<Root>: DomainEvent {}
 /// # Ok::<(), outbox_runtime::DecodeError>(())
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is not a set of events",
-    label = "not a set of events",
-    note = "use the `…Event` enum that `#[aggregate]` generates, or `#[derive(EventSet)]` on an enum of your own"
+    message = "`{Self}` is not an event set",
+    label = "not an event set",
+    note = "use the `…Event` enum that `#[aggregate]` generates, or add `#[derive(EventSet)]` to your own enum"
 )]
 pub trait EventSet: Sized {
     /// Decodes a stored event. An event declared with `split` can yield zero or more values.

@@ -31,6 +31,7 @@ pub(crate) const REDACTED: &str = "[redacted]";
 /// assert_eq!(redacted("card.charged", 1, &payload), json!({ "card": "[redacted]", "cents": 4_200 }));
 /// assert_eq!(redacted("card.charged", 2, &payload), json!({ "card": "[redacted]", "cents": "[redacted]" }));
 /// ```
+#[doc(alias("PII", "mask"))]
 pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
     Redactor::new(event_type, version).redact(payload)
 }

@@ -20,25 +20,25 @@ pub const MAX_PAYLOAD_DEPTH: usize = 100;
 #[non_exhaustive]
 pub enum PayloadError {
     /// A float is NaN or infinite, which JSON cannot represent.
-    #[error("`{path}` is NaN or infinite, which JSON cannot hold: use an `Option` or check the value before `emit`")]
+    #[error("`{path}` is NaN or infinite, which JSON cannot represent; use an `Option` or check it before `emit`")]
     NotFinite {
         /// The path of the float.
         path: String,
     },
     /// A string or key contains U+0000, which PostgreSQL's `jsonb` rejects.
-    #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store: remove it before `emit`")]
+    #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store; remove it before `emit`")]
     Nul {
         /// The path of the string, or of the object that contains the key.
         path: String,
     },
     /// The payload is nested deeper than [`MAX_PAYLOAD_DEPTH`].
-    #[error("`{path}` is nested deeper than {MAX_PAYLOAD_DEPTH} levels: flatten the payload")]
+    #[error("`{path}` is nested deeper than {MAX_PAYLOAD_DEPTH} levels; flatten the payload")]
     TooDeep {
         /// The path of the first value that exceeds the limit.
         path: String,
     },
     /// Serialization failed, for example because of an unsupported map key or an integer that exceeds 64 bits.
-    #[error("`{path}` cannot be written as JSON: {message}")]
+    #[error("failed to serialize `{path}` as JSON: {message}")]
     Serialize {
         /// The path of the value that failed to serialize.
         path: String,
@@ -55,7 +55,7 @@ impl PayloadError {
         if let Some(redacted_path) = Redactor::new(event_type, version).redact_path(path) {
             *path = redacted_path;
             if let Self::Serialize { message, .. } = &mut self {
-                "what is wrong is not told, since it is redacted".clone_into(message);
+                "details omitted because the field is redacted".clone_into(message);
             }
         }
         self

@@ -94,7 +94,7 @@ impl fmt::Display for FaultPoint {
 #[cfg(feature = "testing")]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no fault point: there are {points}",
+    "unknown fault point `{0}`; expected one of {points}",
     points = FaultPoint::ALL.map(|point| point.to_string()).join(", ")
 )]
 pub struct ParseFaultPointError(String);

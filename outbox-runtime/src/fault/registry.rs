@@ -80,7 +80,7 @@ pub(crate) async fn reach(point: FaultPoint) -> Result<(), DbErr> {
     match take_due(point) {
         None => Ok(()),
         Some(Fault::Kill) => std::process::abort(),
-        Some(Fault::Error) => Err(DbErr::Conn(RuntimeErr::Internal(format!("a fault was set at {point}")))),
+        Some(Fault::Error) => Err(DbErr::Conn(RuntimeErr::Internal(format!("injected fault at {point}")))),
         Some(Fault::Delay(delay)) => {
             tokio::time::sleep(delay).await;
             Ok(())

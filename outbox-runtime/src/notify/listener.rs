@@ -34,20 +34,19 @@ const MISCONFIGURED_RETRY_DELAY: Duration = Duration::from_mins(5);
 enum ListenError {
     #[error(transparent)]
     Store(#[from] StoreError),
-    #[error("the listening connection failed")]
+    #[error("LISTEN connection failed")]
     Connection(#[from] sqlx::Error),
-    #[error("the listening connection was closed")]
+    #[error("LISTEN connection was closed")]
     Closed,
-    #[error("the listening connection did not answer within {0:?}")]
+    #[error("LISTEN connection timed out after {0:?}")]
     PingTimeout(Duration),
     #[error(
-        "LISTEN has no effect through a pooler in transaction mode, such as pgbouncer, which this connection goes \
-         through: give `listen_on` a direct one"
+        "LISTEN does not work through a pooler in transaction mode, such as pgbouncer; pass a direct connection to \
+         `listen_on`"
     )]
     BehindPooler,
     #[error(
-        "the relay did not hear the notification that it sent itself: a pooler on the way swallows them, or \
-         `listen_on` was given a connection to another database"
+        "probe notification was not received; check that `listen_on` connects to the same database without a pooler"
     )]
     ProbeTimeout,
 }
@@ -97,7 +96,7 @@ impl Listener {
                 backoff = reconnect_backoff();
             }
             if !matches!(previous, Notifications::NotArriving(_)) {
-                tracing::warn!(relay = %self.relay_id, "notifications do not arrive, polling goes on: {reason}");
+                tracing::warn!(relay = %self.relay_id, %reason, "notifications unavailable; falling back to polling");
             }
             let status = Notifications::NotArriving(Arc::from(reason));
             if status != previous {
@@ -121,7 +120,7 @@ impl Listener {
         self.forward(Some(Notification::Committed));
         self.probe(&channel, &mut listener).await?;
         self.state.send_modify(|state| state.status = Notifications::Working);
-        tracing::info!(relay = %self.relay_id, channel = channel.as_str(), "notifications arrive");
+        tracing::info!(relay = %self.relay_id, channel = channel.as_str(), "listening for notifications");
         let ping_timeout = self.ping_interval / 3;
         loop {
             if let Ok(received) = timeout(self.ping_interval, listener.try_recv()).await {
@@ -152,7 +151,7 @@ impl Listener {
     async fn ensure_no_pooler(&self, listener: &mut PgListener) -> Result<(), ListenError> {
         let Some(pool) = dedicated_pool(&self.direct, APPLICATION_NAME) else { return Ok(()) };
         let Ok(other) = pool.acquire().await else {
-            tracing::debug!(relay = %self.relay_id, "no second connection: whether there is a pooler is not known");
+            tracing::debug!(relay = %self.relay_id, "failed to open a second connection; skipping pooler detection");
             return Ok(());
         };
         let mut other = other.detach();

@@ -30,13 +30,13 @@ const APPLICATION_NAME: &str = "outbox notifier";
 #[non_exhaustive]
 pub enum NotifierError {
     /// The connection is not a PostgreSQL pool.
-    #[error("a notifier needs a pool of PostgreSQL connections: elsewhere relays find what was committed by polling")]
+    #[error("a notifier requires a PostgreSQL connection pool; on other databases, relays poll for new events")]
     NotPostgres,
     /// The notifier was started outside a Tokio runtime.
-    #[error("a notifier runs in a tokio runtime: start it inside one")]
+    #[error("a notifier must be started inside a Tokio runtime")]
     NoRuntime,
     /// The background task was cancelled.
-    #[error("the notifier's task was cancelled: its async runtime is shutting down")]
+    #[error("the notifier task was cancelled because the Tokio runtime is shutting down")]
     Ended(#[source] JoinError),
 }
 
@@ -78,7 +78,7 @@ pub struct NotifierStatus {
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "dropping a notifier ends it: keep the handle and call `stop().await`"]
+#[must_use = "dropping a notifier stops it; keep the handle and call `stop().await`"]
 pub struct Notifier {
     shutdown: CancellationToken,
     status: watch::Receiver<NotifierStatus>,
@@ -210,9 +210,10 @@ async fn run(
                     });
                 }
                 Err(error) => {
-                    let message = format!("relays could not be told of a commit: {}", chain(&error));
+                    let error = chain(&error);
+                    let message = format!("failed to notify relays: {error}");
                     if status.borrow().failures == 0 {
-                        tracing::warn!("{message}; they find it by polling");
+                        tracing::warn!(error, "failed to notify relays; they will find new events by polling");
                     }
                     status.send_modify(|status| {
                         status.failures += 1;

@@ -94,7 +94,7 @@ impl RelayConfig {
         } else {
             return Ok(());
         };
-        Err(RelayError::Setting(problem))
+        Err(RelayError::InvalidConfig(problem))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::db::StoreError;
 pub enum RelayError {
     /// A setting is out of range or conflicts with another.
     #[error("invalid relay configuration: {0}")]
-    Setting(String),
+    InvalidConfig(String),
     /// The database is unreachable, or the outbox schema is missing or has another version.
     #[error("failed to start the relay")]
     Store(#[from] StoreError),

@@ -52,6 +52,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// ```
 #[derive(Debug)]
 #[must_use = "dropping a relay aborts it: keep the handle and call `stop().await`"]
+#[doc(alias("dispatcher", "forwarder", "outbox processor", "polling publisher"))]
 pub struct Relay {
     id: String,
     lease: Duration,
@@ -102,6 +103,7 @@ impl Relay {
     ///
     /// Returns [`RelayError::Closed`] if the pool was closed first, or [`RelayError::Ended`] if the task panicked or
     /// was cancelled.
+    #[doc(alias("graceful shutdown", "shutdown"))]
     pub async fn stop(mut self) -> Result<(), RelayError> {
         self.shutdown.cancel();
         let result = match self.task.take() {
@@ -322,8 +324,8 @@ impl<P: Publisher> RelayBuilder<P> {
     ///
     /// # Errors
     ///
-    /// Returns [`RelayError::Setting`] if the configuration is invalid, or [`RelayError::Store`] if the database is
-    /// unreachable or its schema is missing or has another version. Once started, the relay retries database errors.
+    /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
+    /// is unreachable or its schema is missing or has another version. Once started, the relay retries database errors.
     pub async fn start(self) -> Result<Relay, RelayError> {
         let (publisher, mut config) = (Arc::new(self.publisher), self.config);
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
@@ -334,7 +336,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let RelayPool { db, in_use, closed: pool_closed } = RelayPool::new(&self.db);
         let lanes = Box::pin(check_outbox(&db)).await?;
         if let Some(expected) = config.expected_lanes.filter(|expected| *expected != lanes) {
-            return Err(RelayError::Setting(format!(
+            return Err(RelayError::InvalidConfig(format!(
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
         }
@@ -343,7 +345,7 @@ impl<P: Publisher> RelayBuilder<P> {
             .listen
             .map(|direct| {
                 crate::notify::listener::spawn(db.clone(), direct, id.clone(), lease)
-                    .ok_or_else(|| RelayError::Setting("listening requires a PostgreSQL connection pool".into()))
+                    .ok_or_else(|| RelayError::InvalidConfig("listening requires a PostgreSQL connection pool".into()))
             })
             .transpose()?;
         #[cfg(not(feature = "postgres"))]

@@ -18,6 +18,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 /// Set with [`RelayBuilder::poison`](crate::RelayBuilder::poison).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias("dead letter", "DLQ", "poison message"))]
 pub enum PoisonPolicy {
     /// Keeps the event until an operator retries, replaces or skips it through [`admin::repair`](crate::admin::repair).
     #[default]

@@ -34,7 +34,8 @@ enum StartMode {
 }
 
 /// Configures and runs a replay. See the [module documentation](crate::replay) for its guarantees.
-#[must_use = "a replay does nothing until it is `run`"]
+#[must_use = "a replay does nothing until `run` is called"]
+#[doc(alias("backfill", "republish", "reprocess"))]
 pub struct Replay<T> {
     db: DatabaseConnection,
     id: Uuid,
@@ -157,6 +158,7 @@ where
     /// [`REPLAY_HEADER`](crate::REPLAY_HEADER). Handlers should check
     /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
     /// add the header to events that were parked or still in transit.
+    #[doc(alias("projection", "read model"))]
     pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: Consumer<H>, reset: R) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }

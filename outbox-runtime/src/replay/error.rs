@@ -13,24 +13,24 @@ use crate::{
 #[non_exhaustive]
 pub enum ReplayError {
     /// No replay has this ID.
-    #[error("there is no replay {0}: look for its id, or begin a new one")]
+    #[error("replay {0} not found; check the ID")]
     NotFound(Uuid),
     /// The replay has completed and cannot be resumed.
-    #[error("replay {0} went to its end: begin a new one")]
+    #[error("cannot resume replay {0}: it has already completed")]
     AlreadyCompleted(Uuid),
     /// Another process is running the replay, or has crashed and its lease has not expired yet.
-    #[error("replay {0} is running elsewhere: stop it there, or wait until its lease is over")]
+    #[error("replay {0} is already running; stop it or wait for its lease to expire")]
     AlreadyRunning(Uuid),
     /// The lease expired, and another process resumed or replaced the replay.
-    #[error("replay {0} was taken over by another process, which goes on with it")]
+    #[error("replay {0} was taken over by another process after its lease expired")]
     TakenOver(Uuid),
     /// The lease is so short that it could expire while an event is being published.
-    #[error("the lease must be longer than twice the publish time-out")]
+    #[error("lease must be longer than twice the publish timeout")]
     LeaseTooShort,
     /// A selected event has been deleted from the log.
     #[error(
-        "history gap: of {aggregate_type} {aggregate_id} number {expected} is wanted and the log goes on at {}: \
-         restore the events, or choose `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
+        "history gap: sequence {expected} of {aggregate_type} {aggregate_id} is missing from the log (next available: \
+         {}); restore the events or use `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
     )]
     HistoryGap {
         /// The type of the aggregate.
@@ -43,13 +43,13 @@ pub enum ReplayError {
         found: Option<i64>,
     },
     /// An event could not be decoded.
-    #[error("{event} cannot be decoded: {}; repair the event's type, or choose `OnBadEvent::Continue`", event.problem)]
+    #[error("failed to decode {event}: {}; fix the event type or use `OnBadEvent::Continue`", event.problem)]
     Undecodable {
         /// The undecodable event.
         event: Box<ReportedEvent>,
     },
     /// The publisher rejected an event.
-    #[error("{event} was rejected: mend the cause and resume, or choose `OnBadEvent::Continue`")]
+    #[error("{event} was rejected; fix the cause and resume, or use `OnBadEvent::Continue`")]
     Rejected {
         /// The rejected event.
         event: Box<ReportedEvent>,
@@ -58,7 +58,7 @@ pub enum ReplayError {
         source: PublishError,
     },
     /// A handler failed, or the consumer's database rejected an event. The event's transaction was rolled back.
-    #[error("{event} could not be applied: mend the cause and resume, or choose `OnBadEvent::Continue`")]
+    #[error("failed to apply {event}; fix the cause and resume, or use `OnBadEvent::Continue`")]
     Failed {
         /// The event that was not applied.
         event: Box<ReportedEvent>,
@@ -67,7 +67,7 @@ pub enum ReplayError {
         source: BoxError,
     },
     /// The replay to resume or replace was started with a different target.
-    #[error("replay {replay_id} is a {stored}, not a {given}: resume it as that")]
+    #[error("replay {replay_id} is a {stored}, not a {given}; use the original target")]
     TargetMismatch {
         /// The ID of the existing replay.
         replay_id: Uuid,
@@ -77,30 +77,30 @@ pub enum ReplayError {
         given: String,
     },
     /// The selection uses the named filter, so a rebuild would lose part of the consumer's state. Nothing was changed.
-    #[error("a rebuild cannot leave out events by `{0}`: select all that the consumer takes")]
+    #[error("cannot rebuild from a selection filtered by `{0}`; select all events that the consumer handles")]
     PartialRebuild(&'static str),
     /// The selection omits an aggregate type whose state the rebuild would lose. Nothing was changed.
     #[error(
-        "the consumer knows aggregates of the type `{aggregate_type}`, which is not selected: use `Selection::all()`"
+        "cannot rebuild: the selection omits the consumer's aggregate type `{aggregate_type}`; use `Selection::all()`"
     )]
     NotCovered {
         /// The omitted aggregate type.
         aggregate_type: String,
     },
     /// Another rebuild of the consumer has not finished.
-    #[error("rebuild {0} has the consumer: resume it, or take its place with `Replay::replaces`")]
+    #[error("rebuild {0} of this consumer is unfinished; resume it or replace it with `Replay::replaces`")]
     RebuildInProgress(Uuid),
     /// The rebuild's `reset` function failed. The consumer's state is unchanged.
-    #[error("the consumer's state could not be reset, so that nothing was cleared")]
+    #[error("failed to reset the consumer's state; nothing was changed")]
     Reset(#[source] BoxError),
     /// The consumer's configuration is invalid.
-    #[error("the replay was not started: {0}")]
+    #[error("invalid replay configuration: {0}")]
     InvalidConfig(String),
     /// The consumer failed permanently, for example because its tables are missing.
-    #[error("the consumer cannot go on")]
+    #[error("consumer failed during the replay")]
     Consumer(#[source] ConsumeError),
     /// Reading the log or saving progress failed.
-    #[error("the log could not be replayed")]
+    #[error("failed to read the log or save replay progress")]
     Store(#[from] StoreError),
 }
 

@@ -74,7 +74,7 @@ impl fmt::Display for ReportedEvent {
         let Self { event_id, event_type, schema_version, aggregate_type, aggregate_id, aggregate_sequence, .. } = self;
         write!(
             f,
-            "event {event_id} (`{event_type}` version {schema_version}, number {aggregate_sequence} of \
+            "event {event_id} (`{event_type}` version {schema_version}, sequence {aggregate_sequence} of \
              {aggregate_type} {aggregate_id})"
         )?;
         self.path.as_ref().map_or(Ok(()), |path| write!(f, " at `{path}`"))

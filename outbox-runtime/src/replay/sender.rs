@@ -92,13 +92,13 @@ impl EventSender {
                 }
                 Receipt::Stale => {
                     if self.reports.stale_events.len() < MAX_REPORTED_EVENTS {
-                        let problem = "passed, and not in the inbox".to_owned();
+                        let problem = "the consumer is past this sequence, but has no record of the event".to_owned();
                         self.reports.stale_events.push(ReportedEvent { problem, ..report });
                     }
                     break;
                 }
                 Receipt::Unavailable => {
-                    tracing::debug!(replay = %id, "the publisher is unavailable");
+                    tracing::debug!(replay = %id, "replay target unavailable; retrying");
                     send_at = Instant::now() + backoff.next();
                 }
                 Receipt::RejectedRetryable(error, retry_after) => {
@@ -166,7 +166,8 @@ impl EventSender {
     }
 
     fn report_bad_event(&mut self, lease: &ReplayLease, event: ReportedEvent) {
-        tracing::warn!(replay = %lease.checkpoint().id, %event, problem = event.problem, "passed over in a replay");
+        let replay = lease.checkpoint().id;
+        tracing::warn!(%replay, %event, problem = event.problem, "event failed; continuing replay");
         if self.reports.bad_events.len() < MAX_REPORTED_EVENTS {
             self.reports.bad_events.push(event);
         }

@@ -7,21 +7,21 @@ use crate::{db::StoreError, event::BoxError};
 #[non_exhaustive]
 pub enum CleanupError {
     /// A relay or another manual cleanup holds the cleanup lease.
-    #[error("somebody else cleans the log at this moment: let it, or try later")]
+    #[error("another cleanup is in progress; try again later")]
     Busy,
     /// A live relay is configured with [`Retention::Forever`](crate::Retention::Forever).
-    #[error("a relay that runs was told `Retention::Forever`: stop it, or give it another retention")]
+    #[error("cleanup is disabled by a running relay with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
     /// The cleanup lease expired and another process claimed it.
-    #[error("cleaning took so long that somebody else went on with it")]
+    #[error("cleanup lease expired and was claimed by another process")]
     LeaseLost,
     /// The archive sink failed or panicked. Its batch was not deleted.
-    #[error("the archive refused a batch, so nothing of it was deleted")]
+    #[error("failed to archive a batch; its events were not deleted")]
     Archive(#[source] BoxError),
     /// At least one event could not be decoded for archiving and was kept. All other events were processed.
-    #[error("some events stay, since they cannot be archived: {0}")]
+    #[error("cleanup kept events that could not be archived: {0}")]
     Unreadable(String),
     /// A database operation failed.
-    #[error("the log could not be cleaned")]
+    #[error("failed to clean up the event log")]
     Store(#[from] StoreError),
 }

@@ -21,6 +21,7 @@ const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias("TTL", "expiry"))]
 pub enum Retention {
     /// Deletes each event once the broker has acknowledged it, so events cannot be replayed.
     ///

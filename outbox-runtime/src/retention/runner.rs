@@ -121,7 +121,7 @@ impl CleanupRunner {
             let delay = match self.run_if_due(&shutdown, &mut reporter).await {
                 Ok(delay) => delay,
                 Err(error) => {
-                    self.report_failure(&mut reporter, "the log could not be cleaned", &error);
+                    self.report_failure(&mut reporter, "failed to clean up the event log", &error);
                     if error.is_closed() {
                         return;
                     }
@@ -195,7 +195,7 @@ impl CleanupRunner {
             // An interrupted pass stays due, so that another process can continue immediately.
             let due_in = if matches!(result, Ok(Outcome::Cancelled)) { Duration::ZERO } else { self.config.interval };
             if let Err(error) = lease.release(due_in).await {
-                let context = "the duty to clean could not be given back; it is free when its lease ends";
+                let context = "failed to release the cleanup lease; waiting for it to expire";
                 self.report_failure(reporter, context, &error);
             }
         }
@@ -215,14 +215,14 @@ impl CleanupRunner {
     }
 
     fn report_failure(&self, reporter: &mut StatusReporter, context: &str, error: &(dyn Error + 'static)) {
-        let cause = chain(error);
+        let error = chain(error);
         if self.is_log() {
-            let message = format!("{context}: {cause}");
-            tracing::warn!(relay = %self.task.owner(), "{message}");
+            let message = format!("{context}: {error}");
+            tracing::warn!(relay = %self.task.owner(), error = %message, "outbox cleanup failed; retrying later");
             metrics::count(metrics::CLEANUP_FAILURES, 1);
             reporter.update(|status| status.last_error = Some(message.into()));
         } else {
-            tracing::warn!(consumer = self.task.name(), cause, "the inbox could not be cleaned, trying again later");
+            tracing::warn!(consumer = self.task.name(), error, "inbox cleanup failed; retrying later");
         }
     }
 

@@ -32,20 +32,20 @@ impl fmt::Display for Compatibility {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match (self.breaks_consumers, self.breaks_producers) {
             (false, false) => {
-                "additive: old and new payloads fit both versions. Deploy consumers first: those that do not know the \
-                 new version park its events until they are upgraded"
+                "additive: old and new payloads match both schemas; deploy consumers first, because they park events \
+                 of a newer version until they are upgraded"
             }
             (true, false) => {
-                "breaking for consumers: who reads by the former schema cannot read the new payloads. Deploy all \
-                 consumers first, those in other languages too, then the producers"
+                "breaking for consumers: new payloads do not match the old schema; deploy all consumers first, \
+                 including those in other languages"
             }
             (false, true) => {
-                "breaking for producers: payloads of the former version no longer fit and are converted when they are \
-                 read. Deploy consumers first, then the producers"
+                "breaking for producers: old payloads do not match the new schema and are upcast when read; deploy \
+                 consumers first"
             }
             (true, true) => {
-                "breaking for consumers and producers: neither fits the other's payloads. Deploy all consumers first, \
-                 those in other languages too, since they convert what old producers write; then the producers"
+                "breaking for consumers and producers: neither version's payloads match the other's schema; deploy \
+                 all consumers first, including those in other languages, which must also upcast old payloads"
             }
         })
     }
@@ -408,7 +408,7 @@ mod tests {
         let lenient = |reader: &Value, writer: &Value| check_readable(reader, writer, Strictness::Lenient).is_ok();
         assert!(lenient(&object(&one, &["a"]), &object(&two, &["a"])));
         assert!(lenient(&object(&two, &["a"]), &object(&one, &["a"])));
-        assert!(!lenient(&object(&two, &["a", "b"]), &object(&one, &["a"])), "it asks for a field never written");
+        assert!(!lenient(&object(&two, &["a", "b"]), &object(&one, &["a"])), "required field `b` is missing");
         let strict = json!({ "type": "object", "properties": one, "additionalProperties": false });
         assert!(!lenient(&strict, &object(&two, &["a"])));
         assert!(lenient(&strict, &object(&one, &["a"])));
@@ -493,7 +493,7 @@ mod tests {
         let numbers = map(&json!({ "type": "object", "additionalProperties": { "type": "number" } }));
         assert_lossless(&numbers, &map(&by_number), None);
         let lenient = check_readable(&fixed, &numbers, Strictness::Lenient);
-        assert_eq!(lenient.err().as_deref(), Some("labels.colour"), "an entry may have the name of a field");
+        assert_eq!(lenient.err().as_deref(), Some("labels.colour"), "a map key may collide with a field name");
     }
 
     #[test]

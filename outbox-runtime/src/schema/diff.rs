@@ -49,7 +49,7 @@ fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
                 compare_required(path, (old_value, before), (new_value, after), lines);
             }
             (keyword, old_value, new_value) => {
-                let text = |value: Option<&Value>| value.map_or_else(|| "nothing".to_owned(), truncate);
+                let text = |value: Option<&Value>| value.map_or_else(|| "unset".to_owned(), truncate);
                 lines.push(format!("~ {}, {keyword}: {} → {}", display_path(path), text(old_value), text(new_value)));
             }
         }
@@ -87,17 +87,13 @@ fn compare_required(
     let (old_value, new_value) = (names(old_value), names(new_value));
     for name in old_value.symmetric_difference(&new_value).filter(|name| has_field(old, name) && has_field(new, name)) {
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-        let change = if new_value.contains(name) {
-            "it could be left out, now it is always written"
-        } else {
-            "it may be left out now"
-        };
+        let change = if new_value.contains(name) { "optional → required" } else { "required → optional" };
         lines.push(format!("~ {path}: {change}"));
     }
 }
 
 fn display_path(path: &str) -> &str {
-    if path.is_empty() { "the payload" } else { path }
+    if path.is_empty() { "(root)" } else { path }
 }
 
 /// Formats a simple schema as its type and format, and any other schema as truncated JSON.
@@ -144,10 +140,10 @@ mod tests {
         assert_eq!(
             diff(&old, &new),
             [
-                "~ the payload, additionalProperties: nothing → false",
+                "~ (root), additionalProperties: unset → false",
                 "~ b.c: integer (int32) → string or null",
                 "+ d: true",
-                "~ a: it may be left out now",
+                "~ a: required → optional",
             ]
         );
     }

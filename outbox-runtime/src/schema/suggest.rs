@@ -17,7 +17,7 @@ pub(super) fn suggest_changed_attribute(version: u16, old: &Value, new: &Value) 
         schema.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|other| other == name))
     };
     let old_declaration = |name: &String, is_renamed: bool| {
-        let ty = before.get(name).and_then(rust_type).unwrap_or_else(|| "/* the type it had */".into());
+        let ty = before.get(name).and_then(rust_type).unwrap_or_else(|| "/* previous type */".into());
         // An `Option` needs no default.
         let needs_default = !is_required(old, name) && !before.get(name).is_some_and(is_nullable);
         // Attributes in `#[changed]` replace all of the field's attributes, so `rename` must be repeated.
@@ -78,7 +78,7 @@ pub(super) fn suggest_changed_attribute(version: u16, old: &Value, new: &Value) 
     }
     if clauses.is_empty() {
         // No field changed, so the representation of the whole payload did.
-        clauses.push("from = /* a struct written as before */, with = /* a function */".into());
+        clauses.push("from = /* previous struct */, with = /* upcaster */".into());
     }
     format!("#[changed(in = {version}, {})]", clauses.join(", "))
 }
@@ -234,7 +234,7 @@ mod tests {
         let or_null = json!({ "anyOf": [{ "type": "array" }, { "type": "null" }] });
         let old = object(&json!({ "more": or_null, "note": nullable, "tags": list }), &[]);
         let tags = "#[serde(default)] /* and its other attributes */ tags: Vec<String>";
-        let removed = format!("removed(more: /* the type it had */, note: Option<String>, {tags})");
+        let removed = format!("removed(more: /* previous type */, note: Option<String>, {tags})");
         assert_eq!(
             suggest_changed_attribute(2, &old, &object(&json!({}), &[])),
             format!("#[changed(in = 2, {removed})]")

@@ -17,6 +17,7 @@ use serde::Serialize;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
+#[doc(alias("liveness", "readiness", "health check"))]
 pub struct Health {
     /// Whether the task is running. Once `false`, it stays `false`, and the relay or consumer must be restarted.
     pub live: bool,

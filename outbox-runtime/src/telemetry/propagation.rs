@@ -32,6 +32,7 @@ tokio::task_local! {
 /// assert_eq!(order.pending()[0].headers()[CORRELATION_HEADER], "request-17");
 /// # }
 /// ```
+#[doc(alias("correlation id", "causation id"))]
 pub async fn correlated<F: Future>(id: impl Into<String>, future: F) -> F::Output {
     let mut headers = INHERITED_HEADERS.try_with(Headers::clone).unwrap_or_default();
     // The ID may be untrusted input, and PostgreSQL cannot store U+0000.

@@ -22,19 +22,19 @@ const EXIT_PANICKED: i32 = 101;
 #[non_exhaustive]
 pub enum CrashError {
     /// The program finished without reaching the fault point.
-    #[error("the program ends without coming to {point}: leave it out, or have the program do more")]
+    #[error("program finished without reaching fault point {point}; remove the point or extend the program")]
     NotReached {
         /// The point that was not reached.
         point: FaultPoint,
     },
     /// The test binary has no test with the given path.
-    #[error("there is no test `{test}` in this binary: give the path that `cargo test -- --list` shows")]
+    #[error("test `{test}` not found in this binary; use the path shown by `cargo test -- --list`")]
     TestNotFound {
         /// The path that was passed to [`crash_test`].
         test: String,
     },
     /// The program failed for a reason other than the injected crash. See its output for the cause.
-    #[error("the program failed by itself ({status}), started {when}")]
+    #[error("program failed unexpectedly {when} ({status})")]
     Failed {
         /// The exit status of the child process.
         status: ExitStatus,
@@ -42,7 +42,7 @@ pub enum CrashError {
         when: &'static str,
     },
     /// The child process could not be spawned.
-    #[error("the program's process could not be started")]
+    #[error("failed to spawn the child process")]
     Spawn(#[from] io::Error),
 }
 
@@ -99,12 +99,12 @@ pub async fn crash_test(
         match crashed.code() {
             Some(EXIT_COMPLETED) => return Err(CrashError::NotReached { point: *point }),
             Some(0) => return Err(CrashError::TestNotFound { test: test.to_owned() }),
-            _ if !was_aborted(crashed) => return Err(CrashError::Failed { status: crashed, when: "to be ended" }),
+            _ if !was_aborted(crashed) => return Err(CrashError::Failed { status: crashed, when: "on the first run" }),
             _ => {}
         }
         let restarted = run_child(test, &location, None).await?;
         if restarted.code() != Some(EXIT_COMPLETED) {
-            return Err(CrashError::Failed { status: restarted, when: "again" });
+            return Err(CrashError::Failed { status: restarted, when: "after the restart" });
         }
         check(location).await;
     }

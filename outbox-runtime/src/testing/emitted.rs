@@ -55,9 +55,10 @@ impl Emitted {
                 (Some(payload), _) => Ok(payload.clone()),
                 // The prefix makes the assertion fail even if the expected event has the same error.
                 (None, Some(error)) => Err(format!("cannot be saved: {error}")),
-                (None, None) => expected
-                    .get(index)
-                    .map_or_else(|| Err("made of the row".to_owned()), |expected| expected.payload.clone()),
+                (None, None) => expected.get(index).map_or_else(
+                    || Err("<computed from the row on save>".to_owned()),
+                    |expected| expected.payload.clone(),
+                ),
             };
             Self { event_type: event.event_type(), schema_version: event.schema_version(), payload }
         };

@@ -30,6 +30,7 @@ use crate::{
 /// # fn main() {}
 /// ```
 #[derive(Clone, Debug, Default)]
+#[doc(alias("mock", "fake", "spy"))]
 pub struct RecordingPublisher {
     log: watch::Sender<Vec<Envelope>>,
     queued_errors: Arc<Mutex<VecDeque<PublishError>>>,

@@ -19,7 +19,7 @@ pub enum PublishError {
         source: BoxError,
     },
     /// The broker rejected this event. Other aggregates are not affected.
-    #[error("the broker refused the event")]
+    #[error("the broker rejected the event")]
     Rejected {
         /// Whether a retry may succeed.
         retryable: bool,
@@ -75,14 +75,14 @@ impl PublishError {
 #[non_exhaustive]
 pub enum SourceError {
     /// A temporary failure. The consumer retries the read with backoff.
-    #[error("the source cannot be reached for now")]
+    #[error("the source is unavailable")]
     Unavailable {
         /// The underlying error.
         #[source]
         source: BoxError,
     },
     /// A permanent failure, such as a deleted subscription. If a read returns it, the consumer stops.
-    #[error("the source is broken and waiting will not mend it: see the cause")]
+    #[error("the source failed permanently")]
     Fatal {
         /// The underlying error.
         #[source]

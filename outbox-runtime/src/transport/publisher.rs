@@ -38,9 +38,9 @@ use crate::event::Envelope;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a publisher",
     label = "a relay needs a `Publisher`",
-    note = "use an adapter such as `LocalBus`, or implement `Publisher`: \
-            it returns only after the broker's acknowledgement"
+    note = "use an adapter such as `LocalBus`, or implement `Publisher` for `{Self}`"
 )]
+#[doc(alias("producer", "sink", "transport"))]
 pub trait Publisher: Send + Sync + 'static {
     /// Publishes one event and waits for the broker's acknowledgement.
     ///

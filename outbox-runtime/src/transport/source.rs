@@ -38,11 +38,11 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` is not a source of deliveries",
+    message = "`{Self}` is not an event source",
     label = "a consumer needs a `Source`",
-    note = "use an adapter such as `LocalBus::source`, or implement `Source`: \
-            it delivers each event until it is acknowledged"
+    note = "use an adapter such as `LocalBus::source`, or implement `Source` for `{Self}`"
 )]
+#[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
     /// Waits for the next delivery. Returns `None` once the source is closed and drained.
     ///

@@ -25,7 +25,7 @@ impl Grant {
     }
 }
 
-pub const PRIVILEGES: &str = "\n## The rights\n";
+pub const PRIVILEGES: &str = "\n## Creating the roles\n";
 
 /// Returns the SQL statements under `heading`. Paragraphs that start with `-- Only` are optional.
 pub fn statements(heading: &str, with_optional: bool) -> Vec<String> {

@@ -60,6 +60,7 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
 async fn inspect(db: &DatabaseConnection) {
     Sampler::new(db.clone()).sample().await.unwrap();
     assert_eq!(admin::status(db).await.unwrap().lanes.len(), 64);
+    assert!(admin::aggregate_types(db, admin::Schema::Outbox).await.unwrap().contains("order"));
     let listed = events::list(db, &events::EventFilter::default(), 1).await.unwrap();
     assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
     let findings = admin::examine(db).await.unwrap();
@@ -100,6 +101,8 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
         broker.settle(&raised(aggregate, 1, 13)).await;
     }
     until(&mut status, |status| status.quarantined == 4).await;
+    assert!(admin::consumers(db).await.unwrap().contains("billing"));
+    assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
     repair::retry(db, Target::Consumer("billing"), a).await.unwrap();

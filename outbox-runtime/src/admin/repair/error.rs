@@ -13,13 +13,10 @@ use crate::{
 #[non_exhaustive]
 pub enum RepairError {
     /// The outbox event is neither quarantined nor being retried. It may be published, or blocked by an earlier event.
-    #[error("event {0} holds no aggregate: look at `repair::list`; perhaps it was published or repaired meanwhile")]
+    #[error("cannot repair event {0}: it is not quarantined or being retried; it may already be published")]
     NotHeld(Uuid),
     /// The consumer has not parked the event, or an earlier parked event blocks it.
-    #[error(
-        "consumer `{consumer}` has not parked event {event_id} by itself: look at `repair::list`; perhaps it was \
-         applied or repaired meanwhile"
-    )]
+    #[error("cannot repair event {event_id}: consumer `{consumer}` has not parked it, or an earlier event blocks it")]
     NotParked {
         /// The name of the consumer.
         consumer: String,
@@ -27,7 +24,7 @@ pub enum RepairError {
         event_id: Uuid,
     },
     /// The replacement has a different event type than the original.
-    #[error("event {event_id} is a `{stored}`, not a `{given}`: a replacement keeps the type")]
+    #[error("cannot replace event {event_id}: its type is `{stored}`, but the replacement is `{given}`")]
     TypeMismatch {
         /// The ID of the event.
         event_id: Uuid,
@@ -39,40 +36,38 @@ pub enum RepairError {
     /// No `#[aggregate]` or `#[derive(EventSet)]` in this program includes the event type, so the replacement cannot be
     /// validated.
     #[error(
-        "no set of events in this program has the type `{0}`: call the crate that defines it, or retry or skip instead"
+        "cannot validate the replacement: event type `{0}` is not part of any aggregate or `EventSet` in this \
+         program; link the crate that defines it"
     )]
     UnknownType(String),
     /// The replacement does not deserialize as the current version of the event type.
-    #[error("the payload does not parse as the current version of its type: {}", telemetry::chain(.0))]
+    #[error("replacement does not match the current version of its event type: {}", telemetry::chain(.0))]
     Undecodable(#[source] DecodeError),
     /// The named field of the replacement contains the redaction placeholder instead of a value.
-    #[error("`{0}` is `{REDACTED}`, as people are shown it, and would be published like that: write its value")]
+    #[error("replacement field `{0}` contains the placeholder `{REDACTED}`; provide the actual value")]
     Redacted(String),
     /// The replacement cannot be stored as JSON.
-    #[error("the payload cannot be stored")]
+    #[error("failed to serialize the replacement payload")]
     Payload(#[source] PayloadError),
     /// The event is missing from the log, so there is no type to validate a replacement against.
-    #[error("the log has no event {0}: it can be skipped, not replaced")]
+    #[error("cannot replace event {0}: it is missing from the log; skip it instead")]
     NotInLog(Uuid),
     /// The parked envelope cannot be decoded, so there is no type to validate a replacement against.
-    #[error("the stored row of event {0} is damaged, so that its type is not known: it can be skipped, not replaced")]
+    #[error("cannot replace event {0}: its stored envelope is corrupt; skip it instead")]
     Corrupt(Uuid),
     /// The consumer is being rebuilt, which passes its parked events to the handlers again.
-    #[error("the state of consumer `{consumer}` is being built anew: repair what is still parked afterwards")]
+    #[error("cannot repair events while consumer `{consumer}` is being rebuilt; wait for the rebuild to finish")]
     BeingRebuilt {
         /// The name of the consumer.
         consumer: String,
     },
     /// The consumer has already advanced past the event's sequence, so the event can only be skipped.
-    #[error(
-        "later events of its aggregate were applied before event {0}: skip it, or build the consumer's state anew \
-         from the log"
-    )]
+    #[error("cannot apply event {0}: the consumer is already past its sequence; skip it or rebuild the consumer")]
     SequenceConflict(Uuid),
     /// An earlier event is missing, so skipping this event would not unblock the aggregate.
     #[error(
-        "event {event_id} waits for number {missing} of its aggregate, and skipping it lets nothing go: have that \
-         number sent once more, or accept the gap"
+        "cannot skip event {event_id}: sequence {missing} of its aggregate is missing; replay that event or accept \
+         the gap"
     )]
     BlockedByGap {
         /// The ID of the event.
@@ -81,15 +76,15 @@ pub enum RepairError {
         missing: i64,
     },
     /// There is no gap before the event.
-    #[error("no event is missing before event {0}")]
+    #[error("cannot accept a gap: no event is missing before event {0}")]
     NoGap(Uuid),
     /// The actor or reason is blank or contains U+0000.
-    #[error("say who repairs and why: neither may be empty or contain U+0000")]
+    #[error("actor and reason must not be blank or contain U+0000")]
     InvalidAudit,
     /// The filter has an event type, which is not supported for a consumer.
     #[error("cannot filter a consumer's events by event type; filter by aggregate type instead")]
     UnsupportedFilter,
     /// A database operation failed.
-    #[error("the outbox tables could not be changed")]
+    #[error("failed to read or repair stuck events")]
     Store(#[from] StoreError),
 }

@@ -41,7 +41,7 @@ use uuid::Uuid;
 
 pub use self::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, StuckEvent, Target},
+    types::{Action, Audit, Reason, RepairFilter, Replacement, StuckEvent, Target},
 };
 use crate::{
     event::{self, DecodeError, DomainEvent, EventDescriptor, RawEvent, to_payload, to_validated_json},
@@ -91,6 +91,7 @@ pub async fn find(
 /// # Errors
 /// Returns [`RepairError::SequenceConflict`] if the consumer can no longer apply the event, or one of the
 /// [common errors](self#common-errors).
+#[doc(alias("redrive", "requeue"))]
 pub async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<(), RepairError> {
     match target {
         Target::Outbox => outbox::retry(db, event_id).await,
@@ -197,6 +198,23 @@ pub async fn replace_json(
     .await
 }
 
+/// Replaces the event's payload without checking that it deserializes, and retries the event.
+///
+/// This is for tools that do not link the event type and validate the payload themselves, for example against a locked
+/// schema. Otherwise use [`replace`] or [`replace_json`].
+///
+/// # Errors
+/// Returns the errors of [`replace`].
+pub async fn replace_unchecked(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    replacement: Replacement,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    replace_with(db, target, event_id, audit, |stored| replacement.into_payload(event_id, stored)).await
+}
+
 /// Locks the event and stores the payload and schema version that `make_payload` returns for its event type.
 async fn replace_with(
     db: &DatabaseConnection,
@@ -220,6 +238,7 @@ async fn replace_with(
 /// # Errors
 /// Returns [`RepairError::BlockedByGap`] if the consumer is waiting for an earlier event, or one of the
 /// [common errors](self#common-errors).
+#[doc(alias = "discard")]
 pub async fn skip(
     db: &DatabaseConnection,
     target: Target<'_>,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::error::RepairError;
-use crate::event::redacted;
+use crate::event::{find_redaction_placeholder, redacted, to_validated_json};
 
 /// The side on which an event is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +52,38 @@ impl Audit<'_> {
     }
 }
 
+/// A payload for [`replace_unchecked`](super::replace_unchecked).
+#[derive(Clone, derive_more::Debug)]
+pub struct Replacement {
+    event_type: String,
+    version: u16,
+    #[debug(skip)]
+    payload: Value,
+}
+
+impl Replacement {
+    /// Creates a replacement. The caller must ensure that `payload` matches this version of the event type.
+    ///
+    /// # Errors
+    /// Returns [`RepairError::Redacted`] if `payload` was copied from redacted output, or [`RepairError::Payload`] if
+    /// it cannot be stored.
+    pub fn new(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
+        if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
+            return Err(RepairError::Redacted(field));
+        }
+        let payload = to_validated_json(payload).map_err(RepairError::Payload)?;
+        Ok(Self { event_type: event_type.to_owned(), version, payload })
+    }
+
+    /// Returns the payload and its schema version if the replacement has the `stored` event type.
+    pub(super) fn into_payload(self, event_id: Uuid, stored: &str) -> Result<(Value, u16), RepairError> {
+        if stored != self.event_type {
+            return Err(RepairError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type });
+        }
+        Ok((self.payload, self.version))
+    }
+}
+
 /// Selects quarantined events for [`retry_all`](super::retry_all). The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RepairFilter<'a> {
@@ -80,6 +112,7 @@ impl RepairFilter<'_> {
 /// An event that a relay could not publish or a consumer could not apply.
 #[derive(Clone, derive_more::Debug, PartialEq)]
 #[non_exhaustive]
+#[doc(alias("dead letter", "DLQ"))]
 pub struct StuckEvent {
     /// Unique ID of the event.
     pub event_id: Uuid,
@@ -148,7 +181,7 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Rejected => "rejected",
-            Self::ReplacementRejected => "rejected, and its replacement too",
+            Self::ReplacementRejected => "replacement rejected",
             Self::NewerVersion => "newer version",
             Self::Gap => "gap",
             Self::Failing => "failing",

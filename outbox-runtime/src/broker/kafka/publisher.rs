@@ -58,7 +58,7 @@ impl KafkaPublisher {
     /// publish timeout.
     ///
     /// # Errors
-    /// Returns [`BrokerError::InvalidSetting`] if `acks` is not `all`, idempotence is disabled, `message.timeout.ms` is
+    /// Returns [`BrokerError::InvalidConfig`] if `acks` is not `all`, idempotence is disabled, `message.timeout.ms` is
     /// 0 or `partitioner` is `random`. Returns [`BrokerError::Client`] if librdkafka rejects the configuration.
     pub fn new(mut config: ClientConfig) -> Result<Self, BrokerError> {
         let setting = |names: &[&str]| names.iter().find_map(|name| config.get(name)).map(str::to_owned);
@@ -67,20 +67,20 @@ impl KafkaPublisher {
         let linger = setting(&["linger.ms", "queue.buffering.max.ms"]);
         let partitioner = setting(&["partitioner"]);
         if let Some(value) = acks.filter(|acks| acks != "all" && acks != "-1") {
-            let reason = "events would be lost with a broker";
-            return Err(BrokerError::InvalidSetting { name: "acks", value, reason });
+            let reason = "a broker failure could lose events; use `all`";
+            return Err(BrokerError::InvalidConfig { name: "acks", value, reason });
         }
         if let Some(value) = idempotence.filter(|value| value != "true") {
-            let reason = "a retry of the client's could bring events out of order";
-            return Err(BrokerError::InvalidSetting { name: "enable.idempotence", value, reason });
+            let reason = "producer retries could reorder events; use `true`";
+            return Err(BrokerError::InvalidConfig { name: "enable.idempotence", value, reason });
         }
         if timeout == Some(0) {
-            let reason = "it would send events late, and never give up";
-            return Err(BrokerError::InvalidSetting { name: "message.timeout.ms", value: "0".into(), reason });
+            let reason = "the producer would retry indefinitely and could deliver events late; use a nonzero timeout";
+            return Err(BrokerError::InvalidConfig { name: "message.timeout.ms", value: "0".into(), reason });
         }
         if let Some(value) = partitioner.as_ref().filter(|value| *value == "random") {
-            let reason = "events of one aggregate would go to several partitions, out of order";
-            return Err(BrokerError::InvalidSetting { name: "partitioner", value: value.clone(), reason });
+            let reason = "an aggregate's events would be reordered across partitions; use a key-based partitioner";
+            return Err(BrokerError::InvalidConfig { name: "partitioner", value: value.clone(), reason });
         }
         if partitioner.is_none_or(|value| value == "consistent_random") {
             // librdkafka's default spreads empty keys over all partitions, which would reorder an aggregate whose ID is

@@ -53,7 +53,7 @@ impl KafkaSource {
     /// Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// Returns [`BrokerError::InvalidSetting`] if `auto.offset.reset` is set to anything but `earliest`, and
+    /// Returns [`BrokerError::InvalidConfig`] if `auto.offset.reset` is set to anything but `earliest`, and
     /// [`BrokerError::Client`] if librdkafka rejects the configuration.
     pub fn subscribe(config: ClientConfig, group: &str, topics: &[&str]) -> Result<Self, BrokerError> {
         let source = Self::new(config, group)?;
@@ -86,8 +86,8 @@ impl KafkaSource {
         let reset =
             config.get("auto.offset.reset").filter(|reset| !["earliest", "smallest", "beginning"].contains(reset));
         if let Some(value) = reset.map(str::to_owned) {
-            let reason = "events would be skipped where nothing was settled yet";
-            return Err(BrokerError::InvalidSetting { name: "auto.offset.reset", value, reason });
+            let reason = "events would be skipped on partitions without a committed offset; use `earliest`";
+            return Err(BrokerError::InvalidConfig { name: "auto.offset.reset", value, reason });
         }
         // Shorten `max.poll.interval.ms`, because a rebalance waits that long for a member that has stopped polling.
         for (name, value) in
@@ -166,7 +166,7 @@ impl Source for KafkaSource {
             if !is_outage(error) {
                 // Some errors, such as a missing topic, are reported only once.
                 let cause = chain(error);
-                tracing::warn!(cause, "Kafka refuses something and delivers the rest");
+                tracing::warn!(cause, "Kafka consumer reported an error; continuing with available messages");
             }
             received = next;
         }

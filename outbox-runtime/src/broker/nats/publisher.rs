@@ -49,6 +49,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias = "JetStream")]
 pub struct NatsPublisher {
     client: Client,
     context: Context,
@@ -82,7 +83,7 @@ impl Publisher for NatsPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         // A disconnected client would buffer the message and send it late, possibly after the relay has retried it.
         if self.client.connection_state() != State::Connected {
-            return Err(PublishError::unavailable("the client is not connected to a server"));
+            return Err(PublishError::unavailable("NATS client is not connected"));
         }
         let message = self.format.encode(event);
         let mut headers = HeaderMap::new();
@@ -97,7 +98,7 @@ impl Publisher for NatsPublisher {
         let ack =
             self.context.send_publish(subject, message).await.map_err(classify_error)?.await.map_err(classify_error)?;
         if is_unconfirmed_duplicate(&ack) {
-            let reason = "the server knows the event's id and does not say where the event is: it may not be stored";
+            let reason = "NATS reported a duplicate without a stream sequence; the event may not be stored";
             return Err(PublishError::unavailable(reason));
         }
         Ok(())

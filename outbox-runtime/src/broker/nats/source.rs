@@ -43,6 +43,7 @@ use crate::{
 ///     Ok(NatsSource::new(async_nats::connect("127.0.0.1:4222").await?, "billing"))
 /// }
 /// ```
+#[doc(alias = "JetStream")]
 pub struct NatsSource {
     config: SubscriptionConfig,
     messages: Option<Messages>,
@@ -138,7 +139,7 @@ impl Source for NatsSource {
                 return Ok(Some(Incoming::new(envelope, handle)));
             }
             Some(Err(error)) => error.into(),
-            None => "the subscription has ended".into(),
+            None => "NATS subscription ended".into(),
         };
         self.messages = None;
         Err(SourceError::unavailable(error))

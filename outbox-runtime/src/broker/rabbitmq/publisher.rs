@@ -45,6 +45,7 @@ const MAX_CHANNELS: usize = 256;
 /// let publisher = RabbitPublisher::new(RabbitConnector::new("amqp://127.0.0.1:5672"));
 /// ```
 #[derive(Debug)]
+#[doc(alias("AMQP", "RabbitMQ"))]
 pub struct RabbitPublisher {
     connector: RabbitConnector,
     exchange: Destination,
@@ -143,7 +144,7 @@ impl RabbitPublisher {
             if pool.connection.status().blocked() {
                 // Do not reconnect: a new connection would be blocked too, and this one would still send its buffered
                 // messages.
-                return Err("the broker is short of memory or disk and takes nothing".into());
+                return Err("RabbitMQ blocked the connection because it is low on memory or disk space".into());
             }
             if !pool.is_poisoned.load(Ordering::Acquire) {
                 return Ok(Arc::clone(pool));
@@ -169,7 +170,11 @@ impl RabbitPublisher {
     ) -> Result<BasicProperties, BoxError> {
         let size = message.body.len();
         if size > self.max_message_size {
-            return Err(format!("{size} bytes are more than the {} that RabbitMQ takes", self.max_message_size).into());
+            return Err(format!(
+                "message of {size} bytes exceeds the RabbitMQ publisher's `max_message_size` of {}",
+                self.max_message_size
+            )
+            .into());
         }
         let mut headers = FieldTable::default();
         // All headers must fit in one frame, including encoding overhead. A limit of 0 means unlimited.
@@ -178,7 +183,7 @@ impl RabbitPublisher {
             let header_size = name.len() + value.len() + 16;
             remaining = remaining
                 .checked_sub(header_size)
-                .ok_or_else(|| format!("the headers do not fit a frame of {frame_max} bytes"))?;
+                .ok_or_else(|| format!("headers exceed the maximum frame size of {frame_max} bytes"))?;
             headers.insert(ShortString::try_new(format!("ce-{name}"))?, AMQPValue::LongString(value.as_str().into()));
         }
         Ok(BasicProperties::default()
@@ -229,13 +234,13 @@ fn check_confirmation(confirmation: &Confirmation) -> Result<(), PublishError> {
         Confirmation::Ack(None) => Ok(()),
         Confirmation::Ack(Some(returned)) | Confirmation::Nack(Some(returned)) => {
             let reason = format!(
-                "no queue takes the event ({} {}): start a consumer, or declare its queues",
+                "RabbitMQ could not route the event to a queue ({} {}); start a consumer or declare its queues",
                 returned.reply_code, returned.reply_text
             );
             Err(PublishError::unavailable(reason))
         }
-        Confirmation::Nack(None) => Err(PublishError::unavailable("the broker could not store the event")),
-        Confirmation::NotRequested => Err(PublishError::unavailable("the channel does not confirm")),
+        Confirmation::Nack(None) => Err(PublishError::unavailable("RabbitMQ failed to store the event (nack)")),
+        Confirmation::NotRequested => Err(PublishError::unavailable("publisher confirms are not enabled")),
     }
 }
 

@@ -39,6 +39,7 @@ use crate::{
 /// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672"), "billing").prefetch(16);
 /// ```
 #[derive(Debug)]
+#[doc(alias("AMQP", "RabbitMQ"))]
 pub struct RabbitSource {
     config: SubscriptionConfig,
     subscription: Option<Subscription>,
@@ -66,7 +67,7 @@ impl Drop for Subscription {
     /// before the unacknowledged messages are requeued.
     fn drop(&mut self) {
         // One poll submits the request, and the connection completes it in the background.
-        let _ = self.connection.close(200, "the consumer has stopped".into()).now_or_never();
+        let _ = self.connection.close(200, "consumer stopped".into()).now_or_never();
     }
 }
 
@@ -131,14 +132,14 @@ impl SubscriptionConfig {
         let channel = connection.create_channel().await?;
         match with_timeout(channel.queue_declare(self.queue_name(0), DURABLE, unlimited.clone())).await {
             Ok(_) => {
-                channel.close(200, "the queue is there".into()).await?;
+                channel.close(200, "queue declared".into()).await?;
                 Ok(unlimited)
             }
             Err(error) if is_precondition_failed(&error) => {
                 tracing::info!(
                     queue = %self.queue_name(0),
-                    "the queue was declared without `x-delivery-limit`: from RabbitMQ 4 on, events that were \
-                     delivered 20 times in vain are deleted, unless a policy sets `delivery-limit` higher"
+                    "queue was declared without `x-delivery-limit`; RabbitMQ 4 and later drop events after 20 failed \
+                     deliveries unless a policy raises `delivery-limit`"
                 );
                 Ok(arguments)
             }
@@ -194,7 +195,7 @@ impl Source for RabbitSource {
                 self.subscription = None;
                 Err(match ended {
                     Some(Some(Err(error))) => SourceError::unavailable(error),
-                    _ => SourceError::unavailable("the broker has ended the subscription"),
+                    _ => SourceError::unavailable("RabbitMQ ended the subscription"),
                 })
             }
         }

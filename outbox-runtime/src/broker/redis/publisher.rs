@@ -150,8 +150,11 @@ impl Publisher for RedisPublisher {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         let message = self.format.encode(event);
         if message.body.len() > self.max_message_size {
-            let reason =
-                format!("{} bytes are more than the {} that Redis takes", message.body.len(), self.max_message_size);
+            let reason = format!(
+                "message of {} bytes exceeds the Redis publisher's `max_message_size` of {}",
+                message.body.len(),
+                self.max_message_size
+            );
             return Err(PublishError::rejected(reason));
         }
         let mut xadd = redis::cmd("XADD");
@@ -185,7 +188,7 @@ impl Publisher for RedisPublisher {
             .await
             .map_err(|error| self.reconnect_after_error(generation, error))?;
         if confirmed < self.min_replicas {
-            let reason = format!("{confirmed} of {} replicas have the event", self.min_replicas);
+            let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
             // Reconnect, because the replicas may be following a new primary.
             return Err(self.reconnect_after_error(generation, reason));
         }

@@ -110,11 +110,7 @@ impl Source for RedisSource {
 async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: MultiplexedConnection) -> Option<Incoming> {
     let Entry { stream, id, fields } = entry;
     let Some(fields) = fields else {
-        tracing::error!(
-            stream,
-            id,
-            "an event was trimmed from its stream before it was read: it is lost for this consumer"
-        );
+        tracing::error!(stream, id, "event lost for this consumer: stream entry was trimmed before it was read");
         // Acknowledge the entry so that the loss is not logged again. A failure only repeats the log message.
         let _ = redis::cmd("XACK").arg(stream).arg(&keys.group).arg(id).query_async::<()>(&mut connection).await;
         return None;

@@ -139,7 +139,7 @@ impl EffectContext {
             // Other errors, such as a statement timeout, may be unrelated to the response.
             let is_invalid = error.database_error().is_some_and(is_invalid_data);
             if response.is_ok() && (is_invalid || rejections == MAX_RESPONSE_REJECTIONS) {
-                response = Err(format!("the database refused it: {}", chain(&error)));
+                response = Err(format!("rejected by the database: {}", chain(&error)));
                 continue;
             }
             self.instance.status.record_write_error(aggregate_of(&self.event), &error);
@@ -163,9 +163,9 @@ impl EffectContext {
     fn reserve_name(&self, part: i32, step: &str) -> Result<(), EffectError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         let reason = if step.is_empty() || step.len() > 64 || !step.chars().all(is_allowed) {
-            "it has 1 to 64 of the characters a-z, A-Z, 0-9, `-`, `_`, `.` and `:`"
+            "expected 1 to 64 characters from a-z, A-Z, 0-9, `-`, `_`, `.` and `:`"
         } else if !self.used_names.lock().unwrap_or_else(PoisonError::into_inner).insert((part, step.to_owned())) {
-            "another step of this event has it, and one of them would be given the other's response"
+            "already used by another step of this event"
         } else {
             return Ok(());
         };

@@ -69,7 +69,7 @@ impl fmt::Display for CallError {
 #[non_exhaustive]
 pub enum EffectError {
     /// The call had no effect. The next attempt repeats it with the same key.
-    #[error("`{step}` was refused, so it did not take place")]
+    #[error("step `{step}` was rejected and had no effect")]
     Rejected {
         /// The name of the step.
         step: String,
@@ -78,7 +78,7 @@ pub enum EffectError {
         source: BoxError,
     },
     /// The call may have taken effect. The next attempt repeats it with the same key, or queries its status first.
-    #[error("no answer says whether `{step}` took place: it is looked into at the next attempt")]
+    #[error("outcome of step `{step}` is unknown; the next attempt will repeat or reconcile it")]
     Unknown {
         /// The name of the step.
         step: String,
@@ -88,7 +88,7 @@ pub enum EffectError {
     },
     /// The call succeeded and is not repeated, but its response could not be serialized, was rejected by the database
     /// or exceeded [`MAX_EFFECT_RESPONSE`](crate::MAX_EFFECT_RESPONSE). Retrying does not recover the response.
-    #[error("`{step}` has succeeded and is not repeated, but its response was not kept: {reason}")]
+    #[error("step `{step}` succeeded and will not be repeated, but its response was not stored: {reason}")]
     ResponseNotStored {
         /// The name of the step.
         step: String,
@@ -96,7 +96,7 @@ pub enum EffectError {
         reason: String,
     },
     /// The call succeeded and is not repeated, but its response cannot be deserialized as the requested type.
-    #[error("`{step}` has succeeded and is not repeated, but its response does not fit the type asked for")]
+    #[error("step `{step}` succeeded and will not be repeated, but its response does not match the requested type")]
     InvalidResponse {
         /// The name of the step.
         step: String,
@@ -105,7 +105,7 @@ pub enum EffectError {
         source: serde_json::Error,
     },
     /// The step's name is malformed or was already used for this event.
-    #[error("`{step}` is no name for a step: {reason}")]
+    #[error("invalid step name `{step}`: {reason}")]
     InvalidName {
         /// The name of the step.
         step: String,
@@ -114,7 +114,7 @@ pub enum EffectError {
     },
     /// Another instance is making the call, or the journal could not be accessed. The consumer ignores the closure's
     /// result and processes the event again without counting an attempt.
-    #[error("`{step}` has to wait: the event is looked at again")]
+    #[error("step `{step}` was interrupted; the event will be retried")]
     Interrupted {
         /// The name of the step.
         step: String,

@@ -51,6 +51,7 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 /// # async fn send(_: uuid::Uuid, _: &str) -> Result<(), std::io::Error> { Ok(()) }
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias("side effect", "activity"))]
 pub struct Effects {
     context: Arc<EffectContext>,
     part: i32,
@@ -174,7 +175,7 @@ impl Effects {
                 return decode_response(step, &stored);
             }
             Ok(Err(error)) => error,
-            Err(_) => format!("no answer within {:?}", self.timeout).into(),
+            Err(_) => format!("call timed out after {:?}", self.timeout).into(),
         };
         self.context.record_failure(self.part, step, claim, &error).await?;
         let (step, is_rejection, source) = (step.to_owned(), error.is_rejection(), error.into_source());
@@ -185,7 +186,7 @@ impl Effects {
 fn encode_response(response: &impl Serialize) -> StoredResponse {
     let json = serde_json::to_string(response).map_err(|error| chain(&error))?;
     if json.len() > MAX_EFFECT_RESPONSE {
-        return Err(format!("it has {} bytes of JSON, and {MAX_EFFECT_RESPONSE} are kept at most", json.len()));
+        return Err(format!("{} bytes of JSON exceed the limit of {MAX_EFFECT_RESPONSE}", json.len()));
     }
     Ok(json)
 }

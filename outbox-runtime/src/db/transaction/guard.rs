@@ -83,7 +83,8 @@ impl TransactionGuard {
         if let Some(savepoint) = Arc::into_inner(tx) {
             return savepoint.commit().await;
         }
-        let top_level = Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("a savepoint is open".into()))?;
+        let top_level =
+            Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
         let tx = top_level.into_transaction()?;
         if tx.get_database_backend() != DbBackend::Sqlite {
             return tx.commit().await;

@@ -60,7 +60,7 @@ pub(super) async fn reopen_if_rolled_back(tx: &DatabaseTransaction) -> bool {
     }
     let savepoints: Vec<_> = (1..=RECREATED_SAVEPOINTS).map(|depth| format!("{SAVEPOINT}{depth}")).collect();
     if let Err(error) = tx.execute_unprepared(&savepoints.join("; ")).await {
-        tracing::debug!(%error, "savepoints could not be made anew");
+        tracing::debug!(%error, "failed to recreate SQLite savepoints");
     }
     true
 }
@@ -68,7 +68,7 @@ pub(super) async fn reopen_if_rolled_back(tx: &DatabaseTransaction) -> bool {
 /// Resets sqlx's depth to zero and leaves no transaction open on the connection.
 async fn reset_depth(tx: DatabaseTransaction) {
     if let Err(error) = try_reset_depth(tx).await {
-        tracing::debug!(%error, "the driver counts no transaction, or still one that is over");
+        tracing::debug!(%error, "failed to reset sqlx's transaction depth");
     }
 }
 

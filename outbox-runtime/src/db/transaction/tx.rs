@@ -50,6 +50,7 @@ use crate::db::{classify::is_transient, error::TxError};
 /// }
 /// ```
 #[derive(Debug)]
+#[doc(alias("transaction", "savepoint"))]
 pub struct Tx {
     inner: TransactionGuard,
     liveness: Arc<Liveness>,
@@ -234,8 +235,8 @@ impl Tx {
         self.recover_from_cancellation().await;
         if self.is_lost() {
             return Err(DbErr::Custom(
-                "this transaction is not open any more, since the database has ended it, or a savepoint could not \
-                 be opened or undone: return the error"
+                "transaction is no longer usable: the database ended it, or a savepoint could not be created or \
+                 rolled back; return the error from the closure"
                     .into(),
             ));
         }
@@ -269,7 +270,8 @@ impl Tx {
         if self.has_open_savepoint() {
             // Savepoints form a stack, so ending the first would also end the second.
             return Err(DbErr::Custom(
-                "a savepoint of this transaction is open: open the next one on it, or end it first".into(),
+                "cannot create a savepoint while another is open; call `begin` on the open savepoint, or end it first"
+                    .into(),
             ));
         }
         if self.state.failed.load(Ordering::Acquire) && inner.get_database_backend() == DbBackend::Postgres {
@@ -333,11 +335,14 @@ impl TransactionSession for Tx {
         let broken = self.is_lost() || self.has_open_savepoint();
         let Self { inner, state, link, .. } = self;
         let Some(ParentLink { parent, .. }) = &link else {
-            return Err(DbErr::Custom("the transaction is committed by `transact`".into()));
+            return Err(DbErr::Custom("only `transact` can commit the top-level transaction".into()));
         };
         if broken {
             parent.broken.store(true, Ordering::Release);
-            return Err(DbErr::Custom("a savepoint inside this one is still open, or was lost".into()));
+            return Err(DbErr::Custom(
+                "cannot release the savepoint: a nested savepoint is open, or the transaction is no longer usable"
+                    .into(),
+            ));
         }
         // Update the parent first, because the savepoint may be released even if this future is cancelled.
         parent.failed.fetch_or(state.failed.load(Ordering::Acquire), Ordering::AcqRel);

@@ -84,7 +84,7 @@ mod tests {
             check_shared_names(ROOTS.iter(), &vec!["bill"; lines], Path::new(FILE_NAME), &mut problems);
             let messages: Vec<String> = problems.iter().map(ToString::to_string).collect();
             assert_eq!(messages.len(), usize::from(lines < 3), "{lines}: {messages:?}");
-            let all = "`a::Bill` and `b::Invoice` and `d::Bill` count";
+            let all = "`a::Bill` and `b::Invoice` and `d::Bill` share";
             assert!(messages.iter().all(|text| text.starts_with(all)), "{messages:?}");
         }
     }

@@ -41,15 +41,12 @@ impl std::error::Error for LockError {}
 #[non_exhaustive]
 pub enum LockProblem {
     /// No events were found, usually because the linker dropped a crate that the test does not reference.
-    #[error(
-        "no events are linked into this test, so nothing was compared: name the crate that declares them, \
-         `use my_service as _;`"
-    )]
+    #[error("no events are linked into this test; import the crate that declares them, as in `use my_service as _;`")]
     NoEvents,
     /// Two structs declare the same version of an event type.
     #[error(
-        "`{event_type}` is declared twice, by `{first}` and `{second}`, and both say what version {version} looks \
-         like: give one of them a `type` of its own, or make the older one the `from` of a `#[changed(…)]` line"
+        "`{event_type}` version {version} is declared by both `{first}` and `{second}`; change the `type` of one, or \
+         reference the older struct with `from` in a `#[changed(…)]` attribute"
     )]
     DuplicateVersion {
         /// The event type.
@@ -63,8 +60,8 @@ pub enum LockProblem {
     },
     /// Two event types differ only in case, so their lock files collide on case-insensitive file systems.
     #[error(
-        "`{first}` and `{second}` differ in case only: on some systems their lock files are one file. Rename the one \
-         that was never stored"
+        "`{first}` and `{second}` differ only in case, so their lock files collide on case-insensitive file systems; \
+         rename the event type that has never been stored"
     )]
     CaseCollision {
         /// The first event type.
@@ -74,8 +71,10 @@ pub enum LockProblem {
     },
     /// The schema of the latest version changed without a version increment.
     #[error(
-        "`{event_type}` changed without a new version: version {version} is locked, and `{rust_path}` no longer writes \
-         it.\n  {}\nSet `version = {}` and add\n  {suggestion}\nThis change is {compatibility}.",
+        "`{event_type}` changed without a new version: `{rust_path}` no longer matches locked version {version}\n  \
+         {}\n\
+         help: set `version = {}` and add\n  {suggestion}\n\
+         note: this change is {compatibility}",
         .differences.join("\n  "), .version.saturating_add(1)
     )]
     Changed {
@@ -94,9 +93,11 @@ pub enum LockProblem {
     },
     /// An older version, as reconstructed from the changelog, cannot losslessly read payloads of its locked schema.
     #[error(
-        "the changelog of `{event_type}` does not lead back to version {version}: what was stored then would not be \
-         read faithfully{}.\n  {}\n{} Mend the `#[changed(…)]` lines of `{rust_path}`; if a type within a field has \
-         changed, keep the old one under another name and say `retyped(field: OldType, with = path)`.",
+        "the changelog of `{event_type}` does not match locked version {version}: stored payloads would not decode \
+         correctly{}\n  {}\n\
+         help: fix the `#[changed(…)]` attributes of `{rust_path}`; if a nested type changed, keep its old definition \
+         under another name and use `retyped(field: OldType, with = path)`\n\
+         note: {}",
         location_suffix(.field_path), .differences.join("\n  "), provenance_note(*.from_changelog)
     )]
     ChangelogMismatch {
@@ -115,7 +116,7 @@ pub enum LockProblem {
     },
     /// A version is missing from the lock file.
     #[error(
-        "`{event_type}` version {version} is not locked yet: run `OUTBOX_LOCK=add cargo test` and commit {}{}",
+        "`{event_type}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {}{}",
         .path.display(), compatibility_note(*.compatibility)
     )]
     NotLocked {
@@ -130,8 +131,8 @@ pub enum LockProblem {
     },
     /// The lock file contains a higher version than the code declares.
     #[error(
-        "`{event_type}` version {locked} is locked, but the code knows {declared} at most: events of that version \
-         may be stored. Do not go back; take back the change by a new version {}",
+        "`{event_type}` was lowered to version {declared}, but version {locked} is locked and may have stored events; \
+         restore it and revert the change in a new version {}",
         .locked.saturating_add(1)
     )]
     VersionDecreased {
@@ -144,8 +145,8 @@ pub enum LockProblem {
     },
     /// A locked event type is no longer declared.
     #[error(
-        "`{event_type}` is locked, but no event has this type any more, and such events may be stored: mark the struct \
-         `retired` instead of deleting it. If it was renamed, say `formerly = \"{event_type}\"`"
+        "`{event_type}` is locked and may have stored events, but is no longer declared; mark the struct `retired` \
+         instead of deleting it, or add `formerly = \"{event_type}\"` if the type was renamed"
     )]
     Deleted {
         /// The event type.
@@ -153,9 +154,10 @@ pub enum LockProblem {
     },
     /// An example or random payload failed to decode or upcast.
     #[error(
-        "a payload of `{event_type}` version {version} cannot be read: {}\n  {payload}\nEvents like it would be \
-         quarantined. Mend the conversion; if none like it can exist, write payloads that do into `\"examples\": […]` \
-         of that version in {}",
+        "failed to decode a test payload of `{event_type}` version {version}: {}\n  {payload}\n\
+         note: events with such a payload would be quarantined\n\
+         help: fix the upcaster or, if this payload cannot occur, add realistic payloads to that version's \
+         `\"examples\": […]` in {}",
         crate::telemetry::chain(.source), .path.display()
     )]
     ExampleFailed {
@@ -173,9 +175,9 @@ pub enum LockProblem {
     },
     /// A version has no example payload, and none could be generated from its schema.
     #[error(
-        "`{event_type}` version {version} has no payload to try, and none could be made from its schema: write one \
-         into `\"examples\": […]` of that version in {}, or give the newest struct one by `#[schemars(example = …)]` \
-         and run `OUTBOX_LOCK=add cargo test`",
+        "cannot generate an example payload for `{event_type}` version {version}; add one to that version's \
+         `\"examples\": […]` in {}, or add `#[schemars(example = …)]` to the latest struct and run `OUTBOX_LOCK=add \
+         cargo test`",
         .path.display()
     )]
     MissingExample {
@@ -188,9 +190,9 @@ pub enum LockProblem {
     },
     /// A field that serialization may omit is required for deserialization.
     #[error(
-        "what `{rust_path}` writes in version {version} it may not be able to read: {}. A field that is written only \
-         sometimes (`skip_serializing_if`) also needs a `#[serde(default)]` of its own: that of the whole struct is \
-         not there in older versions",
+        "`{rust_path}` version {version} can serialize payloads that it cannot deserialize: {}\n\
+         help: a field with `skip_serializing_if` needs a field-level `#[serde(default)]`, because older versions do \
+         not inherit the struct's default",
         crate::telemetry::chain(.source)
     )]
     RequiredFieldOmitted {
@@ -204,8 +206,8 @@ pub enum LockProblem {
     },
     /// A locked version differs from the one in the base revision.
     #[error(
-        "`{event_type}` version {version} differs from what is locked in `{revision}`: a locked version never \
-         changes. Take the one from there"
+        "`{event_type}` version {version} differs from its lock in `{revision}`; locked versions must not change, so \
+         restore it from that revision"
     )]
     Overwritten {
         /// The event type.
@@ -216,7 +218,10 @@ pub enum LockProblem {
         revision: String,
     },
     /// A version that is locked in the base revision is missing.
-    #[error("`{event_type}` version {version} is locked in `{revision}` and missing here: take it from there")]
+    #[error(
+        "`{event_type}` version {version} is locked in `{revision}` but missing from the working tree; restore it \
+         from that revision"
+    )]
     Removed {
         /// The event type.
         event_type: String,
@@ -227,8 +232,8 @@ pub enum LockProblem {
     },
     /// No aggregate uses a locked sequence name any more.
     #[error(
-        "no aggregate counts its events under `{name}` any more, so its next event would be number 1 again: if the \
-         aggregate was renamed, say `formerly = \"{name}\"`; if it is gone for good, take the name out of {}",
+        "locked aggregate name `{name}` is no longer used; if the aggregate was renamed, add `formerly = \"{name}\"` \
+         so that its sequences do not restart at 1; if it was deleted, remove the name from {}",
         .path.display()
     )]
     AggregateRenamed {
@@ -239,7 +244,7 @@ pub enum LockProblem {
     },
     /// An aggregate's sequence name is missing from `aggregates.txt`.
     #[error(
-        "the name of the aggregate `{name}` is not locked yet: run `OUTBOX_LOCK=add cargo test` and commit {}",
+        "aggregate name `{name}` is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {}",
         .path.display()
     )]
     AggregateNotLocked {
@@ -252,10 +257,10 @@ pub enum LockProblem {
     ///
     /// The sequence name is the aggregate's `formerly` value if set, and its `name` otherwise.
     #[error(
-        "`{}` count their events under one name, `{name}`: where their ids are equal, each would go on from the \
-         numbers of the other. Give the one that was never stored a `name` that no aggregate has or had (`formerly`). \
-         If their ids are never equal, or they are roots over one table, allow it: write `{name}` into {} on a line \
-         for each of them",
+        "`{}` share the sequence name `{name}`, so aggregates with equal IDs would share a sequence\n\
+         help: give the aggregate that has no stored events a `name` that no other uses as `name` or `formerly`\n\
+         help: if their IDs never overlap or they use the same table, list `{name}` in {} once per aggregate, on \
+         separate lines",
         .roots.join("` and `"), .path.display()
     )]
     AggregatesShareName {
@@ -267,7 +272,7 @@ pub enum LockProblem {
         path: PathBuf,
     },
     /// The lock files of the base revision could not be read.
-    #[error("the lock files of `{revision}` cannot be read: {message}")]
+    #[error("failed to read the lock files of `{revision}`: {message}")]
     Git {
         /// The base git revision.
         revision: String,
@@ -275,7 +280,7 @@ pub enum LockProblem {
         message: String,
     },
     /// A lock file could not be read, parsed or written.
-    #[error("{}: {source}", .path.display())]
+    #[error("failed to load or save {}: {source}", .path.display())]
     Io {
         /// The path of the file or directory.
         path: PathBuf,
@@ -291,14 +296,13 @@ fn location_suffix(field_path: &str) -> String {
 
 fn provenance_note(from_changelog: bool) -> &'static str {
     if from_changelog {
-        "The lock file says what the changelog said when it was made, since this version was not the newest any \
-         more: if stored payloads look as the lines say now, take the version out of the file, add it again, and put \
-         the `\"examples\"` back that it had. Otherwise:"
+        "the locked schema was reconstructed from an earlier changelog and may be wrong; if stored payloads match the \
+         current changelog, remove this version from the lock file, lock it again and restore its `\"examples\"`"
     } else {
-        "The lock file is right, since it was written when this version was the newest."
+        "the locked schema is authoritative, because it was recorded while this version was the latest"
     }
 }
 
 fn compatibility_note(compatibility: Option<Compatibility>) -> String {
-    compatibility.map_or_else(String::new, |compatibility| format!(".\nThis change is {compatibility}."))
+    compatibility.map_or_else(String::new, |compatibility| format!("\nnote: this change is {compatibility}"))
 }

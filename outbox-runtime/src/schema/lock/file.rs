@@ -40,7 +40,7 @@ impl LockEntry {
     fn from_keywords(mut keywords: Map<String, Value>) -> Result<Self, serde_json::Error> {
         let examples = match keywords.remove(EXAMPLES_KEY) {
             Some(Value::Array(examples)) => examples,
-            Some(_) => return Err(serde::de::Error::custom("`examples` is a list of payloads")),
+            Some(_) => return Err(serde::de::Error::custom("`examples` must be an array of payloads")),
             None => Vec::new(),
         };
         let generated = keywords.remove(GENERATED_EXAMPLE_KEY);

@@ -64,6 +64,6 @@ fn run_git(working_dir: &Path, arguments: &[&str]) -> Result<String, String> {
     match output {
         Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         Ok(output) => Err(String::from_utf8_lossy(&output.stderr).trim().to_owned()),
-        Err(error) => Err(format!("git does not run: {error}")),
+        Err(error) => Err(format!("failed to run git: {error}")),
     }
 }

@@ -41,6 +41,7 @@ use crate::event::EventDescriptor;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug)]
+#[doc(alias = "schema registry")]
 pub struct SchemaLock {
     directory: PathBuf,
     add_missing: bool,

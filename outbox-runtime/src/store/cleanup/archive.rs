@@ -100,7 +100,7 @@ pub(crate) async fn load(
             Ok(event) => events.push(event),
             Err(error) => {
                 let id = dialect.get_uuid(row, "event_id").map_or_else(|_| "?".to_owned(), |id| id.to_string());
-                failure = Some(format!("event {id} cannot be read, so it is neither archived nor deleted: {error}"));
+                failure = Some(format!("failed to decode event {id}, so it was neither archived nor deleted: {error}"));
             }
         }
     }

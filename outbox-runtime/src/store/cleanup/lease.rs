@@ -81,7 +81,7 @@ impl CleanupTask {
         autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into()])).await?;
         self.load().await?.ok_or_else(|| StoreError::Corrupt {
             table,
-            found: format!("no row for `{}` after it was written", self.name),
+            found: format!("lease row `{}` is missing after insertion", self.name),
         })
     }
 

@@ -23,7 +23,7 @@ pub(super) fn decode(json: Value) -> Result<Envelope, String> {
     };
     if !json.is_object() {
         // Serde's error would quote the value and leak the payload.
-        return Err("not an object".into());
+        return Err("expected a JSON object".into());
     }
     serde_json::from_value(json).map_err(|error| error.to_string())
 }

@@ -61,7 +61,8 @@ impl Positions {
             );
             let result = tx.execute_raw(self.scope.aggregate_statement(sql, aggregate, [start.into()])).await?;
             let position = result.last_insert_id();
-            return i64::try_from(position).map_err(|_| DbErr::Custom(format!("consumer_positions holds {position}")));
+            return i64::try_from(position)
+                .map_err(|_| DbErr::Custom(format!("invalid position in `consumer_positions`: {position}")));
         }
         // The update leaves the value unchanged but gives the row a new `xmin`, which `try_fast_path` relies on.
         let sql = format!(
@@ -71,7 +72,8 @@ impl Positions {
              DO UPDATE SET last_sequence = consumer_positions.last_sequence RETURNING last_sequence"
         );
         let row = tx.query_one_raw(self.scope.aggregate_statement(sql, aggregate, [start.into()])).await?;
-        row.ok_or_else(|| DbErr::Custom("consumer_positions returned no row".into()))?.try_get("", "last_sequence")
+        row.ok_or_else(|| DbErr::Custom("upsert into `consumer_positions` returned no row".into()))?
+            .try_get("", "last_sequence")
     }
 
     /// Locks an existing position unless that would have to wait.

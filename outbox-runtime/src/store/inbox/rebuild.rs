@@ -187,7 +187,7 @@ impl RebuildLock {
         let statement = self.scope.statement(SELECT_REQUEST, []);
         let Some(row) = autocommit::query_one(db, &statement).await? else { return Ok(None) };
         let text: String = row.try_get("", "replay_id")?;
-        let id = text.parse().map_err(|error| DbErr::Type(format!("consumer_rebuilds holds no UUID: {error}")))?;
+        let id = text.parse().map_err(|error| DbErr::Type(format!("invalid UUID in `consumer_rebuilds`: {error}")))?;
         Ok(Some(id))
     }
 

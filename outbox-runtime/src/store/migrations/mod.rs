@@ -186,7 +186,7 @@ impl MigrationName for OutboxV1 {
 impl MigrationTrait for OutboxV1 {
     async fn up(&self, manager: &SchemaManager) -> Result<(), DbErr> {
         if !(1..=MAX_LANES).contains(&self.lanes) {
-            return Err(DbErr::Migration(format!("an outbox has 1 to {MAX_LANES} lanes, not {}", self.lanes)));
+            return Err(DbErr::Migration(format!("lane count must be between 1 and {MAX_LANES}, got {}", self.lanes)));
         }
         let (dialect, lanes) = (dialect_of(manager)?, i32::from(self.lanes));
         let script = match dialect {

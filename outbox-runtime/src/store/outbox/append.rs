@@ -318,7 +318,7 @@ async fn insert_pending(tx: &DatabaseTransaction, dialect: Dialect, events: &[Ne
     }));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {
-        return Err(DbErr::Custom("outbox_meta is empty: run the migrations of outbox_runtime".into()));
+        return Err(DbErr::Custom("table `outbox_meta` is empty; run `outbox_runtime::migrations()`".into()));
     }
     Ok(())
 }

@@ -328,9 +328,11 @@ pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<Pending
             aggregate_id: Some(id),
             problem: error.to_string(),
         }),
-        None => {
-            Err(CorruptEvent { aggregate_type: None, aggregate_id: None, problem: "the log has no such event".into() })
-        }
+        None => Err(CorruptEvent {
+            aggregate_type: None,
+            aggregate_id: None,
+            problem: "event is missing from the log".into(),
+        }),
     };
     let delay_ms: Option<i64> = row.try_get_by_index(13)?;
     Ok(PendingRow {
@@ -364,7 +366,8 @@ pub(super) fn envelope(
                     .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))?,
             },
             event_type: row.try_get_by_index(6)?,
-            schema_version: u16::try_from(version).map_err(|_| DbErr::Type(format!("schema_version is {version}")))?,
+            schema_version: u16::try_from(version)
+                .map_err(|_| DbErr::Type(format!("invalid schema_version {version}")))?,
             payload: row.try_get_by_index(8)?,
         })
     };

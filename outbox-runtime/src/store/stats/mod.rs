@@ -2,5 +2,6 @@
 
 pub(crate) mod backlog;
 pub(crate) mod doctor;
+pub(crate) mod names;
 pub(crate) mod overview;
 mod query;

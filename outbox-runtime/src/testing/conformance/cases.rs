@@ -55,7 +55,7 @@ pub(super) async fn order<B: Broker>(broker: &B) -> Result<(), BoxError> {
     // The subscription checks the order as events arrive.
     let mut subscription = session.subscribe().await?;
     let (published, received) = tokio::join!(publish(&session, &aggregates, 0, 25), subscription.receive(12 * 25));
-    ensure(by_id(published?) == by_id(received?), || "what arrived is not what was published".into())?;
+    ensure(by_id(published?) == by_id(received?), || "received events differ from published events".into())?;
     subscription.close().await;
     Ok(())
 }
@@ -92,7 +92,7 @@ pub(super) async fn acknowledgement<B: Broker>(broker: &B) -> Result<(), BoxErro
         if redelivered < 20 {
             break;
         }
-        ensure(Instant::now() < deadline, || "everything that was acknowledged comes again".into())?;
+        ensure(Instant::now() < deadline, || "all acknowledged events were redelivered".into())?;
     }
     Ok(())
 }
@@ -110,7 +110,7 @@ pub(super) async fn duplicate<B: Broker>(broker: &B) -> Result<(), BoxError> {
     // The subscription drops duplicates after checking that they equal the original.
     let (published, received) = tokio::join!(publishing, subscription.receive(2));
     published?;
-    ensure(received? == [first, second], || "a copy differs from its event".into())?;
+    ensure(received? == [first, second], || "received events differ from published events after a duplicate".into())?;
     subscription.close().await;
     Ok(())
 }
@@ -141,7 +141,7 @@ pub(super) async fn text<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let (published, received) = tokio::join!(publishing, subscription.receive(expected.len()));
     published?;
     let received = received?;
-    ensure(received == expected, || format!("{expected:?} arrived as {received:?}"))?;
+    ensure(received == expected, || format!("published {expected:?}, but received {received:?}"))?;
     subscription.close().await;
     Ok(())
 }
@@ -158,7 +158,9 @@ pub(super) async fn too_large<B: Broker>(broker: &B) -> Result<(), BoxError> {
         let result = session.publish(&large).await;
         let error = result.as_ref().err().and_then(|error| error.downcast_ref::<PublishError>());
         let is_rejected = matches!(error, Some(PublishError::Rejected { retryable: false, .. }));
-        ensure(is_rejected, || format!("an event of {bytes} bytes was answered by {result:?}"))?;
+        ensure(is_rejected, || {
+            format!("expected a permanent rejection for an event of {bytes} bytes, got {result:?}")
+        })?;
         session.publish(&session.event("small", 2)).await
     };
     let (published, received) = tokio::join!(publishing, subscription.receive(2));
@@ -183,7 +185,9 @@ pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let started_at = Instant::now();
     let result = timeout(limit, session.publisher().publish(&lost)).await;
     let is_unavailable = matches!(result, Ok(Err(PublishError::Unavailable { .. })));
-    ensure(is_unavailable, || format!("without a server the answer was {result:?} after {:?}", started_at.elapsed()))?;
+    ensure(is_unavailable, || {
+        format!("expected `Unavailable` during an outage, got {result:?} after {:?}", started_at.elapsed())
+    })?;
     let (restored, more, next) = tokio::join!(broker.restore(), publish(&session, &aggregates, 3, 3), async {
         // The broker may have accepted the event even though publishing it failed.
         let mut next = Vec::new();
@@ -199,7 +203,7 @@ pub(super) async fn outage<B: Broker>(broker: &B) -> Result<(), BoxError> {
     restored?;
     published.extend(more?);
     received.extend(next?);
-    ensure(by_id(published) == by_id(received), || "what arrived is not what was published".into())?;
+    ensure(by_id(published) == by_id(received), || "received events differ from published events".into())?;
     subscription.close().await;
 
     // Published events must survive an outage even if no consumer has read them yet.
@@ -236,7 +240,7 @@ pub(super) async fn slow_consumer<B: Broker>(broker: &B) -> Result<(), BoxError>
         let (published, received) = tokio::join!(publishing, subscription.receive(1_000));
         (published?, received?)
     };
-    ensure(by_id(published) == by_id(received), || "what arrived is not what was published".into())?;
+    ensure(by_id(published) == by_id(received), || "received events differ from published events".into())?;
     subscription.close().await;
     Ok(())
 }
@@ -260,7 +264,7 @@ pub(super) async fn batch<B: Broker>(broker: &B) -> Result<(), BoxError> {
     // Fail as soon as an event arrives out of order, since publishing could otherwise block on the stopped consumer.
     let (published, (), received) = tokio::try_join!(publishing, interrupting, receiving)?;
     let published = published.into_iter().flatten().collect();
-    ensure(by_id(published) == by_id(received), || "what arrived is not what was published".into())?;
+    ensure(by_id(published) == by_id(received), || "received events differ from published events".into())?;
     subscription.close().await;
     Ok(())
 }

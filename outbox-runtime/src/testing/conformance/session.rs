@@ -73,7 +73,7 @@ impl<'b, B: Broker> Session<'b, B> {
             remaining = remaining.get(acknowledged..).unwrap_or_default();
             match result {
                 Ok(()) if acknowledged < batch.len() => {
-                    return Err("a run ended before its last event, without saying why".into());
+                    return Err("`publish_batch` returned `Ok` without acknowledging every event".into());
                 }
                 Err(error @ PublishError::Rejected { .. }) => return Err(error.into()),
                 Err(PublishError::Unavailable { .. }) => sleep(Duration::from_millis(20)).await,
@@ -125,16 +125,20 @@ impl Subscription {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
             let Ok(delivery) = timeout_at(deadline, self.deliveries.recv()).await else {
-                return Err(
-                    format!("nothing was delivered within {STEP_TIMEOUT:?}; so far {:?}", self.positions).into()
-                );
+                return Err(format!(
+                    "no delivery within {STEP_TIMEOUT:?}; last received sequences: {:?}",
+                    self.positions
+                )
+                .into());
             };
-            let incoming = delivery.ok_or("the source has ended")?;
+            let incoming = delivery.ok_or("source ended unexpectedly")?;
             let envelope = incoming.envelope();
             let context = &envelope.context;
             if let Some(first) = self.seen.insert(context.event_id, envelope.clone()) {
                 if first != *envelope {
-                    return Err(format!("a copy differs from its event: {first:?}, {envelope:?}").into());
+                    return Err(
+                        format!("duplicate differs from the original: expected {first:?}, got {envelope:?}").into()
+                    );
                 }
                 incoming.acknowledge().await?;
                 continue;
@@ -142,7 +146,11 @@ impl Subscription {
             let last = self.positions.entry(context.aggregate_id.clone()).or_default();
             if *last > 0 && context.aggregate_sequence != *last + 1 {
                 let id = &context.aggregate_id;
-                return Err(format!("event {} of {id} came after event {last}", context.aggregate_sequence).into());
+                return Err(format!(
+                    "aggregate {id} is out of order: sequence {} arrived after {last}",
+                    context.aggregate_sequence
+                )
+                .into());
             }
             *last = context.aggregate_sequence;
             return Ok(incoming);

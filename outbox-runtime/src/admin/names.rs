@@ -1,0 +1,32 @@
+//! Lists the consumers and aggregate types in a database.
+
+use std::collections::BTreeSet;
+
+use sea_orm::DatabaseConnection;
+
+use crate::{
+    db::StoreError,
+    store::{migrations::Schema, stats::names},
+};
+
+/// Returns the names of all consumers that have ever started with this database, even if they received no events.
+///
+/// # Errors
+/// Returns [`StoreError`] if the inbox tables are missing or the query fails.
+pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    names::consumers(db).await
+}
+
+/// Returns the aggregate types that have recorded events in the outbox, or whose events have reached the inbox.
+///
+/// A type remains listed after cleanup has deleted all its events, unless it is the new name of a renamed aggregate or
+/// the role cannot read `outbox_sequences`. The cost depends on the number of types and consumers, not of events.
+///
+/// # Errors
+/// Returns [`StoreError`] if the tables of `schema` are missing or a query fails.
+pub async fn aggregate_types(db: &DatabaseConnection, schema: Schema) -> Result<BTreeSet<String>, StoreError> {
+    match schema {
+        Schema::Outbox => names::outbox_aggregate_types(db).await,
+        Schema::Inbox => names::inbox_aggregate_types(db).await,
+    }
+}
