@@ -16,7 +16,7 @@ use crate::{
     fixtures,
     relay::{fast_relay, save_orders},
     support::{
-        Kind, TestDb, each_database,
+        TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };

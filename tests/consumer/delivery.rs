@@ -209,7 +209,7 @@ each_database! {
             .on(add::<1>)
             .on(async |event: Added<2>, _: Delivery, _: &Tx| {
                 if event.amount == 2 {
-                    Err("second handler failed")?
+                    Err("second handler failed")?;
                 }
                 Ok(())
             });

@@ -37,7 +37,7 @@ each_database! {
                 if delivery.aggregate_sequence() == 2 {
                     seen.store(attempt, Ordering::SeqCst);
                     if attempt < 3 {
-                        Err(format!("attempt {attempt} failed"))?
+                        Err(format!("attempt {attempt} failed"))?;
                     }
                 }
                 Ok(())

@@ -79,7 +79,7 @@ each_database! {
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 add(event, delivery.clone(), tx).await?;
                 if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 {
-                    Err("not yet")?
+                    Err("not yet")?;
                 }
                 Ok(())
             },

@@ -1,4 +1,5 @@
-//! `PostgreSQL` finds what a consumer asks for by index, also where its tables were next to empty when a connection made its plans.
+//! `PostgreSQL` finds what a consumer asks for by index, also where its tables were next to empty when a connection
+//! made its plans.
 
 use outbox_runtime::Consumer;
 use sea_orm::ConnectionTrait as _;

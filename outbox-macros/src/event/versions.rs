@@ -154,7 +154,7 @@ fn index_by_version(latest: u16, changes: Vec<Change>, errors: &Diagnostics) -> 
         let Some(literal) = change.version.clone() else { continue };
         match literal.base10_parse::<u16>() {
             Ok(0 | 1) => {
-                errors.push_spanned(&literal, "`in` must be at least 2, because version 1 is the initial version")
+                errors.push_spanned(&literal, "`in` must be at least 2, because version 1 is the initial version");
             }
             Ok(target) if target > latest => errors.push_spanned(&literal, version_too_low_message(target, latest)),
             Ok(target) if by_version.contains_key(&target) => {

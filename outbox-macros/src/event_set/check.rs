@@ -26,7 +26,7 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> Eve
             "`EventSet` requires an enum with one event per variant; derive `DomainEvent` for a single event",
         ),
         Data::Union(data) => {
-            errors.push_spanned(data.union_token, "`EventSet` requires an enum with one event per variant")
+            errors.push_spanned(data.union_token, "`EventSet` requires an enum with one event per variant");
         }
     }
     if !input.generics.params.is_empty() {

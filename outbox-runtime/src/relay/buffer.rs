@@ -353,7 +353,14 @@ impl Buffer {
             };
             if let Some((aggregate_type, after)) = last {
                 let aggregate_id = key.aggregate_id.to_string();
-                let query = PrefetchQuery { lane: key.lane, aggregate_type, aggregate_id, after, limit };
+                let query = PrefetchQuery {
+                    lane: key.lane,
+                    aggregate_type,
+                    aggregate_id,
+                    after,
+                    limit,
+                    has_large_backlog: false,
+                };
                 return Some((key, query));
             }
         }

@@ -76,9 +76,9 @@ impl Leases {
         self.owned.values().filter(|owned| !owned.is_draining).map(|owned| owned.lease)
     }
 
-    /// Returns the leases that are draining.
+    /// Returns the leases that are draining. These are always the highest lanes.
     pub(super) fn draining(&self) -> impl Iterator<Item = Lease> {
-        self.owned.values().filter(|owned| owned.is_draining).map(|owned| owned.lease)
+        self.owned.values().rev().take_while(|owned| owned.is_draining).map(|owned| owned.lease)
     }
 
     pub(super) fn is_active(&self, lane: i16) -> bool {

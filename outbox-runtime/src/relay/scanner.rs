@@ -23,7 +23,7 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::outbox::{
         holds::OrderingKey,
-        pending::{LaneRange, PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
+        pending::{LARGE_BACKLOG, LaneRange, PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
     },
 };
 
@@ -84,6 +84,10 @@ impl Scanner {
     /// See [`scan`](crate::store::outbox::pending::scan) for the differences between databases.
     pub(super) fn has_consistent_snapshots(&self) -> bool {
         self.dialect != Dialect::MySql
+    }
+
+    fn has_large_backlog(&self) -> bool {
+        self.schedule.admitted_in_pass >= LARGE_BACKLOG
     }
 
     fn has_shared_cursor(&self) -> bool {
@@ -157,6 +161,7 @@ impl Scanner {
     pub(super) fn start_prefetch(&mut self, key: OrderingKey, mut query: PrefetchQuery) -> Prefetch {
         self.start_read();
         self.consecutive_prefetches = self.consecutive_prefetches.saturating_add(1);
+        query.has_large_backlog = self.has_large_backlog();
         query.limit = query.limit.min(self.read_size);
         Prefetch { generation: self.generation(key.lane), key, query }
     }
@@ -185,7 +190,12 @@ impl Scanner {
             known.filter(|(_, lane)| self.has_shared_cursor() || meets_known(*lane)).map(|(id, _)| id).collect();
         let is_short = self.is_queue_short && !self.has_shared_cursor() && lanes.iter().all(|range| range.after == 0);
         let limit = self.read_size.saturating_mul(2).min(if is_short { SHORT_SCAN_ROWS } else { usize::MAX });
-        Scan { query: ScanQuery { lanes, exclude, limit, is_short }, generations, rows_per_lane, started_at: now }
+        Scan {
+            query: ScanQuery { lanes, exclude, limit, is_short, has_large_backlog: self.has_large_backlog() },
+            generations,
+            rows_per_lane,
+            started_at: now,
+        }
     }
 
     fn start_read(&mut self) {
@@ -375,7 +385,7 @@ struct PollSchedule {
     debounce_until: Instant,
     /// Whether a scan was requested since the last one started.
     is_requested: bool,
-    pass_found_events: bool,
+    admitted_in_pass: usize,
 }
 
 impl PollSchedule {
@@ -386,7 +396,7 @@ impl PollSchedule {
             [config.poll_min, config.poll_max]
         };
         let interval = Backoff::new(min, max);
-        Self { min, max, interval, due: now, debounce_until: now, is_requested: false, pass_found_events: false }
+        Self { min, max, interval, due: now, debounce_until: now, is_requested: false, admitted_in_pass: 0 }
     }
 
     fn wake(&mut self, now: Instant) {
@@ -404,12 +414,12 @@ impl PollSchedule {
     }
 
     fn on_finished(&mut self, progress: ScanProgress, admitted: usize, now: Instant) {
-        self.pass_found_events |= admitted > 0;
+        self.admitted_in_pass = self.admitted_in_pass.saturating_add(admitted);
         self.due = now;
         if progress == ScanProgress::Partial {
             return;
         }
-        let found_events = std::mem::take(&mut self.pass_found_events);
+        let found_events = std::mem::take(&mut self.admitted_in_pass) > 0;
         if found_events {
             self.reset_interval();
         }

@@ -1,8 +1,8 @@
 //! The relay's decisions, as a synchronous state machine.
 //!
 //! [`RelayState`] performs no I/O and never reads a clock. Its caller executes the commands from
-//! [`next_command`](RelayState::next_command) and passes their results to [`handle`](RelayState::handle). The components
-//! do not know each other; this module moves values between them.
+//! [`next_command`](RelayState::next_command) and passes their results to [`handle`](RelayState::handle). The
+//! components do not know each other; this module moves values between them.
 
 use std::{
     collections::{BTreeSet, VecDeque},

@@ -3,8 +3,9 @@
 use std::{fs, sync::LazyLock};
 
 /// Read at run time, so that editing the page does not trigger a rebuild.
-static PAGE: LazyLock<String> =
-    LazyLock::new(|| fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../book/src/database-privileges.md")).unwrap());
+static PAGE: LazyLock<String> = LazyLock::new(|| {
+    fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../book/src/database-privileges.md")).unwrap()
+});
 
 /// One privilege of one role on one table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

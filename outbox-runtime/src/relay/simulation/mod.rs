@@ -1,7 +1,7 @@
 //! Deterministic simulation of [`RelayState`] with a simulated database, broker and clock.
 //!
-//! A seed determines the configuration, the workload and every delay and fault. Faults stop after [`FAULTY_PERIOD`], and
-//! the outbox must then drain. [`database`] checks the safety invariants at each step.
+//! A seed determines the configuration, the workload and every delay and fault. Faults stop after [`FAULTY_PERIOD`],
+//! and the outbox must then drain. [`database`] checks the safety invariants at each step.
 //!
 //! `OUTBOX_TEST_SEED` runs one seed and prints its trace. `OUTBOX_SIMULATION_SEEDS` sets the number of seeds.
 #![allow(

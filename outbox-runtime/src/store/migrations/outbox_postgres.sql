@@ -179,14 +179,21 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 -- Table padding
 --
 -- A connection caches the sequential scan that it planned while a table was nearly empty, and keeps using it after a
--- burst of inserts until the next ANALYZE. The relay avoids this with custom plans. Inside an application's
--- transaction, that setting would also slow down the application's own statements.
+-- burst of inserts until the next ANALYZE. Custom plans avoid this, but are too slow for statements that run per event
+-- or per request. Lookups in these three tables can only use the primary key. outbox_events is not padded, because the
+-- statistics of a padded, empty table make the planner choose among several indexes arbitrarily.
 --
 -- The planner prefers indexes once a table has enough pages, so this section allocates pages and stops VACUUM from
 -- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
 
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
+ALTER TABLE outbox_holds SET (vacuum_truncate = false);
+ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 SAVEPOINT padding;
+INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, last_error)
+SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_repairs (event_id, kind, actor, reason)
+SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
 ROLLBACK TO SAVEPOINT padding;

@@ -206,7 +206,8 @@ pub(super) async fn lock_owned(
     let dialect = Dialect::of(tx)?;
     let sql = match dialect {
         // The timeouts stop a frozen relay from keeping its lanes locked, and a lock wait from delaying renewal. With
-        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms, and a cached plan could scan it.
+        // a long queue, JIT would spend 300 ms compiling statements that run for 10 ms, and a cached plan could scan
+        // it.
         Dialect::Postgres => format!(
             "WITH settings AS MATERIALIZED (
                SELECT set_config('idle_in_transaction_session_timeout', '10s', true),

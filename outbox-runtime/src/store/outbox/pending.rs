@@ -41,6 +41,10 @@ pub(crate) struct CorruptEvent {
     pub(crate) problem: String,
 }
 
+/// The number of events in one pass from which bulk reads use cached plans, which drain a backlog faster. PostgreSQL
+/// then only ever caches plans for these statements while the queue and the log are large.
+pub(crate) const LARGE_BACKLOG: usize = 10_000;
+
 /// The parameters of [`scan`].
 #[derive(Debug)]
 pub(crate) struct ScanQuery {
@@ -51,6 +55,8 @@ pub(crate) struct ScanQuery {
     pub(crate) limit: usize,
     /// Reads the lanes one after another from their start, ignoring `after` and `depth`. Faster on a short queue.
     pub(crate) is_short: bool,
+    /// See [`LARGE_BACKLOG`].
+    pub(crate) has_large_backlog: bool,
 }
 
 /// The part of a lane that a scan covers.
@@ -72,6 +78,8 @@ pub(crate) struct PrefetchQuery {
     /// The exclusive lower bound on sequence numbers.
     pub(crate) after: i64,
     pub(crate) limit: usize,
+    /// See [`LARGE_BACKLOG`].
+    pub(crate) has_large_backlog: bool,
 }
 
 /// An event whose predecessor may still be pending.
@@ -129,7 +137,7 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str) -> String {
 /// `after` and ignores `depth`.
 pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<Vec<PendingRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let plan = if query.is_short { Plan::Cached(db) } else { Plan::Custom(db) };
+    let plan = if query.is_short || query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
     autocommit::query_map(plan, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await
 }
 
@@ -252,8 +260,8 @@ pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> 
     let PrefetchQuery { aggregate_type, aggregate_id, .. } = query;
     let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
     let values = [aggregate_type.into(), aggregate_id.into(), query.after.into(), limit.into(), query.lane.into()];
-    autocommit::query_map(Plan::Custom(db), || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row))
-        .await
+    let plan = if query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
+    autocommit::query_map(plan, || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row)).await
 }
 
 /// Returns an `(event, predecessor)` pair for each checked event whose predecessor is pending.
