@@ -1227,7 +1227,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < PurchasePlaced as ::outbox_runtime::Payload
         > ::FORMERLY, < CrateSent as ::outbox_runtime::Payload > ::TYPE, < CrateSent as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`PurchasePlaced` and `CrateSent` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`PurchasePlaced` and `CrateSent` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {

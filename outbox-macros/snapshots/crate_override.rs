@@ -280,7 +280,7 @@ const _: () = {
         company::outbox::Payload > ::TYPE, < JobQueued as company::outbox::Payload >
         ::FORMERLY, < JobDropped as company::outbox::Payload > ::TYPE, < JobDropped as
         company::outbox::Payload > ::FORMERLY),
-        "`JobQueued` and `JobDropped` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`JobQueued` and `JobDropped` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 company::outbox::__private::inventory::submit! {
@@ -342,7 +342,7 @@ const _: () = {
         company::outbox::Payload > ::TYPE, < JobQueued as company::outbox::Payload >
         ::FORMERLY, < JobDropped as company::outbox::Payload > ::TYPE, < JobDropped as
         company::outbox::Payload > ::FORMERLY),
-        "`JobQueued` and `JobDropped` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`JobQueued` and `JobDropped` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 company::outbox::__private::inventory::submit! {

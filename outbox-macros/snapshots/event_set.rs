@@ -130,7 +130,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::FORMERLY, < CustomerMoved as
         ::outbox_runtime::Payload > ::TYPE, < CustomerMoved as ::outbox_runtime::Payload
         > ::FORMERLY),
-        "`CustomerRenamed` and `CustomerMoved` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`CustomerRenamed` and `CustomerMoved` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 const _: () = {
@@ -140,14 +140,14 @@ const _: () = {
         ::outbox_runtime::Payload > ::FORMERLY, < CustomerDetailsChanged as
         ::outbox_runtime::Payload > ::TYPE, < CustomerDetailsChanged as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`CustomerRenamed` and `CustomerDetailsChanged` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`CustomerRenamed` and `CustomerDetailsChanged` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
     ::core::assert!(
         ! ::outbox_runtime::__private::names_overlap(< CustomerMoved as
         ::outbox_runtime::Payload > ::TYPE, < CustomerMoved as ::outbox_runtime::Payload
         > ::FORMERLY, < CustomerDetailsChanged as ::outbox_runtime::Payload > ::TYPE, <
         CustomerDetailsChanged as ::outbox_runtime::Payload > ::FORMERLY),
-        "`CustomerMoved` and `CustomerDetailsChanged` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`CustomerMoved` and `CustomerDetailsChanged` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {

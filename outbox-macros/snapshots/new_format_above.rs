@@ -285,7 +285,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < OrderPlaced as ::outbox_runtime::Payload >
         ::FORMERLY, < OrderPaid as ::outbox_runtime::Payload > ::TYPE, < OrderPaid as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`OrderPlaced` and `OrderPaid` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`OrderPlaced` and `OrderPaid` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {

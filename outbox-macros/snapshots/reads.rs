@@ -363,7 +363,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < BillSent as ::outbox_runtime::Payload >
         ::FORMERLY, < BillSettled as ::outbox_runtime::Payload > ::TYPE, < BillSettled as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillSent` and `BillSettled` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillSent` and `BillSettled` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 const _: () = {
@@ -372,14 +372,14 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < BillSent as ::outbox_runtime::Payload >
         ::FORMERLY, < BillPrinted as ::outbox_runtime::Payload > ::TYPE, < BillPrinted as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillSent` and `BillPrinted` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillSent` and `BillPrinted` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
     ::core::assert!(
         ! ::outbox_runtime::__private::names_overlap(< BillSettled as
         ::outbox_runtime::Payload > ::TYPE, < BillSettled as ::outbox_runtime::Payload >
         ::FORMERLY, < BillPrinted as ::outbox_runtime::Payload > ::TYPE, < BillPrinted as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillSettled` and `BillPrinted` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillSettled` and `BillPrinted` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 const _: () = {
@@ -388,21 +388,21 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < BillSent as ::outbox_runtime::Payload >
         ::FORMERLY, < BillClosed as ::outbox_runtime::Payload > ::TYPE, < BillClosed as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillSent` and `BillClosed` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillSent` and `BillClosed` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
     ::core::assert!(
         ! ::outbox_runtime::__private::names_overlap(< BillSettled as
         ::outbox_runtime::Payload > ::TYPE, < BillSettled as ::outbox_runtime::Payload >
         ::FORMERLY, < BillClosed as ::outbox_runtime::Payload > ::TYPE, < BillClosed as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillSettled` and `BillClosed` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillSettled` and `BillClosed` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
     ::core::assert!(
         ! ::outbox_runtime::__private::names_overlap(< BillPrinted as
         ::outbox_runtime::Payload > ::TYPE, < BillPrinted as ::outbox_runtime::Payload >
         ::FORMERLY, < BillClosed as ::outbox_runtime::Payload > ::TYPE, < BillClosed as
         ::outbox_runtime::Payload > ::FORMERLY),
-        "`BillPrinted` and `BillClosed` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`BillPrinted` and `BillClosed` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {

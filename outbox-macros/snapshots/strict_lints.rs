@@ -733,7 +733,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictClosed as ::outbox_runtime::Payload > ::TYPE, < StrictClosed
         as ::outbox_runtime::Payload > ::FORMERLY),
-        "`StrictOpened` and `StrictClosed` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`StrictOpened` and `StrictClosed` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {
@@ -809,7 +809,7 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictClosed as ::outbox_runtime::Payload > ::TYPE, < StrictClosed
         as ::outbox_runtime::Payload > ::FORMERLY),
-        "`StrictOpened` and `StrictClosed` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`StrictOpened` and `StrictClosed` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 const _: () = {
@@ -818,14 +818,14 @@ const _: () = {
         ::outbox_runtime::Payload > ::TYPE, < StrictOpened as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictToggled as ::outbox_runtime::Payload > ::TYPE, <
         StrictToggled as ::outbox_runtime::Payload > ::FORMERLY),
-        "`StrictOpened` and `StrictToggled` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`StrictOpened` and `StrictToggled` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
     ::core::assert!(
         ! ::outbox_runtime::__private::names_overlap(< StrictClosed as
         ::outbox_runtime::Payload > ::TYPE, < StrictClosed as ::outbox_runtime::Payload >
         ::FORMERLY, < StrictToggled as ::outbox_runtime::Payload > ::TYPE, <
         StrictToggled as ::outbox_runtime::Payload > ::FORMERLY),
-        "`StrictClosed` and `StrictToggled` have a name in common (`type` or `formerly`), and what is stored under it is read as one of them: keep one of them in this set, or leave the name to the event that was stored under it"
+        "`StrictClosed` and `StrictToggled` share a `type` or `formerly` name, so decoding is ambiguous; remove one from this set, or keep the name only on the event that was stored under it"
     );
 };
 ::outbox_runtime::__private::inventory::submit! {

@@ -1,5 +1,4 @@
-//! `PostgreSQL` finds what a consumer asks for by index, also where its tables were next to empty when a connection
-//! made its plans.
+//! On PostgreSQL, the cost of a delivery does not grow with the inbox, even if its statistics are outdated.
 
 use outbox_runtime::Consumer;
 use sea_orm::ConnectionTrait as _;
@@ -11,13 +10,13 @@ const PARKED: i64 = 30_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
-async fn many_parked_events_after_a_quiet_time() {
+async fn cached_plans_use_indexes_after_a_burst() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     for table in ["consumer_parked", "consumer_positions"] {
         db.run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = false)")).await;
     }
-    // One connection, which soon has all its plans.
+    // A single connection caches its plans after a few deliveries.
     let pool = db.connect_with(1).await;
     pool.execute_unprepared("SET application_name = 'billing'").await.unwrap();
     let (mut broker, source) = Broker::new();
@@ -46,10 +45,10 @@ async fn many_parked_events_after_a_quiet_time() {
     drop(broker);
     within(run).await.expect("no panic").expect("the source was closed");
     pool.close().await.unwrap();
-    // A server process hands in what it has counted when it ends.
-    let is_there =
+    // A session reports its statistics when it ends.
+    let sessions =
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'billing'";
-    db.until(is_there, 0).await;
+    db.until(sessions, 0).await;
     let tables = "relname IN ('consumer_parked', 'consumer_positions')";
     let scanned =
         db.count(&format!("SELECT CAST(sum(seq_tup_read) AS bigint) FROM pg_stat_user_tables WHERE {tables}")).await;
@@ -78,10 +77,13 @@ async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
          FROM generate_series(1, {PARKED}) n"
     ))
     .await;
-    let before = [db.buffers("consumer_%").await, db.buffers("processed_events").await];
     let pool = db.connect_with(1).await;
     let (mut broker, source) = Broker::new();
     let run = tokio::spawn(Consumer::builder(pool.clone(), "billing").on(add::<1>).run(source));
+    // Exclude startup, which may read every parked event once.
+    broker.settle(&event("b", 1)).await;
+    pool.execute_unprepared("SELECT pg_stat_force_next_flush()").await.unwrap();
+    let before = [db.buffers("consumer_%").await, db.buffers("processed_events").await];
     for sequence in 1..=100 {
         let event = event("a", sequence);
         broker.settle(&event).await;
