@@ -52,9 +52,11 @@ async fn assert_buffers_per_event(db: &TestDb, before: i64) {
 }
 
 /// Statistics of empty tables make every index look equally cheap, and cached plans scan whole tables.
-async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
-    let db = TestDb::new(Kind::Postgres).await;
-    fixtures::create_tables(&db).await;
+async fn relay_with_outdated_plans(
+    db: &TestDb,
+    connections: u32,
+) -> (outbox_runtime::Relay, sea_orm::DatabaseConnection) {
+    fixtures::create_tables(db).await;
     for table in ["outbox_events", "outbox_pending", "outbox_holds", "outbox_repairs"] {
         db.run(&format!("ALTER TABLE {table} SET (autovacuum_enabled = false)")).await;
         db.run(&format!("VACUUM ANALYZE {table}")).await;
@@ -65,10 +67,34 @@ async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
     let relay = long_lease_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
     // PostgreSQL caches a plan after five executions on a connection.
     for saved in 1..=30 {
-        save_orders(&db, 1, 1).await;
+        save_orders(db, 1, 1).await;
         recorder.wait_for(saved).await;
     }
-    fill_log(&db).await;
+    fill_log(db).await;
+    (relay, pool)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn single_events_use_indexes_after_the_log_has_grown() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let (relay, pool) = relay_with_outdated_plans(&db, 1).await;
+    let before = db.buffers("outbox_events").await;
+    for saved in 31..=130 {
+        save_orders(&db, 1, 1).await;
+        relay.status().wait_for(|status| status.published == saved).await.unwrap();
+    }
+    relay.stop().await.unwrap();
+    pool.close().await.unwrap();
+    db.until(RELAY_CONNECTIONS, 0).await;
+    // This includes the inserts, and may include the migration. A scan of the log takes about 1,000.
+    let per_event = (db.buffers("outbox_events").await - before) / 100;
+    assert!((1..=100).contains(&per_event), "{per_event} buffers per event");
+}
+
+async fn drains_burst_after_vacuum_of_empty_tables(connections: u32) {
+    let db = TestDb::new(Kind::Postgres).await;
+    let (relay, pool) = relay_with_outdated_plans(&db, connections).await;
     let before = db.buffers("outbox_%").await;
     fill_queue(&db).await;
     relay.status().wait_for(|status| status.published == 30 + EVENTS.unsigned_abs()).await.unwrap();

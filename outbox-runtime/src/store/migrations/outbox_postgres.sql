@@ -22,7 +22,9 @@ CREATE TABLE outbox_events (
   UNIQUE (aggregate_type, aggregate_id, aggregate_sequence)
 );
 -- event_id breaks ties. Without it, each cleanup batch would sort all rows that share a timestamp.
-CREATE INDEX outbox_events_age ON outbox_events (recorded_at, event_id);
+-- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
+-- makes this index inapplicable to lookups by event ID.
+CREATE INDEX outbox_events_age ON outbox_events (recorded_at, event_id) WHERE recorded_at IS NOT NULL;
 
 -- The queue of unpublished events.
 CREATE TABLE outbox_pending (
@@ -180,8 +182,8 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 --
 -- A connection caches the sequential scan that it planned while a table was nearly empty, and keeps using it after a
 -- burst of inserts until the next ANALYZE. Custom plans avoid this, but are too slow for statements that run per event
--- or per request. Lookups in these three tables can only use the primary key. outbox_events is not padded, because the
--- statistics of a padded, empty table make the planner choose among several indexes arbitrarily.
+-- or per request. Each of their lookups in a padded table must have only one applicable index; see outbox_events_age.
+-- outbox_pending is not padded, because a short queue is read faster without an index.
 --
 -- The planner prefers indexes once a table has enough pages, so this section allocates pages and stops VACUUM from
 -- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
@@ -189,7 +191,12 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
+ALTER TABLE outbox_events SET (vacuum_truncate = false);
 SAVEPOINT padding;
+-- The log needs more pages because it is also queried by lists of IDs.
+INSERT INTO outbox_events
+  (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
+SELECT gen_random_uuid(), '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp() FROM generate_series(1, 400) n;
 INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, last_error)
 SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO outbox_repairs (event_id, kind, actor, reason)
