@@ -1,13 +1,9 @@
 //! Domain events for SeaORM aggregates, committed with the row and published at least once, in order.
 //!
 //! ```text
-//!  your service                     │ relay                        │ consumer
-//!                                   │                              │
-//!  order.pay() ─ emit               │                              │
-//!  order.save(&db)                  │                              │
-//!  ┌─────── one transaction ──────┐ │                              │ ┌─────── one transaction ───────┐
-//!  │ row · sequence · log · queue │─┼─▶ claim lane ▸ read ▸ publish┼▶│ position · inbox row · handler│
-//!  └──────────────────────────────┘ │        ack ▸ complete        │ └───────── then acknowledge ────┘
+//! ┌─ your transaction ─┐                       ┌─ consumer's transaction ─┐
+//! │ row and events     │──▶ relay ──▶ broker ──▶ inbox row and handler    │
+//! └────────────────────┘                       └──────────────────────────┘
 //! ```
 //!
 //! - **Emit and save.** [`#[aggregate]`](macro@aggregate) generates an aggregate root for a SeaORM entity. Its `save`
@@ -29,47 +25,71 @@
 //!
 //! ```
 //! use outbox_runtime::prelude::*;
-//! use sea_orm::{ConnectionTrait as _, Database, Schema};
+//! use sea_orm::{Database, Set, entity::prelude::*, sea_query::Query};
 //! use sea_orm_migration::{MigrationTrait, MigratorTrait};
 //!
-//! // Defines the `Order` aggregate with the methods `place` and `raise`.
-//! include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+//! #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+//! #[event(type = "order.placed", version = 2)]
+//! #[changed(in = 2, renamed(amount => cents))] // Upcasts version 1 payloads when they are read.
+//! pub struct OrderPlaced {
+//!     pub cents: i64,
+//! }
+//!
+//! #[aggregate(root = Order, name = "order", events(OrderPlaced))] // Generates `Order` and `OrderEvent`.
+//! #[sea_orm::model]
+//! #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
+//! #[sea_orm(table_name = "orders")]
+//! pub struct Model {
+//!     #[sea_orm(primary_key)]
+//!     pub id: i64,
+//!     pub cents: i64,
+//! }
+//!
+//! impl ActiveModelBehavior for ActiveModel {}
+//!
+//! impl Order {
+//!     pub fn place(cents: i64) -> Self {
+//!         let mut order = Order::new(ActiveModel { cents: Set(cents), ..Default::default() });
+//!         order.emit(OrderPlaced { cents });
+//!         order
+//!     }
+//! }
+//!
+//! // `tx` also records the event as processed, so a duplicate never creates a second bill.
+//! async fn bill(event: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+//!     let OrderEvent::OrderPlaced(placed) = event;
+//!     tx.execute(Query::insert().into_table("bills").columns(["cents"]).values([placed.cents.into()])?).await?;
+//!     Ok(())
+//! }
 //!
 //! struct Migrator;
+//!
 //! impl MigratorTrait for Migrator {
 //!     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
 //!         outbox_runtime::migrations() // Append your own migrations.
 //!     }
 //! }
 //!
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> Result<(), BoxError> {
-//! let db = Database::connect("sqlite::memory:").await?;
-//! Migrator::up(&db, None).await?;
-//! db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(order::Entity)).await?;
+//! #[tokio::main]
+//! async fn main() -> Result<(), BoxError> {
+//!     let db = Database::connect("sqlite::memory:").await?;
+//!     Migrator::up(&db, None).await?;
+//!     db.execute_unprepared("CREATE TABLE orders (id integer PRIMARY KEY, cents bigint)").await?;
+//!     db.execute_unprepared("CREATE TABLE bills (cents bigint)").await?;
 //!
-//! let bus = LocalBus::new(["billing"])?;
-//! let billing = Consumer::builder(db.clone(), "billing").on(async |event: OrderEvent, delivery: Delivery, _: &Tx| {
-//!     println!("{} of order {}: {event:?}", delivery.aggregate_sequence(), delivery.aggregate_id());
-//!     Ok(())
-//! });
-//! let mut billing_status = billing.status();
-//! tokio::spawn(billing.run(bus.source("billing")?));
-//! let relay = Relay::builder(db.clone(), bus).start().await?;
+//!     let bus = LocalBus::new(["billing"])?; // An in-process broker.
+//!     let consumer = Consumer::builder(db.clone(), "billing").on(bill);
+//!     let mut status = consumer.status();
+//!     let consumer = tokio::spawn(consumer.run(bus.source("billing")?));
+//!     let relay = Relay::builder(db.clone(), bus).start().await?;
 //!
-//! let id = Order::place(4_200).save(&db).await?.id;
-//! transact(&db, TxPolicy::default(), async |tx| {
-//!     let mut order = Order::load(tx, id).await?; // Locks the row until the transaction ends.
-//!     order.raise(100);
-//!     order.save(tx).await?;
-//!     Ok::<_, BoxError>(())
-//! })
-//! .await?;
+//!     let order = Order::place(4_200).save(&db).await?; // Commits the row and the event together.
+//!     status.wait_for(|status| status.applied == 1).await?;
+//!     println!("billed order {}", order.id);
 //!
-//! billing_status.wait_for(|status| status.applied == 2).await?;
-//! relay.stop().await?;
-//! # Ok(())
-//! # }
+//!     relay.stop().await?; // Drops the bus, which stops the consumer.
+//!     Ok(consumer.await??)
+//! }
 //! ```
 //!
 //! # Feature flags

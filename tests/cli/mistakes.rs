@@ -180,6 +180,9 @@ each_database! {
             }
         }
         fs::write(&file, valid.to_string()).unwrap();
+        db.run("UPDATE outbox_events SET schema_version = 4").await;
+        assert_fails(&db, &replace, FAILURE, "of version 4 with a version 3 payload").await;
+        db.run("UPDATE outbox_events SET schema_version = 1").await;
         run_json(&db, &format!("{replace} --dry-run")).await;
         assert_eq!(run_json(&db, "quarantine list").await, listed);
 

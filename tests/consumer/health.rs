@@ -21,10 +21,10 @@ async fn consumer_is_live_until_stopped_and_ready_while_queries_succeed() {
     let (_broker, source) = Broker::new();
     let run = tokio::spawn(consumer.run(source));
     until(&mut status, |status| status.health().ready).await;
-    db.run("ALTER TABLE consumer_parked RENAME TO away").await;
+    db.run("ALTER TABLE consumer_parked RENAME TO hidden_table").await;
     until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     assert!(status.borrow().health().live);
-    db.run("ALTER TABLE away RENAME TO consumer_parked").await;
+    db.run("ALTER TABLE hidden_table RENAME TO consumer_parked").await;
     until(&mut status, |status| status.health().ready).await;
     run.abort();
     until(&mut status, |status| !status.health().live).await;

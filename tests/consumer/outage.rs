@@ -52,12 +52,13 @@ each_database! {
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
         until(&mut status, |status| status.running).await;
-        db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO away").await.expect("renamed");
+        db.conn.execute_unprepared("ALTER TABLE consumer_positions RENAME TO hidden_table").await.expect("renamed");
         let one = event("a", 1);
         broker.deliver(&one).await;
         broker.deliver(&event("b", 1)).await;
+        until(&mut status, |status| status.write_errors > 0).await;
         assert!(broker.no_more_acks());
-        db.conn.execute_unprepared("ALTER TABLE away RENAME TO consumer_positions").await.expect("renamed");
+        db.conn.execute_unprepared("ALTER TABLE hidden_table RENAME TO consumer_positions").await.expect("renamed");
         until(&mut status, |status| status.applied == 2).await;
         broker.acknowledged().await;
         broker.acknowledged().await;
@@ -169,11 +170,11 @@ async fn outage_does_not_consume_effect_timeout() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     db.run(
-        "CREATE FUNCTION away() RETURNS trigger LANGUAGE plpgsql \
-        AS $$ BEGIN RAISE EXCEPTION 'away' USING ERRCODE = '57P03'; END $$",
+        "CREATE FUNCTION outage() RETURNS trigger LANGUAGE plpgsql \
+        AS $$ BEGIN RAISE EXCEPTION 'outage' USING ERRCODE = '57P03'; END $$",
     )
     .await;
-    db.run("CREATE TRIGGER away BEFORE INSERT ON consumer_effects EXECUTE FUNCTION away()").await;
+    db.run("CREATE TRIGGER outage BEFORE INSERT ON consumer_effects EXECUTE FUNCTION outage()").await;
     let called = tokio::sync::watch::Sender::new(0);
     let calls = called.clone();
     let consumer = Consumer::builder(db.connect().await, "billing")
@@ -192,7 +193,7 @@ async fn outage_does_not_consume_effect_timeout() {
     broker.deliver(&event("a", 1)).await;
     // Make the outage last longer than the effect timeout.
     tokio::time::sleep(Duration::from_secs(6)).await;
-    db.run("DROP TRIGGER away ON consumer_effects").await;
+    db.run("DROP TRIGGER outage ON consumer_effects").await;
     broker.acknowledged().await;
     until(&mut status, |status| status.applied == 1).await;
     assert_eq!(*called.borrow(), 1);

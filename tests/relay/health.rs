@@ -39,16 +39,16 @@ async fn relay_is_not_ready_during_broker_or_database_outage() {
     outage.is_down.store(false, Ordering::SeqCst);
     wait_for_health(&mut status, |health| health.ready).await;
 
-    db.run("ALTER TABLE outbox_relays RENAME TO away").await;
+    db.run("ALTER TABLE outbox_relays RENAME TO hidden_table").await;
     assert!(wait_for_health(&mut status, |health| is_unready(health, "the database is unavailable: ")).await.live);
-    db.run("ALTER TABLE away RENAME TO outbox_relays").await;
+    db.run("ALTER TABLE hidden_table RENAME TO outbox_relays").await;
     wait_for_health(&mut status, |health| health.ready).await;
 
     // As with a missing privilege after an upgrade, leases are renewed but reads fail.
-    db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
+    db.run("ALTER TABLE outbox_repairs RENAME TO hidden_table").await;
     save_orders(&db, 1, 1).await;
     assert!(wait_for_health(&mut status, |health| is_unready(health, "database operations are failing: ")).await.live);
-    db.run("ALTER TABLE away RENAME TO outbox_repairs").await;
+    db.run("ALTER TABLE hidden_table RENAME TO outbox_repairs").await;
     wait_for_health(&mut status, |health| health.ready).await;
 
     relay.stop().await.unwrap();
@@ -73,7 +73,7 @@ async fn read_failure_clears_when_relay_loses_all_lanes() {
     let db = TestDb::new(Kind::Postgres).await;
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     let mut status = relay.status();
-    db.run("ALTER TABLE outbox_repairs RENAME TO away").await;
+    db.run("ALTER TABLE outbox_repairs RENAME TO hidden_table").await;
     wait_for_health(&mut status, |health| is_unready(health, "database operations are failing: ")).await;
     // Without lanes, there is no successful read that could clear the failure.
     db.run(
@@ -81,7 +81,7 @@ async fn read_failure_clears_when_relay_loses_all_lanes() {
     )
     .await;
     status.wait_for(|status| status.lanes == 0).await.unwrap();
-    db.run("ALTER TABLE away RENAME TO outbox_repairs").await;
+    db.run("ALTER TABLE hidden_table RENAME TO outbox_repairs").await;
     assert!(wait_for_health(&mut status, |health| health.ready).await.live);
     relay.stop().await.unwrap();
 }

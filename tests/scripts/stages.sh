@@ -154,6 +154,7 @@ stage_drills() {
 stage_randomized() {
   require_databases
   nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --stress-count 10
+  OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
 }
 
 # The `unit` stage runs the first 1,000 of these seeds. Selecting outbox-bench reuses its release dependencies.

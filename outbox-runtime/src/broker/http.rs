@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 ///
 /// A request that gets no response is retried, so the receiver may see duplicates. It can detect them by the
 /// `Idempotency-Key` header, which contains [`Envelope::deduplication_id`]. [Signed](Self::signed) requests carry the
-/// same value in `webhook-id`.
+/// same value in `webhook-id`. That value changes in a replay; use the event ID to detect those duplicates too.
 ///
 /// | Response | [`PublishError`] |
 /// | --- | --- |

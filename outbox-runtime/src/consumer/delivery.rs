@@ -25,7 +25,7 @@ pub struct Delivery {
     attempt: u32,
     /// The index among the decoded events. An upcast can split one stored event into several.
     part: i32,
-    /// The part, step name and response of each successful effect.
+    /// The index within a split event, step name and response of each successful effect.
     responses: Arc<[(i32, String, StoredResponse)]>,
 }
 

@@ -23,8 +23,8 @@ pub enum StoreError {
     Tx(#[from] TxError),
     /// The tables are missing or uninitialized. MySQL and MariaDB also hide tables on which the role has no privilege.
     #[error(
-        "outbox tables not found; add `outbox_runtime::migrations()` to your `Migrator` and run it, or check the \
-         connection's schema and the role's privileges"
+        "outbox or inbox schema is missing or incomplete; add `outbox_runtime::migrations()` to your `Migrator` and \
+         run it, or check the connection's schema and the role's privileges"
     )]
     NotMigrated,
     /// The tables were migrated for a different version of this library.

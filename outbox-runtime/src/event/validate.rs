@@ -26,7 +26,7 @@ pub enum PayloadError {
         path: String,
     },
     /// A string or key contains U+0000, which PostgreSQL's `jsonb` rejects.
-    #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store; remove it before `emit`")]
+    #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store; remove it from the event")]
     Nul {
         /// The path of the string, or of the object that contains the key.
         path: String,

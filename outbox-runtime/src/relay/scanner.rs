@@ -124,7 +124,7 @@ impl Scanner {
         self.schedule.wake(now);
     }
 
-    /// Returns to the minimum poll interval.
+    /// Resets the poll interval to its minimum because a commit is expected.
     pub(super) fn expect_commit(&mut self, now: Instant) {
         self.schedule.reset_interval();
         self.schedule.due = self.schedule.due.min(now + self.schedule.min);

@@ -837,7 +837,7 @@ impl RelayState {
     }
 
     fn on_heads_confirmed(&mut self, heads: Vec<(Head, Confirmation)>, result: Result<(), StoreError>, now: Instant) {
-        self.check_hold_result("confirm published heads of holds", result, now);
+        self.check_hold_result("record the publication of held events", result, now);
         for (head, confirmation) in heads {
             let Head { lease, event_id, .. } = head;
             match confirmation {

@@ -61,7 +61,7 @@ pub(crate) async fn begin(
 /// A transaction or savepoint that is rolled back on drop.
 #[derive(Debug)]
 pub(crate) struct TransactionGuard {
-    /// The only reference for a savepoint; otherwise shared with `top_level`.
+    /// The guarded transaction. A savepoint is owned exclusively; a top-level transaction is shared with `top_level`.
     tx: Arc<DatabaseTransaction>,
     /// Declared after `tx`, so that it holds the last reference when dropped.
     top_level: Arc<TopLevel>,

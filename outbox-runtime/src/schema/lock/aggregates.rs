@@ -1,7 +1,7 @@
 //! Locks the sequence names of aggregates in `aggregates.txt`.
 //!
-//! Renaming an aggregate without `formerly` restarts its sequences, so consumers would discard its new events as
-//! duplicates.
+//! Renaming an aggregate without `formerly` restarts its sequences, so its new events are no longer ordered after
+//! the old ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -468,7 +468,7 @@ async fn delete_if_released(tx: &DatabaseTransaction, dialect: Dialect, key: &Or
     Ok(tx.execute_raw(dialect.statement(sql, key.values())).await?.rows_affected() > 0)
 }
 
-/// Unflags rows that have no hold, which only manual changes can cause. Returns their number.
+/// Clears `held` on pending rows whose hold was deleted manually. Returns the number of rows updated.
 pub(crate) async fn sweep(db: &DatabaseConnection, relay: &str, leases: &[Lease]) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let is_orphaned = format!(
