@@ -281,7 +281,7 @@ async fn c9_busy_database_is_retried() {
     let single_attempt = transact(&pool, fast_retries().max_attempts(1), place).await;
     assert!(matches!(single_attempt, Err(Failed::Tx(TxError::Begin(_)))), "{single_attempt:?}");
     let mut retrying = tokio::spawn(async move { transact(&pool, fast_retries().max_attempts(10_000), place).await });
-assert!(tokio::time::timeout(Duration::from_millis(200), &mut retrying).await.is_err(), "did not keep retrying");
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut retrying).await.is_err(), "did not keep retrying");
     holder.commit().await.unwrap();
     retrying.await.unwrap().unwrap();
     assert_eq!(db.stored("tallies").await, [1; 4]);

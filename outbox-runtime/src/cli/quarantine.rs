@@ -149,14 +149,16 @@ async fn replace(
         })?,
     };
     // Consumers would upcast an edited copy of the newer payload again. For a consumer that is not upgraded yet,
-// replacing an event with an older version is a valid repair.
-if version < event.schema_version && event.reason != Reason::NewerVersion {
-return Err(format!(
+    // replacing an event with an older version is a valid repair.
+    if version < event.schema_version && event.reason != Reason::NewerVersion {
+        return Err(format!(
             "cannot replace event {event_id} of version {} with a version {version} payload; use the schemas of the \
              deployed release",
-event.schema_version).into());
-}
-let replacement = Replacement::new(&event.event_type, version, &payload)?;
+            event.schema_version
+        )
+        .into());
+    }
+    let replacement = Replacement::new(&event.event_type, version, &payload)?;
     if !args.mode.dry_run {
         confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
         repair::replace_unchecked(db, target, event_id, replacement, args.audit()).await?;
@@ -247,7 +249,7 @@ fn explain(event: &StuckEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
         Reason::Gap => Some(describe_gap(event)),
         Reason::NewerVersion => Some("will be applied automatically once the consumer is upgraded".to_owned()),
-Reason::SequenceConflict => Some(format!("sequence {} was already processed", event.aggregate_sequence)),
+        Reason::SequenceConflict => Some(format!("sequence {} was already processed", event.aggregate_sequence)),
         _ => None,
     })
 }

@@ -115,7 +115,7 @@ impl Driver {
 
     /// Returns a future for the operation's result. Dropping it cancels the operation.
     async fn start(&self, operation: Operation) -> BoxFuture<'static, Input> {
-        let is_bulk = matches!(operation, Operation::Scan(_) | Operation::Prefetch(_) | Operation::Complete(_));
+        let is_bulk = matches!(operation, Operation::Scan(_) | Operation::Prefetch(_) | Operation::Complete { .. });
         let timeout = self.executor.timeout(&operation);
         let future = Arc::clone(&self.executor).execute(operation, timeout);
         if !is_bulk || self.state.buffered_events() < SPAWN_THRESHOLD {

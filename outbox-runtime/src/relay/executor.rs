@@ -110,8 +110,8 @@ impl Executor {
                 let rows = with_timeout(timeout, pending::prefetch(db, &prefetch.query).boxed()).await;
                 Input::Prefetched(prefetch, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
             }
-            Operation::Complete(events) => {
-                let result = with_timeout(timeout, self.complete(&events).boxed()).await;
+            Operation::Complete { events, has_large_backlog } => {
+                let result = with_timeout(timeout, self.complete(&events, has_large_backlog).boxed()).await;
                 Input::Completed(events, result)
             }
             Operation::ConfirmHeads(heads) => {
@@ -143,9 +143,9 @@ impl Executor {
         Ok(LeaseRenewal { live_relays: self.lanes.heartbeat().await?, owned: self.lanes.renew(leases).await? })
     }
 
-    async fn complete(&self, events: &[LeasedEvent]) -> Result<Vec<i16>, StoreError> {
+    async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
         let options = Retention::completion_options(self.config.retention, self.config.audit_publications);
-        let owned = completion::complete(&self.db, &self.relay_id, events, options).await?;
+        let owned = completion::complete(&self.db, &self.relay_id, events, options, has_large_backlog).await?;
         reach(FaultPoint::AfterCompletion).await?;
         signal::published(events.iter().map(|event| event.event_id));
         Ok(owned)

@@ -86,7 +86,7 @@ impl Scanner {
         self.dialect != Dialect::MySql
     }
 
-    fn has_large_backlog(&self) -> bool {
+    pub(super) fn has_large_backlog(&self) -> bool {
         self.schedule.admitted_in_pass >= LARGE_BACKLOG
     }
 

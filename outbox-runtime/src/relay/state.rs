@@ -218,7 +218,10 @@ impl RelayState {
     fn next_operation(&mut self, now: Instant) -> Option<Operation> {
         self.next_lease_operation(now)
             .or_else(|| self.next_hold_operation(now))
-            .or_else(|| self.completions.next_flush(self.is_handing_over(), now).map(Operation::Complete))
+            .or_else(|| {
+                let events = self.completions.next_flush(self.is_handing_over(), now)?;
+                Some(Operation::Complete { events, has_large_backlog: self.scanner.has_large_backlog() })
+            })
             .or_else(|| self.next_read(now))
     }
 

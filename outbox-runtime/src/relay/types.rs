@@ -45,7 +45,10 @@ pub(super) enum Operation {
     CheckPredecessors(Scan, Vec<Routed<PendingRow>>, Vec<PredecessorCheck>),
     Prefetch(Prefetch),
 
-    Complete(Vec<LeasedEvent>),
+    Complete {
+        events: Vec<LeasedEvent>,
+        has_large_backlog: bool,
+    },
 
     ConfirmHeads(Vec<Head>),
     WriteHolds(HoldWrite),

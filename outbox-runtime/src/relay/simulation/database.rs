@@ -171,7 +171,9 @@ impl Database {
                 let rows = run(loss, || self.prefetch(&prefetch.query));
                 Input::Prefetched(prefetch, rows)
             }
-            Operation::Complete(events) => Input::Completed(events.clone(), run(loss, || self.complete(&events))),
+            Operation::Complete { events, .. } => {
+                Input::Completed(events.clone(), run(loss, || self.complete(&events)))
+            }
             Operation::ConfirmHeads(heads) => {
                 let confirm =
                     |head: Head| (head.clone(), run(loss, || self.confirm(&head)).unwrap_or(Confirmation::Unknown));

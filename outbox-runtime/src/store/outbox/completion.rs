@@ -33,20 +33,29 @@ pub(crate) struct CompletionOptions {
 }
 
 /// Deletes the pending rows of `events` in the lanes that `relay` still owns, and returns those lanes.
+///
+/// For `has_large_backlog`, see [`LARGE_BACKLOG`](super::pending::LARGE_BACKLOG).
 pub(crate) async fn complete(
     db: &DatabaseConnection,
     relay: &str,
     events: &[LeasedEvent],
     options: Option<CompletionOptions>,
+    has_large_backlog: bool,
 ) -> Result<Vec<i16>, StoreError> {
     let dialect = Dialect::of(db)?;
     let leases = Vec::from_iter(events.iter().map(|event| event.lease).collect::<BTreeSet<_>>());
     if dialect == Dialect::Postgres {
         // A stale plan slows completion down, which makes the batches grow until they get a custom plan.
-        let plan = if events.len() <= 64 { Plan::Cached(db) } else { Plan::Custom(db) };
-        return lane_numbers(
-            &autocommit::query_all(plan, || postgres_statement(relay, &leases, events, options)).await?,
-        );
+        let plan = if has_large_backlog || events.len() <= 64 { Plan::Cached(db) } else { Plan::Custom(db) };
+        let statement = || {
+            let mut statement = postgres_statement(relay, &leases, events, options);
+            if has_large_backlog {
+                // Do not share a prepared statement, and its plan, with completions on a short queue.
+                statement.sql.push_str(" AS large_backlog");
+            }
+            statement
+        };
+        return lane_numbers(&autocommit::query_all(plan, statement).await?);
     }
     if dialect == Dialect::Sqlite && options.is_none() {
         // Usually every lease is valid, and one statement suffices.

@@ -576,7 +576,7 @@ mod tests {
     async fn repeated_release_keeps_the_hold_of_a_pending_head() -> Result<(), BoxError> {
         let (db, first, second) = (outbox().await?, hold(1, HoldState::Retrying), hold(2, HoldState::Retrying));
         write(&db, RELAY, &[&first], &[]).await?;
-        complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None).await?;
+        complete(&db, RELAY, &[LeasedEvent { lease: LEASE, event_id: first.head.event_id }], None, false).await?;
         release(&db, RELAY, LEASE, &first.head.key).await?;
         // The second event is held, retried and confirmed, but not completed.
         write(&db, RELAY, &[&second], &[]).await?;

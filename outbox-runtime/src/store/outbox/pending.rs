@@ -41,7 +41,7 @@ pub(crate) struct CorruptEvent {
     pub(crate) problem: String,
 }
 
-/// The number of events in one pass from which bulk reads use cached plans, which drain a backlog faster. PostgreSQL
+/// The number of events in one pass from which reads and completions use the faster cached plans. PostgreSQL
 /// then only ever caches plans for these statements while the queue and the log are large.
 pub(crate) const LARGE_BACKLOG: usize = 10_000;
 
