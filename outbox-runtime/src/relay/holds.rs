@@ -214,10 +214,10 @@ impl Holds {
     }
 
     fn take_writes(&mut self) -> HoldWrite {
+        let limit = if self.write_size > 1 { MAX_BULK * self.write_size / MAX_BATCH } else { 1 };
         let count = if self.blocked.is_empty() && self.writes.front().is_some_and(|first| first.is_isolated) {
             1
         } else {
-            let limit = if self.write_size > 1 { MAX_BULK * self.write_size / MAX_BATCH } else { 1 };
             let mut statements = 0;
             let fits = |pending: &&PendingHold| {
                 statements += usize::from(pending.hold.state != HoldState::Scheduled);
@@ -225,7 +225,7 @@ impl Holds {
             };
             self.writes.iter().take(limit).take_while(fits).count()
         };
-        let blocked = (0..MAX_BULK).map_while(|_| self.blocked.pop_first()).collect();
+        let blocked = (0..limit).map_while(|_| self.blocked.pop_first()).collect();
         HoldWrite { holds: self.writes.drain(..count).collect(), blocked }
     }
 
@@ -281,6 +281,24 @@ impl Holds {
         if let Some((last, _)) = page.get(MAX_BATCH - 1) {
             self.poll_cursor = Some((last.retry_at, last.event_id));
             self.request_poll(now);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_events_are_flagged_in_smaller_batches_after_a_failure() {
+        let mut holds = Holds::new(Instant::now());
+        for id in 0..10_000 {
+            holds.queue_blocked(LeasedEvent { lease: Lease { lane: 0, fence: 1 }, event_id: Uuid::from_u128(id) });
+        }
+        for expected in [5_000, 2_500, 1_250] {
+            let write = holds.take_writes();
+            assert_eq!(write.blocked.len(), expected);
+            holds.retry_write(write);
         }
     }
 }
