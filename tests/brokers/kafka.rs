@@ -20,7 +20,10 @@ use crate::support::{
     signal::Signal,
 };
 
-const PARTITIONS: i32 = 3;
+/// The mock cluster retains 5 MB per partition, so load tests need more partitions.
+fn partitions() -> i32 {
+    crate::drill::scale(3, 33)
+}
 
 pub struct Kafka {
     bootstrap_servers: String,
@@ -60,7 +63,7 @@ impl Kafka {
         let (started, address) = oneshot::channel();
         thread::spawn(move || {
             let cluster = MockCluster::new(1).unwrap();
-            cluster.create_topic(TOPIC, PARTITIONS, 1).unwrap();
+            cluster.create_topic(TOPIC, partitions(), 1).unwrap();
             started.send(cluster.bootstrap_servers()).unwrap();
             for (is_available, done) in requests {
                 if is_available { cluster.broker_up(1) } else { cluster.broker_down(1) }.unwrap();
@@ -74,7 +77,7 @@ impl Kafka {
         let kafka = Self { bootstrap_servers, topic: format!("outbox-test-{}", Uuid::new_v4()), cluster };
         let admin: AdminClient<DefaultClientContext> = kafka.config().create().unwrap();
         // -1 selects the cluster's default replication factor.
-        let topic = NewTopic::new(&kafka.topic, PARTITIONS, TopicReplication::Fixed(-1));
+        let topic = NewTopic::new(&kafka.topic, partitions(), TopicReplication::Fixed(-1));
         let options = AdminOptions::new().request_timeout(Some(Duration::from_secs(30)));
         let created = admin.create_topics([&topic], &options).await;
         created.unwrap_or_else(|error| panic!("cannot reach {}: {error}", kafka.bootstrap_servers)).remove(0).unwrap();
@@ -98,8 +101,14 @@ impl Kafka {
 
     /// Returns the source of consumer instance 0 or 1. Together they cover all partitions.
     pub fn instance_source(&self, instance: usize) -> KafkaSource {
-        KafkaSource::assign(self.config(), "orders", &self.topic, if instance == 0 { 0..2 } else { 2..PARTITIONS })
-            .unwrap()
+        let split = partitions() * 2 / 3;
+        KafkaSource::assign(
+            self.config(),
+            "orders",
+            &self.topic,
+            if instance == 0 { 0..split } else { split..partitions() },
+        )
+        .unwrap()
     }
 
     pub fn config(&self) -> ClientConfig {
@@ -143,7 +152,7 @@ impl Broker for Kafka {
 
     async fn source(&self, group: &str) -> Result<KafkaSource, BoxError> {
         // Assign the partitions directly, because joining a group takes 30 seconds on tansu.
-        Ok(KafkaSource::assign(self.config(), group, &self.topic, 0..PARTITIONS)?)
+        Ok(KafkaSource::assign(self.config(), group, &self.topic, 0..partitions())?)
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {

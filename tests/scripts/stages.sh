@@ -144,8 +144,8 @@ stage_crash_mutations() {
   nextest "$CRASH_MUTATIONS" --profile full --no-capture
 }
 
+# Uses the mock Kafka cluster, because tansu is too slow for 100,000 unbatched records.
 stage_drills() {
-  require_tansu
   require_services
   OUTBOX_TEST_FULL=1 nextest "$LOAD | test(/^drill::/)" --profile full --test-threads 2
 }
