@@ -119,7 +119,7 @@ impl RelayState {
         let timers = [
             self.leases.deadline(),
             self.completions.deadline(self.is_handing_over()),
-            self.holds.deadline(self.may_poll_holds(), now),
+            self.holds.deadline(self.may_poll_holds(), now).filter(|_| self.may_update_holds()),
             self.may_read().then(|| self.scanner.scan_at()),
             self.shutdown_deadline,
         ];
@@ -757,7 +757,16 @@ impl RelayState {
         !self.leases.is_in_flight() && self.needs_events()
     }
 
+    /// After a failed renewal, hold operations wait for a successful one. They lock their lane while they wait for a
+    /// repair's row lock, so each of their retries could make the next renewal time out too.
+    fn may_update_holds(&self) -> bool {
+        !self.status.database_unavailable || self.is_stopping()
+    }
+
     fn next_hold_operation(&mut self, now: Instant) -> Option<Operation> {
+        if !self.may_update_holds() {
+            return None;
+        }
         self.holds.next_operation(self.may_poll_holds(), self.leases.active(), now)
     }
 
@@ -891,5 +900,34 @@ impl RelayState {
                 self.scanner.wake(now);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::Dialect;
+
+    #[test]
+    fn hold_operations_wait_for_the_retry_of_a_failed_renewal() {
+        let start = Instant::now();
+        let topology = Topology { dialect: Dialect::MySql, lanes: 1, routes: 1, max_batch_size: 1 };
+        let mut state = RelayState::new("relay".into(), RelayConfig::default(), topology, start);
+        // Handles an input, and returns whether a hold operation starts within the next second.
+        let mut starts_hold_operation = |seconds, input| {
+            let now = start + Duration::from_secs(seconds);
+            state.handle(input, now);
+            let commands: Vec<_> = std::iter::from_fn(|| state.next_command(now + Duration::from_secs(1))).collect();
+            commands
+                .iter()
+                .any(|command| matches!(command, Command::Database(Operation::Sweep(_) | Operation::PollHolds { .. })))
+        };
+        let renewed = || Input::Renewed(Ok(LeaseRenewal { live_relays: 1, owned: vec![0] }));
+        let (lease, timeout) = (Lease { lane: 0, fence: 1 }, || StoreError::TimedOut(Duration::ZERO));
+        starts_hold_operation(0, renewed());
+        assert!(starts_hold_operation(1, Input::Claimed(Ok(vec![lease]))));
+        starts_hold_operation(8, Input::Renewed(Err(timeout())));
+        assert!(!starts_hold_operation(8, Input::Swept(vec![lease], Err(timeout()))));
+        assert!(starts_hold_operation(10, renewed()));
     }
 }
