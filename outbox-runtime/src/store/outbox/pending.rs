@@ -104,10 +104,11 @@ pub(super) const BLOCKS: &str = "e.aggregate_sequence >= h.aggregate_sequence
 /// Lists the aggregate types in the log as `names`, with one index lookup each.
 ///
 /// The log stores a renamed aggregate under several types, so a lookup by sequence number must try them all.
+/// With `min`, PostgreSQL would read the whole index if its statistics describe an empty log.
 pub(super) const WITH_NAMES: &str = "WITH RECURSIVE names (name) AS (
-    SELECT min(aggregate_type) FROM outbox_events
+    SELECT (SELECT aggregate_type FROM outbox_events ORDER BY 1 LIMIT 1)
     UNION ALL
-    SELECT (SELECT min(e.aggregate_type) FROM outbox_events e WHERE e.aggregate_type > names.name)
+    SELECT (SELECT e.aggregate_type FROM outbox_events e WHERE e.aggregate_type > names.name ORDER BY 1 LIMIT 1)
     FROM names WHERE names.name IS NOT NULL)";
 
 /// The MySQL equivalent of [`WITH_NAMES`], which uses a loose index scan.
