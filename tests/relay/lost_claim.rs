@@ -20,7 +20,7 @@ async fn claim_retried_after_a_lost_connection_keeps_its_lanes() {
     });
     let relay = relay.unwrap();
     assert_eq!(db.count("SELECT count(claimed_by) FROM outbox_lanes").await, 64);
-    assert_eq!(relay.status().borrow().lanes, 64);
+    assert_eq!(relay.status().wait_for(|status| status.live_relays > 0).await.unwrap().lanes, 64);
     relay.stop().await.unwrap();
 }
 
