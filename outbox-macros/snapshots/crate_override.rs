@@ -92,7 +92,7 @@ impl company::outbox::Aggregate for Job {
     async fn __write(
         row: Self::Row,
         write: company::outbox::__private::Write,
-        tx: &company::outbox::__private::DatabaseTransaction,
+        tx: company::outbox::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         company::outbox::__private::WriteError,
@@ -101,7 +101,7 @@ impl company::outbox::Aggregate for Job {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &company::outbox::__private::DatabaseTransaction,
+        tx: company::outbox::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, company::outbox::__private::WriteError> {
         company::outbox::__private::delete_row(row, tx).await
     }

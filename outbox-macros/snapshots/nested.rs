@@ -84,7 +84,7 @@ impl ::outbox_runtime::Aggregate for Cart {
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
@@ -106,7 +106,7 @@ impl ::outbox_runtime::Aggregate for Cart {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let deleted = row

@@ -72,7 +72,7 @@ impl ::outbox_runtime::Aggregate for Seat {
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
@@ -81,7 +81,7 @@ impl ::outbox_runtime::Aggregate for Seat {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         ::outbox_runtime::__private::delete_row(row, tx).await
     }

@@ -524,7 +524,7 @@ impl ::outbox_runtime::Aggregate for Strict {
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
@@ -547,7 +547,7 @@ impl ::outbox_runtime::Aggregate for Strict {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.version)?;
         ::outbox_runtime::__private::delete_versioned_row(

@@ -73,7 +73,7 @@ impl ::outbox_runtime::Aggregate for Account {
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
@@ -96,7 +96,7 @@ impl ::outbox_runtime::Aggregate for Account {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.row_version)?;
         ::outbox_runtime::__private::delete_versioned_row(
@@ -317,7 +317,7 @@ impl ::outbox_runtime::Aggregate for Lock {
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
@@ -337,7 +337,7 @@ impl ::outbox_runtime::Aggregate for Lock {
     }
     async fn __delete(
         row: Self::Row,
-        tx: &::outbox_runtime::__private::DatabaseTransaction,
+        tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.r#try)?;
         ::outbox_runtime::__private::delete_versioned_row(

@@ -3,17 +3,20 @@
 
 use std::sync::Arc;
 
+pub use crate::event::EmittedEvent;
 pub use chrono;
 pub use inventory;
 pub use schemars;
-pub use sea_orm::{ActiveModelTrait, ColumnTrait, DatabaseTransaction, DbErr, EntityTrait, PrimaryKeyTrait};
+pub use sea_orm::{ActiveModelTrait, ColumnTrait, DbErr, EntityTrait, PrimaryKeyTrait};
 pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
 #[cfg(feature = "testing")]
 pub use crate::event::schema_of;
-pub use crate::{__describe_event as describe_event, aggregate::generated::*, event::EventSetDescriptor};
+pub use crate::{
+    __describe_event as describe_event, aggregate::generated::*, db::ConnectionRef, event::EventSetDescriptor,
+};
 use crate::{
     event,
     event::{BoxError, DecodeError, Payload, RawEvent, UpcastFrom},

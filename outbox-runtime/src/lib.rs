@@ -103,6 +103,7 @@
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
 //! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker |
 //! | `http` | A webhook publisher |
+//! | `kafka-tls`, `redis-tls` | That broker with [TLS](TlsConfig), which `nats`, `rabbitmq` and `http` include |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `cli` | The `outbox` command-line tool, which you can also embed in your own binary |
@@ -180,17 +181,19 @@ pub use broker::RabbitSource;
 pub use broker::RedisPublisher;
 #[cfg(feature = "redis")]
 pub use broker::RedisSource;
-pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, partition_of};
+#[cfg(feature = "nats")]
+pub use broker::connect_nats;
+pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, TlsConfig, partition_of};
 pub use consumer::{
     CallError, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction, HandlerError,
     Handlers, MAX_EFFECT_RESPONSE, NoHandlers, On, OnEffects, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes,
 };
 pub use db::{StoreError, Tx, TxError};
 pub use event::{
-    BoxError, CloudEventError, CloudEventMessage, CloudEvents, DecodeError, DomainEvent, Envelope, EventContext,
-    EventDescriptor, EventOf, EventSet, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PAYLOAD_DEPTH, Payload, PayloadError, REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT,
-    UpcastFrom, redacted,
+    BoxError, CloudEventError, CloudEventMessage, CloudEvents, DecodeError, DomainEvent, DuplicateEventError, Envelope,
+    EventContext, EventDescriptor, EventOf, EventSet, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
+    MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError, REPLAY_HEADER, RawEvent, Redaction,
+    SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, redacted,
 };
 pub use notify::Notifications;
 #[cfg(feature = "postgres")]

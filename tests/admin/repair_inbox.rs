@@ -207,7 +207,7 @@ each_database! {
         until(&mut status, |status| status.applied == 1).await;
 
         broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
-        broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 3)).await;
+        broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 1)).await;
         broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 5)).await;
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
@@ -221,7 +221,7 @@ each_database! {
 each_database! {
     async fn accept_gap_requires_earliest_parked_event(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -242,7 +242,7 @@ each_database! {
 each_database! {
     async fn either_event_of_a_sequence_conflict_can_be_skipped(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -288,8 +288,8 @@ async fn retry_all_stays_within_max_allowed_packet() {
     let limited_conn = db.connect().await;
     db.run(&format!(
         "INSERT INTO consumer_parked \
-         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
-         SELECT 'billing', uuid(), 'ledger', n, 1, '{{}}', 'quarantined' FROM ({}) numbers",
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         SELECT 'billing', uuid(), CONCAT('/ledger/', n), 'ledger', n, 1, '{{}}', 'quarantined' FROM ({}) numbers",
         crate::support::mysql_series(EVENTS.try_into().unwrap())
     ))
     .await;

@@ -30,8 +30,9 @@ fn gauges(snapshotter: &Snapshotter) -> BTreeMap<String, f64> {
 }
 
 const PARK_ALL_EVENTS: &str = "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, \
-    aggregate_sequence, envelope, reason) \
-    SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap' FROM outbox_events";
+    aggregate_sequence, envelope, reason, ordering_key) \
+    SELECT 'billing', event_id, aggregate_type, aggregate_id, aggregate_sequence, '{}', 'gap', aggregate_id \
+    FROM outbox_events";
 
 each_database! {
     async fn gauges_reflect_table_contents(db: TestDb) {

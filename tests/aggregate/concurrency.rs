@@ -118,8 +118,10 @@ each_database! {
         }
         sequences.sort_unstable();
         assert_eq!(sequences, (2..=65).collect::<Vec<_>>());
-        let duplicate = "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, \
-            event_type, schema_version, payload, occurred_at) SELECT '0193d7f0-0000-7000-8000-000000000000', \
+        let duplicate = "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+            event_id, aggregate_type, aggregate_id, aggregate_sequence, \
+            event_type, schema_version, payload, occurred_at) SELECT producer_id, sequence_name, sequence_id, \
+            '0193d7f0-0000-7000-8000-000000000000', \
             aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at \
             FROM outbox_events WHERE aggregate_sequence = 5";
         use sea_orm::ConnectionTrait as _;

@@ -119,12 +119,7 @@ each_database! {
         let (mut completed, mut done) = (0, 0);
         for step in 0..40 {
             let key = format!("cancelled at {step}");
-            // Statements cannot be cancelled safely on MariaDB, so the first request runs to completion there.
-            let first = if db.is_cancel_safe() {
-                drop_after(step, step % 2 == 0, place(&db.conn, &key, 5)).await
-            } else {
-                Some(place(&db.conn, &key, 5).await)
-            };
+            let first = drop_after(step, step % 2 == 0, place(&db.conn, &key, 5)).await;
             completed += u32::from(first.is_some());
             // Retry on another connection. Any transaction left open by the first request must be rolled back.
             let placed = place(&db.connect_with(1).await, &key, 5).await.unwrap();

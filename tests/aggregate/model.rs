@@ -219,8 +219,8 @@ async fn write(db: DatabaseConnection, mut rng: StdRng, commands: usize, done: w
         let plan = Plan::random(&mut rng);
         let attempt = Attempt::default();
         let work = plan.run(&db, attempt.clone());
-        // After a cancelled statement, a MariaDB connection may return the wrong response (sqlx issue 563).
-        let cancel = plan.cancel.filter(|_| db.get_database_backend() != DbBackend::MySql);
+        // On MariaDB, the loads of a caller-managed transaction are not cancel safe (sqlx issue 563).
+        let cancel = plan.cancel.filter(|_| plan.command < 9 || db.get_database_backend() != DbBackend::MySql);
         let outcome = match cancel {
             Some((polls, linger)) => drop_after(polls, linger, work).await,
             None => Some(work.await),

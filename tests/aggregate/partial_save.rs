@@ -126,14 +126,11 @@ each_database! {
 
 each_database! {
     async fn cancelled_save_makes_transact_return_unfinished(db: TestDb) {
-        if !db.is_cancel_safe() {
-            return;
-        }
         fixtures::create_tables(&db).await;
         Tally::open(1, 0).save(&db.conn).await.unwrap();
         let (mut dropped, mut saved) = (0, 0);
         // The number of polls per save varies between machines. Cancellation must be safe after any of them.
-        for polls in (1..8).cycle().take(2_000) {
+        for polls in (1..24).cycle().take(2_000) {
             let finished = std::sync::atomic::AtomicBool::new(false);
             let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
                 let mut tally = Tally::load(tx, 1).await?;

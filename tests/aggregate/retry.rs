@@ -124,9 +124,6 @@ each_database! {
 
 each_database! {
     async fn cancelled_save_can_be_retried(db: TestDb) {
-        if !db.is_cancel_safe() {
-            return;
-        }
         fixtures::create_tables(&db).await;
         for polls in 1..40 {
             let mut tally = Tally::open(polls, 0);

@@ -19,6 +19,7 @@ fn kinds(statements: &[String]) -> Vec<String> {
             ["UPDATE", table, ..] => format!("update {}", table.trim_matches('"')),
             ["DELETE", "FROM", table, ..] => format!("delete {}", table.trim_matches('"')),
             ["SELECT", ..] if sql.contains(&"UPDATE") => "lock".to_owned(),
+            [verb @ ("DECLARE" | "CLOSE"), ..] => (*verb).to_owned(),
             words => words.join(" "),
         }
     };
@@ -66,7 +67,8 @@ async fn save_in_transaction_needs_no_savepoint() {
     let tx = pool.begin().await.unwrap();
     tap.take();
     let saved = Order::place(1).save(&tx).await.unwrap();
-    assert_eq!(kinds(&tap.take()), ["insert orders", "append"]);
+    // The cursor makes the commit fail if the save is cancelled.
+    assert_eq!(kinds(&tap.take()), ["DECLARE", "insert orders", "append", "CLOSE"]);
     tx.commit().await.unwrap();
     tap.take();
     transact(&pool, TxPolicy::default(), async move |tx: &Tx| -> Result<(), Failed> {

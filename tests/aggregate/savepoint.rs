@@ -187,9 +187,6 @@ each_database! {
 each_database! {
     /// The row and its event are stored together or not at all, wherever the save and the commit are cancelled.
     async fn cancelled_savepoint_commit_does_not_hide_cancelled_save(db: TestDb) {
-        if !db.is_cancel_safe() {
-            return;
-        }
         fixtures::create_tables(&db).await;
         for save_polls in 1..8 {
             for commit_polls in 1..4 {

@@ -35,7 +35,7 @@ type Response = (StatusCode, Option<&'static str>);
 /// An HTTP server that records requests. Responds with 204 unless the test has queued a response.
 #[derive(Clone, Debug)]
 pub struct Receiver {
-    address: SocketAddr,
+    pub address: SocketAddr,
     requests: Arc<Mutex<Vec<Request>>>,
     responses: Arc<Mutex<Vec<Response>>>,
 }

@@ -57,7 +57,7 @@ impl Kafka {
         Self::create_topic(format!("127.0.0.1:{}", server.port), Cluster::Tansu(Box::new(server))).await
     }
 
-    async fn mock() -> Self {
+    pub async fn mock() -> Self {
         const TOPIC: &str = "outbox";
         let (control, requests) = mpsc::channel::<(bool, oneshot::Sender<()>)>();
         let (started, address) = oneshot::channel();

@@ -2,6 +2,7 @@
 
 pub mod adapters;
 mod cloudevents_sdk;
+mod compression;
 mod conformance;
 mod foreign_messages;
 mod handover;
@@ -14,4 +15,5 @@ mod rabbitmq;
 mod rebalance;
 mod redis;
 mod settings;
+mod tls;
 mod upcasting;

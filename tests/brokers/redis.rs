@@ -77,3 +77,26 @@ async fn busy_consumer_renews_lease_and_keeps_streams() {
     drop(busy);
     timeout(Duration::from_secs(20), idle.next()).await.unwrap().unwrap().unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn source_limits_the_bytes_of_a_read() {
+    let redis = Redis::start().await;
+    let publisher = redis.publisher().await.unwrap();
+    for aggregate in 0..32 {
+        let mut large = event(&aggregate.to_string(), 1);
+        large.payload["note"] = "x".repeat(500_000).into();
+        publisher.publish(&large).await.unwrap();
+    }
+    let mut source = RedisSource::new(redis.client(), "orders");
+    source.next().await.unwrap().unwrap();
+    let mut fetched = 0;
+    for partition in 0..32 {
+        let pending = format!("XPENDING {{outbox}}:{partition} orders - + 32");
+        fetched += query::<Vec<redis::Value>>(&redis, &pending).await.len();
+    }
+    assert!((1..=16).contains(&fetched), "one read fetched {fetched} entries");
+    for _ in 1..32 {
+        timeout(Duration::from_secs(20), source.next()).await.unwrap().unwrap().unwrap();
+    }
+}

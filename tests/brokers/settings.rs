@@ -1,6 +1,18 @@
-//! Client settings that would break a delivery guarantee are rejected at construction.
+//! Validation of client settings, and timeouts during setup.
 
-use outbox_runtime::{BrokerError, KafkaPublisher, KafkaSource, rdkafka::ClientConfig};
+use std::{sync::Arc, time::Duration};
+
+use outbox_runtime::{
+    BrokerError, KafkaPublisher, KafkaSource, RabbitConnector, RabbitSource, Source as _, SourceError,
+    lapin::{Connection, ConnectionProperties},
+    rdkafka::ClientConfig,
+};
+use tokio::time::timeout;
+
+use crate::support::{
+    database::server_address,
+    network::{Link, LinkState},
+};
 
 fn kafka(name: &str, value: &str) -> ClientConfig {
     let mut config = ClientConfig::new();
@@ -33,4 +45,37 @@ async fn kafka_source_rejects_settings_that_could_skip_events() {
             "{value}: {result:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn kafka_source_accepts_long_session_timeout() {
+    KafkaSource::subscribe(kafka("session.timeout.ms", "120000"), "billing", &["outbox"]).unwrap();
+}
+
+#[tokio::test]
+async fn rabbitmq_source_rejects_long_names() {
+    for (group, exchange, is_fatal) in [(252, 255, false), (253, 255, true), (252, 256, true)] {
+        let connector = RabbitConnector::new("amqp://127.0.0.1:1");
+        let mut source = RabbitSource::new(connector, "g".repeat(group)).exchange("e".repeat(exchange));
+        let error = source.next().await.unwrap_err();
+        assert_eq!(matches!(error, SourceError::Fatal { .. }), is_fatal, "{group}, {exchange}: {error:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn rabbitmq_source_times_out_if_server_stalls_after_connecting() {
+    let link = Arc::new(Link::to(server_address("OUTBOX_TEST_RABBITMQ")).await);
+    let connector = RabbitConnector::from_fn(move || {
+        let link = Arc::clone(&link);
+        async move {
+            let uri = format!("amqp://guest:guest@{}", link.address);
+            let connection = Connection::connect(&uri, ConnectionProperties::default()).await;
+            link.set_state(LinkState::Silent).await;
+            connection
+        }
+    });
+    let mut source = RabbitSource::new(connector, "stalled");
+    let error = timeout(Duration::from_secs(45), source.next()).await.unwrap().unwrap_err();
+    assert!(format!("{error:?}").contains("TimedOut"), "{error:?}");
 }

@@ -150,8 +150,8 @@ fn park_sql(db: &TestDb, reason: &str, numbers: &str) -> String {
     );
     format!(
         "INSERT INTO consumer_parked \
-         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
-         SELECT 'billing', {event_id}, 'ledger', 'a', n, '{{}}', '{reason}' FROM {numbers}"
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
+         SELECT 'billing', {event_id}, '/ledger/a', 'ledger', 'a', n, '{{}}', '{reason}' FROM {numbers}"
     )
 }
 

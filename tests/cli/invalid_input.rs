@@ -85,7 +85,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
     for text in texts {
         for sql in [
             format!("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ({name})"),
-            format!("INSERT INTO outbox_sequences (aggregate_type, aggregate_id, last_sequence) SELECT {name}, 'a', 1"),
+            format!("INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) SELECT {name}, 'a', 1"),
         ] {
             let insert = Statement::from_sql_and_values(db.conn.get_database_backend(), sql, [text.into()]);
             db.conn.execute_raw(insert).await.unwrap();
@@ -101,7 +101,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
             &["quarantine", "retry", "--all", "--aggregate-type", text],
             &["quarantine", "retry", "--all", "--event-type", text],
             &["quarantine", "retry", "--all", "--consumer", text],
-            &["replay", "--to", "nowhere", "--dry-run", "--aggregate-type", text],
+            &["replay", "--to", "bus", "--dry-run", "--aggregate-type", text],
         ] {
             let output = outbox(db, &[args, &["--json"]].concat()).await;
             assert_eq!(output.code, ExitCode::SUCCESS, "{args:?}: {output:?}");
@@ -139,6 +139,14 @@ async fn failed_tls_handshake_is_reported_as_error() {
     let output = outbox(&db, &["replay", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
     assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
     assert!(!output.stderr.is_empty(), "{output:?}");
+}
+
+#[tokio::test]
+async fn tls_options_are_rejected_with_plaintext_url() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let output = outbox(&db, &["replay", "--to", "amqp://127.0.0.1:1", "--tls-ca", "ca.pem", "--yes"]).await;
+    assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
+    assert!(output.stderr.contains("amqps"), "{output:?}");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::{
     relay::{fast_relay, save_orders},
     support::{
         TestDb, each_database,
-        publisher::{Failing, Recorder},
+        publisher::{Failing, Gated, Recorder},
     },
 };
 
@@ -34,10 +34,11 @@ impl CliOutput {
     }
 }
 
-/// Runs the CLI against `db`.
+/// Runs the CLI against `db`, with a publisher named `bus`.
 pub async fn outbox(db: &TestDb, args: &[&str]) -> CliOutput {
     let argv = ["outbox", "--database-url", &db.url].into_iter().chain(args.iter().copied());
     let cli = cli::Cli::try_parse_from(argv).unwrap_or_else(|error| panic!("{error}"));
+    let cli = cli.publisher("bus", Recorder::new());
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
     CliOutput { code, stdout: String::from_utf8(stdout).unwrap(), stderr: String::from_utf8(stderr).unwrap() }
@@ -251,8 +252,11 @@ each_database! {
         let failed = outbox(&db, &[&misspelt[..], &["--yes"]].concat()).await;
         assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
         assert!(failed.stderr.contains(message), "{failed:?}");
-        let unknown = outbox(&db, &[&one[..], &["--yes"]].concat()).await;
-        assert!(unknown.stderr.contains("unknown replay destination `bus`"), "{unknown:?}");
+        for mode in ["--yes", "--dry-run"] {
+            let unknown = outbox(&db, &["replay", "--to", "buss", mode]).await;
+            assert_eq!(unknown.code, ExitCode::FAILURE, "{unknown:?}");
+            assert!(unknown.stderr.contains("unknown replay destination `buss`"), "{unknown:?}");
+        }
 
         // An application that embeds the CLI can register the publisher.
         let recorder = Recorder::new();
@@ -273,6 +277,42 @@ each_database! {
         let cleaned = outbox_ok(&db, &["cleanup", "--older-than", "1d", "--yes", "--json"]).await.json();
         assert_eq!(cleaned["deleted"], 6);
         assert_eq!(db.rows("outbox_events").await, 1);
+    }
+}
+
+each_database! {
+    async fn replay_with_only_an_end_time_reports_gaps(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 1, 4).await;
+        db.run("DELETE FROM outbox_pending").await;
+        let args = ["replay", "--to", "bus", "--until", "2100-01-01T00:00:00Z", "--yes", "--json"];
+        let complete = outbox_ok(&db, &args).await;
+        assert_eq!(complete.json()["events"], 4);
+        assert_eq!(serde_json::from_str::<Value>(&complete.stderr).unwrap()["replay_id"], complete.json()["replay_id"]);
+        for missing in [3, 1] {
+            db.run(&format!("DELETE FROM outbox_events WHERE aggregate_sequence = {missing}")).await;
+            let failed = outbox(&db, &args).await;
+            assert!(failed.stderr.contains(&format!("history gap: sequence {missing} ")), "{failed:?}");
+        }
+    }
+}
+
+each_database! {
+    async fn replay_prints_its_id_before_sending(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 1, 1).await;
+        db.run("DELETE FROM outbox_pending").await;
+        let gated = Gated::new();
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes"];
+        let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", gated.clone());
+        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        tokio::select! {
+            code = cli::run_to(cli, &mut stdout, &mut stderr) => panic!("the replay ended with {code:?}"),
+            () = gated.wait_for_arrivals(1) => {}
+        }
+        let stderr = String::from_utf8(stderr).unwrap();
+        let id = stderr.split_whitespace().skip_while(|word| *word != "--resume").nth(1).unwrap();
+        assert_eq!(db.count(&format!("SELECT count(*) FROM outbox_replays WHERE replay_id = '{id}'")).await, 1);
     }
 }
 
@@ -321,7 +361,7 @@ each_database! {
         crate::relay::age(&db, "outbox_events", "recorded_at", 2, "aggregate_id = '1'").await;
         db.run("UPDATE outbox_pending SET held = TRUE WHERE lane = 0").await;
         db.run(
-            "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state) \
+            "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
              SELECT aggregate_type, aggregate_id, 0, event_id, aggregate_sequence, 'quarantined' FROM outbox_events \
              WHERE aggregate_id = '1' AND aggregate_sequence = 1",
         )

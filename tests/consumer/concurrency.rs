@@ -174,8 +174,8 @@ each_database! {
         broker.settle(&event("a", 1)).await;
 
         let other = db.connect_with(1).await.begin().await.expect("a transaction");
-        let first = "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence) \
-            VALUES ('billing', 'ledger', 'b', 1)";
+        let first = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence) \
+            VALUES ('billing', '/ledger/b', 1)";
         other.execute_unprepared(first).await.expect("written");
         broker.deliver(&event("b", 2)).await;
         wait_until_blocked(&db).await;
@@ -203,9 +203,12 @@ async fn park(db: &impl ConnectionTrait, event: &Envelope) {
     let envelope = serde_json::to_string(event).expect("JSON");
     let row = format!(
         "INSERT INTO consumer_parked \
-         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
-         VALUES ('billing', '{}', 'ledger', '{}', {}, '{envelope}', 'gap')",
-        context.event_id, context.aggregate_id, context.aggregate_sequence,
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
+         VALUES ('billing', '{}', '{}', 'ledger', '{}', {}, '{envelope}', 'gap')",
+        context.event_id,
+        context.ordering_key(),
+        context.aggregate_id,
+        context.aggregate_sequence,
     );
     db.execute_unprepared(&row).await.expect("parked");
 }

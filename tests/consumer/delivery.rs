@@ -57,7 +57,7 @@ each_database! {
 each_database! {
     async fn events_after_gap_are_parked_until_it_is_filled(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -152,7 +152,10 @@ each_database! {
     async fn gap_behind_parked_event_is_reported_and_can_be_accepted(db: TestDb) {
         make_ledger(&db.conn).await;
         let alert_after = std::time::Duration::from_millis(20);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(alert_after).on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .join_mid_stream(true)
+            .gap_alert_after(alert_after)
+            .on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -172,7 +175,7 @@ each_database! {
 each_database! {
     async fn conflict_behind_parked_event_is_reported(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));

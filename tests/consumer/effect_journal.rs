@@ -217,8 +217,9 @@ each_database! {
         age(&db, "processed_events", "processed_at", 3, &format!("event_id <> '{}'", id(2))).await;
         db.run(&format!(
             "INSERT INTO consumer_parked \
-             (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
-             VALUES ('billing', '{}', 'ledger', 'b', 1, '{{}}', 'quarantined')",
+             (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
+              envelope, reason) \
+             VALUES ('billing', '{}', '/ledger/b', 'ledger', 'b', 1, '{{}}', 'quarantined')",
             id(1)
         ))
         .await;

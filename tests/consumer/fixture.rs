@@ -166,7 +166,7 @@ pub async fn last_errors(db: &DatabaseConnection, aggregate: &str) -> Vec<String
 
 /// Returns the aggregate's last applied sequence, or `None` if it has no position.
 pub async fn last_sequence(db: &DatabaseConnection, aggregate: &str) -> Option<i64> {
-    let sql = format!("SELECT last_sequence FROM consumer_positions WHERE aggregate_id = '{aggregate}'");
+    let sql = format!("SELECT last_sequence FROM consumer_positions WHERE ordering_key LIKE '%/{aggregate}'");
     column(db, &sql).await.pop()
 }
 

@@ -75,3 +75,21 @@ async fn effects_are_counted_by_outcome() {
     // Two charges and one shipment. Successful steps are not repeated on retry.
     assert_eq!(calls[1].2, 3);
 }
+
+#[tokio::test]
+async fn mid_stream_joins_are_counted() {
+    let recorder = DebuggingRecorder::new();
+    let snapshotter = recorder.snapshotter();
+    let _guard = ::metrics::set_default_local_recorder(&recorder);
+    metrics::describe();
+
+    let db = TestDb::new(Kind::Sqlite).await;
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).on(add::<1>).run(source));
+    for event in [event("a", 7), event("a", 8), event("b", 1)] {
+        broker.settle(&event).await;
+    }
+    let expected = (metrics::CONSUMER_JOINED.to_owned(), vec!["consumer=billing".to_owned()], 1);
+    assert!(metric_counts(&snapshotter).contains(&expected));
+}

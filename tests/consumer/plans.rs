@@ -29,13 +29,15 @@ async fn cached_plans_use_indexes_after_a_burst() {
         }
     }
     db.run_and_flush(&format!(
-        "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
-         SELECT 'billing', gen_random_uuid(), 'ledger', n::text, 2, '{{}}', 'newer_version' FROM generate_series(1, {PARKED}) n"
+        "INSERT INTO consumer_parked
+           (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         SELECT 'billing', gen_random_uuid(), '/ledger/' || n, 'ledger', n::text, 2, '{{}}', 'newer_version'
+         FROM generate_series(1, {PARKED}) n"
     ))
     .await;
     db.run_and_flush(&format!(
-        "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-         SELECT 'billing', 'ledger', 'b' || n, 1 FROM generate_series(1, {PARKED}) n"
+        "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+         SELECT 'billing', '/ledger/b' || n, 1 FROM generate_series(1, {PARKED}) n"
     ))
     .await;
     let before = db.buffers("consumer_%|processed_events").await;
@@ -72,8 +74,8 @@ async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
         "INSERT INTO processed_events (consumer_name, event_id)
          SELECT 'billing', gen_random_uuid() FROM generate_series(1, {PARKED});
          INSERT INTO consumer_parked
-           (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
-         SELECT 'billing', gen_random_uuid(), 'ledger', n::text, 2, '{{}}', 'quarantined'
+           (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         SELECT 'billing', gen_random_uuid(), '/ledger/' || n, 'ledger', n::text, 2, '{{}}', 'quarantined'
          FROM generate_series(1, {PARKED}) n"
     ))
     .await;

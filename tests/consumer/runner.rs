@@ -295,8 +295,8 @@ async fn parked_backlog_does_not_starve_other_aggregates() {
     within(run).await.expect("task panicked").expect("consumer failed");
     db.run(&format!(
         "INSERT INTO consumer_parked \
-         (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
-         SELECT consumer_name, id, aggregate_type, aggregate_id, seq,
+         (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason)
+         SELECT consumer_name, id, ordering_key, aggregate_type, aggregate_id, seq,
                 envelope || jsonb_build_object('event_id', id, 'aggregate_sequence', seq), reason
          FROM consumer_parked, (SELECT seq, gen_random_uuid() AS id FROM generate_series(3, {PARKED}) AS seq) AS more
          WHERE aggregate_sequence = 2"
@@ -319,7 +319,7 @@ async fn parked_backlog_does_not_starve_other_aggregates() {
     assert!(before < PARKED, "{before} events were applied before the cold aggregate's event");
 }
 
-/// On MariaDB, cancelling a statement returns a desynchronized connection to the pool (sqlx issue 563).
+/// A cancelled statement would keep its connection after the shutdown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn graceful_stop_waits_for_in_flight_query() {

@@ -72,13 +72,13 @@ each_database! {
         match db.kind {
             Kind::Sqlite => {
                 db.run(
-                    "CREATE TRIGGER odd BEFORE INSERT ON consumer_positions WHEN NEW.aggregate_id LIKE 'odd%' \
+                    "CREATE TRIGGER odd BEFORE INSERT ON consumer_positions WHEN NEW.ordering_key LIKE '%odd%' \
                      BEGIN SELECT RAISE(ABORT, 'odd'); END",
                 )
                 .await;
             }
             Kind::Postgres | Kind::MariaDb => {
-                db.run("ALTER TABLE consumer_positions ADD CONSTRAINT odd CHECK (aggregate_id NOT LIKE 'odd%')").await;
+                db.run("ALTER TABLE consumer_positions ADD CONSTRAINT odd CHECK (ordering_key NOT LIKE '%odd%')").await;
             }
         }
         let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(4).on(add::<1>);

@@ -95,9 +95,11 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
     };
     let available = if is_scheduled { later } else { "NULL" };
     db.run(&format!(
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+        "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+           event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
            schema_version, payload, headers, occurred_at) \
-         SELECT {id}, 'tally', {name}, n {div} {aggregates} + 1, 'tally.opened', 1, \
+         SELECT (SELECT producer_id FROM outbox_meta), 'tally', {name}, \
+           {id}, 'tally', {name}, n {div} {aggregates} + 1, 'tally.opened', 1, \
            '{{\"total\": 0}}', '{{}}', {occurred_at} \
          FROM ({numbers}) numbers ORDER BY n"
     ))
@@ -112,7 +114,7 @@ pub async fn fill(db: &TestDb, spec: FillSpec) {
         _ => format!("SELECT n FROM ({numbers}) numbers WHERE n < {aggregates}"),
     };
     db.run(&format!(
-        "INSERT INTO outbox_sequences (aggregate_type, aggregate_id, last_sequence) \
+        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) \
          SELECT 'tally', {name}, {events} FROM ({first}) numbers"
     ))
     .await;

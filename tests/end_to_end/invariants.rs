@@ -16,7 +16,7 @@ use outbox_runtime::{
     Tx, TxError, TxPolicy, transact,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr, Statement, Value};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};
 use tokio::{sync::watch, task::JoinHandle};
 use uuid::Uuid;
 
@@ -147,9 +147,7 @@ impl WritePlan {
                 None => Ok(()),
             }
         });
-        // See `is_cancel_safe`.
-        let cancel = self.cancel.filter(|_| db.get_database_backend() != DbBackend::MySql);
-        let outcome = match cancel {
+        let outcome = match self.cancel {
             Some((polls, linger)) => drop_after(polls, linger, work).await,
             None => Some(work.await),
         };
@@ -232,8 +230,8 @@ async fn run_scenario(db: &TestDb, seed: u64) {
     let writers = progress.writers(&db.connect_with(24).await, &ids, rounds, &mut rng);
 
     let bus = LocalBus::new(["billing", "loyalty"]).unwrap();
-    // Relays and consumers use a separate pool, which is replaced if cancellation can corrupt its connections.
-    let mut pool = db.connect().await;
+    // Relays and consumers use a separate pool.
+    let pool = db.connect().await;
     let mut consumers = start_consumers(&pool, &bus);
     let mut relays = start_relays(&pool, &bus).await;
     for phase in 1..PHASES {
@@ -252,9 +250,6 @@ async fn run_scenario(db: &TestDb, seed: u64) {
         } else {
             drop(relays);
             drop_consumers(consumers).await;
-        }
-        if !db.is_cancel_safe() {
-            pool = db.connect().await;
         }
         consumers = start_consumers(&pool, &bus);
         relays = start_relays(&pool, &bus).await;

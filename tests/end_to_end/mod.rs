@@ -1,6 +1,7 @@
 //! Tests of the whole pipeline: writers, relays and consumers.
 
 mod chain;
+mod failover;
 mod invariants;
 mod pooler;
 mod reference;

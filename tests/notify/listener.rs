@@ -40,9 +40,11 @@ async fn postgres() -> TestDb {
 pub async fn insert_without_notification(db: &TestDb, nth: u32) {
     let id = format!("00000000-0000-7000-8000-{nth:012}");
     db.run(&format!(
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+        "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+           event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
          schema_version, payload, occurred_at)
-         VALUES ('{id}', 'order', '{id}', 1, 'order.raised', 1, '{{\"by_cents\": 1}}', now())"
+         VALUES ((SELECT producer_id FROM outbox_meta), 'order', '{id}', \
+           '{id}', 'order', '{id}', 1, 'order.raised', 1, '{{\"by_cents\": 1}}', now())"
     ))
     .await;
     db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (3, '{id}')")).await;

@@ -68,9 +68,11 @@ each_database! {
         let (id, json) = ("00000000-0000-7000-8000-0000000000aa", "'{\"by_cents\": 1}'");
         let now = if kind == Kind::Sqlite { "0" } else { "now()" };
         db.run(&format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
              schema_version, payload, occurred_at)
-             VALUES ('{id}', 'order', 'x', 1, 'order.raised', 1, {json}, {now})"
+             VALUES ((SELECT producer_id FROM outbox_meta), 'order', 'x', \
+               '{id}', 'order', 'x', 1, 'order.raised', 1, {json}, {now})"
         ))
         .await;
         db.run(&format!("INSERT INTO outbox_pending (lane, event_id) VALUES (3, '{id}')")).await;

@@ -95,7 +95,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         save_orders(&db, 300, 1).await;
         let up = Recorder::new();
-        let router = Router::new(Hanging).when(|event| event.event_type == "order.raised", up.clone());
+        let router = Router::new(Hanging).split_unordered(|event| event.event_type == "order.raised", up.clone());
         let relay = fast_relay(&db.conn, router)
             .lease(Duration::from_mins(2))
             .publish_timeout(Duration::from_mins(1))
@@ -122,7 +122,7 @@ async fn backlog_of_unavailable_route_is_not_rescanned_on_each_commit() {
     save_orders(&db, 4_000, 1).await;
     let (tap, pool) = Wiretap::on(&db).await;
     let (up, down) = (Recorder::new(), Outage::new());
-    let router = Router::new(down.clone()).when(|event| event.event_type == "order.raised", up.clone());
+    let router = Router::new(down.clone()).split_unordered(|event| event.event_type == "order.raised", up.clone());
     let relay = long_lease_relay(&pool, router).batch(100).start().await.unwrap();
     relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
     let mut reads = 0;

@@ -96,7 +96,7 @@ async fn relay_shares_pool_of_three_connections() {
     relay.stop().await.unwrap();
 }
 
-/// On MariaDB, cancelling a statement returns a desynchronized connection to the pool (sqlx issue 563).
+/// A cancelled statement would keep its connection after the shutdown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL"]
 async fn stop_waits_for_running_read() {

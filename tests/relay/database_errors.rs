@@ -73,10 +73,10 @@ each_database! {
         fixtures::create_tables(&db).await;
         let bad = save_orders(&db, 1, 1).await[0];
         let trigger = format!(
-            "CREATE TRIGGER refusal BEFORE INSERT ON outbox_holds WHEN NEW.aggregate_id = '{bad}' \
+            "CREATE TRIGGER refusal BEFORE INSERT ON outbox_holds WHEN NEW.sequence_id = '{bad}' \
              BEGIN SELECT RAISE(ABORT, 'refusal'); END"
         );
-        let check = format!("ALTER TABLE outbox_holds ADD CONSTRAINT refusal CHECK (aggregate_id <> '{bad}')");
+        let check = format!("ALTER TABLE outbox_holds ADD CONSTRAINT refusal CHECK (sequence_id <> '{bad}')");
         db.run(db.by_kind(&trigger, &check, &check)).await;
         let decide = |_: &Envelope| Err(PublishError::rejected("poison"));
         let publisher = Failing { recorder: Recorder::new(), decide };
@@ -110,7 +110,8 @@ async fn read_timeout_reduces_batch_size() {
     db.run("ALTER TABLE outbox_events RENAME TO stored_events").await;
     db.run(
         "CREATE VIEW outbox_events AS SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
-         schema_version, slow(payload) AS payload, headers, occurred_at, recorded_at FROM stored_events",
+         schema_version, slow(payload) AS payload, headers, occurred_at, recorded_at, \
+         producer_id, sequence_name, sequence_id, size_bytes FROM stored_events",
     )
     .await;
     let recorder = Recorder::new();
@@ -166,7 +167,7 @@ async fn acknowledgements_are_discarded_when_lane_is_lost() {
     // Simulate the other relay quarantining the event and releasing the lane.
     db.run("UPDATE outbox_pending SET held = true").await;
     db.run(
-        "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state) \
+        "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
         SELECT aggregate_type, aggregate_id, 0, event_id, 1, 'quarantined' FROM outbox_events",
     )
     .await;

@@ -133,7 +133,7 @@ each_database! {
         let failing = FailingAggregates::new(&save_orders(&db, 90, 1).await);
         let (up, down) = (Recorder::new(), failing.publisher(unavailable));
         let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
-        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == rerouted_id, up.clone());
+        let router = Router::new(down.clone()).when(move |key| key.id == rerouted_id, up.clone());
         // Stopping releases 90 holds, which needs a long lease on a busy machine.
         let relay = long_lease_relay(&db.conn, router)
             .backoff(Duration::from_millis(1), Duration::from_millis(10))
@@ -185,7 +185,7 @@ each_database! {
         let failing = FailingAggregates::new(&save_orders(&db, 1, 300).await);
         let (up, down) = (Recorder::new(), failing.publisher(unavailable));
         let rerouted_id = save_orders(&db, 1, 1).await[0].to_string();
-        let router = Router::new(down.clone()).when(move |event| event.context.aggregate_id == rerouted_id, up.clone());
+        let router = Router::new(down.clone()).when(move |key| key.id == rerouted_id, up.clone());
         let relay = fast_relay(&db.conn, router).start().await.unwrap();
         up.wait_for(1).await;
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();

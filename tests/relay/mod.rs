@@ -1,6 +1,7 @@
 //! Relay tests and shared relay setup.
 
 pub mod backpressure;
+pub mod byte_budget;
 pub mod concurrent_repair;
 pub mod config;
 pub mod connections;
@@ -21,6 +22,8 @@ pub mod missing_topic;
 pub mod open_transactions;
 pub mod outage;
 pub mod plans;
+pub mod positions;
+pub mod progress;
 pub mod publish;
 pub mod regression;
 pub mod routing;

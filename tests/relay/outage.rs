@@ -192,7 +192,7 @@ each_database! {
         let (up, down) = (Recorder::new(), Outage::new());
         let routed_ids = down_ids.clone();
         let router =
-            Router::new(up.clone()).when(move |event| routed_ids.contains(&event.context.aggregate_id), down.clone());
+            Router::new(up.clone()).split_unordered(move |event| routed_ids.contains(&event.context.aggregate_id), down.clone());
         // The batch is smaller than the backlog of the unavailable route.
         let relay = long_lease_relay(&db.conn, router).batch(50).start().await.unwrap();
         up.wait_for(300).await;
@@ -277,7 +277,7 @@ async fn events_blocked_by_unavailable_route_do_not_fill_buffer() {
     save_orders(&db, 100, 3).await;
     let split_ids: HashSet<String> = ids.values().map(Uuid::to_string).collect();
     let up = Recorder::new();
-    let router = Router::new(up.clone()).when(
+    let router = Router::new(up.clone()).split_unordered(
         move |event| event.context.aggregate_sequence == 1 && split_ids.contains(&event.context.aggregate_id),
         UnavailableAfterBarrier(Arc::new(Barrier::new(SPLIT_AGGREGATES))),
     );

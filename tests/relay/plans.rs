@@ -14,9 +14,11 @@ const EVENTS: i64 = 30_000;
 async fn fill_log(db: &TestDb) {
     let half = EVENTS / 2;
     db.run_and_flush(&format!(
-        "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
+        "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+           event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
            schema_version, payload, occurred_at)
-         SELECT ('00000000-0000-7000-8000-' || lpad(n::text, 12, '0'))::uuid, 'order', (n % {half})::text,
+         SELECT (SELECT producer_id FROM outbox_meta), 'order', (n % {half})::text, \
+           ('00000000-0000-7000-8000-' || lpad(n::text, 12, '0'))::uuid, 'order', (n % {half})::text,
            n / {half} + 1, 'order.raised', 1, '{{}}', now() FROM generate_series(0, {EVENTS} * 2 - 1) AS n"
     ))
     .await;
@@ -177,7 +179,7 @@ async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
         }
     }
     db.run_and_flush(&format!(
-        "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state)
+        "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state)
          SELECT 'cart', n::text, 0, gen_random_uuid(), 1, 'quarantined' FROM generate_series(1, {EVENTS}) n"
     ))
     .await;

@@ -215,7 +215,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let (raises, others) = (Recorder::new(), Recorder::new());
         let is_small = |event: &Envelope| event.payload["by_cents"].as_i64().expect("a number of cents") < 100;
-        let router = Router::new(others.clone()).when(is_small, raises.clone());
+        let router = Router::new(others.clone()).split_unordered(is_small, raises.clone());
         // The first event has no `by_cents`, so the predicate panics.
         let bad = save_orders(&db, 1, 2).await[0].to_string();
         let relay = long_lease_relay(&db.conn, router).start().await.unwrap();

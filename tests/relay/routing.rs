@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Router, SKIPPED_EVENT,
+    Envelope, PublishError, Publisher as _, RawEvent, Router, SKIPPED_EVENT,
     admin::repair::{self, Audit, Target},
     save_all,
 };
@@ -42,7 +42,7 @@ each_database! {
             if event.payload["by_cents"] == 1 { Err(PublishError::rejected("no")) } else { Ok(()) }
         };
         let (others, raises) = (Recorder::new(), Failing { recorder: Recorder::new(), decide });
-        let router = Router::new(others.clone()).when(|event| event.event_type == "order.raised", raises.clone());
+        let router = Router::new(others.clone()).split_unordered(|event| event.event_type == "order.raised", raises.clone());
         let relay = long_lease_relay(&db.conn, router).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
@@ -70,7 +70,7 @@ each_database! {
             })
         };
         let (up, down) = (Recorder::new(), Failing { recorder: Recorder::new(), decide });
-        let router = Router::new(up.clone()).when(|event| event.payload["by_cents"] == 1, down);
+        let router = Router::new(up.clone()).split_unordered(|event| event.payload["by_cents"] == 1, down);
         // Prevent retries for the duration of the test.
         let never = Duration::from_hours(1);
         let relay = long_lease_relay(&db.conn, router).backoff(never, never).start().await.unwrap();
@@ -97,7 +97,7 @@ each_database! {
         let (up, down) = (Recorder::new(), Outage::new());
         let mut router = Router::new(up.clone());
         for route in 1..=UNAVAILABLE_ROUTES {
-            router = router.when(move |event| event.payload["total_cents"] == route, down.clone());
+            router = router.split_unordered(move |event| event.payload["total_cents"] == route, down.clone());
         }
         let relay = long_lease_relay(&db.conn, router).batch(20).start().await.unwrap();
         with_timeout("paused routes", relay.status().wait_for(|status| status.paused_routes == 12)).await.unwrap();
@@ -110,4 +110,28 @@ each_database! {
         relay.stop().await.unwrap();
         assert_eq!(pending(&db).await, 0);
     }
+}
+
+fn event_of(aggregate_type: &str, event_type: &str) -> Envelope {
+    let mut event: Envelope = RawEvent::new(event_type, 1, json!({})).into();
+    event.context.aggregate_type = aggregate_type.into();
+    event
+}
+
+#[test]
+fn sequence_keeps_its_route_across_event_types_and_renames() {
+    let router = Router::new(Recorder::new()).when(|key| key.name == "item", Recorder::new());
+    let mut renamed = event_of("article", "item.paid");
+    renamed.context.sequence_name = Some("item".into());
+    let events = [event_of("item", "item.placed"), event_of("item", "audit.viewed"), renamed, event_of("user", "a")];
+    assert_eq!(events.map(|event| router.route(&event)), [1, 1, 1, 0]);
+}
+
+/// The relay forms batches and detects outages per route.
+#[test]
+fn nested_routers_have_distinct_routes() {
+    let inner = Router::new(Recorder::new()).when(|key| key.name == "b", Recorder::new());
+    let router = Router::new(inner).when(|key| key.name == "c", Recorder::new());
+    assert_eq!(router.routes(), 3);
+    assert_eq!(["a", "b", "c"].map(|name| router.route(&event_of(name, "any"))), [0, 1, 2]);
 }

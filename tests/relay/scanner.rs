@@ -17,14 +17,13 @@ fn insert_event_sql(nth: u32, (name, sequence_name): (&str, &str), id: &str, seq
     let event_id = format!("00000000-0000-7000-8000-{nth:012}");
     [
         format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
              schema_version, payload, occurred_at)
-             VALUES ('{event_id}', '{name}', '{id}', {sequence}, 'order.raised', 1, '{{}}', now())"
+             VALUES ((SELECT producer_id FROM outbox_meta), '{sequence_name}', '{id}', \
+               '{event_id}', '{name}', '{id}', {sequence}, 'order.raised', 1, '{{}}', now())"
         ),
-        format!(
-            "INSERT INTO outbox_pending (lane, event_id, sequence_name) \
-             VALUES (0, '{event_id}', nullif('{sequence_name}', '{name}'))"
-        ),
+        format!("INSERT INTO outbox_pending (lane, event_id) VALUES (0, '{event_id}')"),
     ]
 }
 

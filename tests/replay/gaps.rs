@@ -46,10 +46,10 @@ async fn fail_replay_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, R
 async fn assert_gap(db: &TestDb, replay: Uuid, aggregate: Uuid, first_missing: i64, found: Option<i64>) -> Recorder {
     let rest = Recorder::new();
     let gap = Replay::resume(db.conn.clone(), replay, rest.clone()).run().await;
-    let Err(ReplayError::HistoryGap { aggregate_id, expected: missing, found: next, .. }) = &gap else {
+    let Err(ReplayError::HistoryGap { sequence_id, expected: missing, found: next, .. }) = &gap else {
         panic!("{gap:?}")
     };
-    assert_eq!((aggregate_id.as_str(), *missing, *next), (&*aggregate.to_string(), first_missing, found));
+    assert_eq!((sequence_id.as_str(), *missing, *next), (&*aggregate.to_string(), first_missing, found));
     assert!(rest.sequences(&aggregate.to_string()).iter().all(|sent| *sent < first_missing), "{:?}", rest.log());
     let outcome = Replay::resume(db.conn.clone(), replay, rest.clone()).gaps(Gaps::Accept).run().await.unwrap();
     assert!(!outcome.was_stopped);
@@ -157,6 +157,20 @@ each_database! {
         delete(&db, ids[2], "= 5").await;
         let rest = assert_gap(&db, id, ids[2], 5, Some(6)).await;
         assert_eq!(rest.sequences(&ids[2].to_string()), [6]);
+    }
+}
+
+each_database! {
+    async fn time_range_may_start_late_but_must_be_contiguous(db: TestDb) {
+        let ids = published_orders(&db).await;
+        let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
+        let selection = Selection::all().recorded(now - hour, now + hour);
+        let replay = || Replay::to_publisher(db.conn.clone(), selection.clone(), Recorder::new()).run();
+        delete(&db, ids[1], "<= 2").await;
+        assert_eq!(replay().await.unwrap().sent, 22);
+        delete(&db, ids[1], "= 4").await;
+        let gap = replay().await;
+        assert!(matches!(gap, Err(ReplayError::HistoryGap { expected: 4, found: Some(5), .. })), "{gap:?}");
     }
 }
 

@@ -310,10 +310,10 @@ each_database! {
             .await;
         let recorder = Recorder::new();
         let gap = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
-        let Err(ReplayError::HistoryGap { aggregate_id, expected: 1, found: Some(4), .. }) = &gap else {
+        let Err(ReplayError::HistoryGap { sequence_id, expected: 1, found: Some(4), .. }) = &gap else {
             panic!("{gap:?}")
         };
-        assert_eq!(*aggregate_id, ids[1].to_string());
+        assert_eq!(*sequence_id, ids[1].to_string());
         assert!(gap.unwrap_err().to_string().contains("history gap"));
         assert_eq!(recorder.log().len(), 0);
         let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
@@ -379,6 +379,52 @@ each_database! {
         let replay = Replay::resume(db.conn.clone(), id, publisher.clone()).on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.rejected, outcome.bad_events.len()), (4, 2, 2));
+    }
+}
+
+each_database! {
+    async fn replay_respects_retry_after_of_unavailable_publisher(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 1, 1).await;
+        db.run("DELETE FROM outbox_pending").await;
+        let (calls, delay) = (Arc::new(AtomicUsize::new(0)), Duration::from_millis(700));
+        let decide = move |_: &Envelope| match calls.fetch_add(1, Ordering::SeqCst) {
+            0 => Err(PublishError::unavailable("too many requests").retry_after(delay)),
+            _ => Ok(()),
+        };
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), publisher)
+            .backoff(Duration::from_millis(1), Duration::from_millis(5));
+        let started = Instant::now();
+        assert_eq!(replay.run().await.unwrap().sent, 1);
+        assert!(started.elapsed() >= delay, "{:?}", started.elapsed());
+    }
+}
+
+each_database! {
+    async fn byte_budget_limits_pages_when_large_events_follow_small_ones(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let ids = save_orders(&db, 1, 230).await;
+        let payload = serde_json::json!({ "by_cents": 1, "note": "x".repeat(100_000) });
+        db.run(&format!("UPDATE outbox_events SET payload = '{payload}' WHERE aggregate_sequence > 210")).await;
+        // The first replay reads a deferred sequence, and the others read it in the initial scan.
+        for (budget, max_large_events, is_deferred) in [(250_000, 3, true), (250_000, 3, false), (50_000, 1, false)] {
+            let (progress_tx, progress) = std::sync::mpsc::channel();
+            let recorder = Recorder::new();
+            let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone())
+                .max_buffer_bytes(budget)
+                .on_progress(move |progress| progress_tx.send(progress.sent.saturating_sub(210)).unwrap());
+            let running = tokio::spawn(replay.run());
+            if is_deferred {
+                db.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
+                db.run("DELETE FROM outbox_pending").await;
+            }
+            assert_eq!(tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap().sent, 230);
+            assert_in_order(&recorder, &ids, 230);
+            // Progress is reported after each page.
+            let large_sent: Vec<u64> = progress.try_iter().collect();
+            assert!(large_sent.windows(2).all(|pair| pair[1] - pair[0] <= max_large_events), "{large_sent:?}");
+        }
     }
 }
 

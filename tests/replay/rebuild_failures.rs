@@ -280,10 +280,10 @@ each_database! {
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook);
         let id = replay.id();
         let gap = within(replay.run()).await;
-        let Err(ReplayError::HistoryGap { aggregate_id, expected: 3, found: Some(4), .. }) = &gap else {
+        let Err(ReplayError::HistoryGap { sequence_id, expected: 3, found: Some(4), .. }) = &gap else {
             panic!("{gap:?}")
         };
-        assert_eq!(*aggregate_id, incomplete.to_string());
+        assert_eq!(*sequence_id, incomplete.to_string());
         let replay = Replay::resume_rebuild(db.conn.clone(), id, billing!(db), unbook).gaps(Gaps::Accept);
         within(replay.run()).await.unwrap();
         let expected: Vec<String> = ["replay 1", "replay 2", "replay 4", "replay 5"].map(String::from).into();

@@ -170,9 +170,6 @@ each_database! {
 
 each_database! {
     async fn cleanup_cancelled_at_any_await_loses_no_events(db: TestDb) {
-        if !db.is_cancel_safe() {
-            return;
-        }
         fixtures::create_tables(&db).await;
         save_orders(&db, 30, 1).await;
         let unpublished = db.log().await[0].event_id.clone();
@@ -181,8 +178,11 @@ each_database! {
         let sink = RecordingSink::new(SinkMode::Succeed);
         let cleanup =
             Cleanup::older_than(HOUR).config(CleanupConfig::default().batch(3).pause_factor(0)).archive(sink.clone());
+        let pool = db.connect_with(1).await;
         for polls in 1..40 {
-            drop_after(polls, false, cleanup.run(&db.conn)).await;
+            drop_after(polls, false, cleanup.run(&pool)).await;
+            // Wait for the cancelled statement, which may still acquire the lease.
+            pool.ping().await.unwrap();
             let archived: HashSet<String> =
                 sink.batches().iter().flatten().map(|event| event.event_id.to_string()).collect();
             let remaining = db.log().await;

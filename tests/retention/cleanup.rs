@@ -96,9 +96,11 @@ each_database! {
         for nth in 0..40 {
             let text: String = (0..50_000).map(|_| char::from(random.random_range(b'a'..=b'z'))).collect();
             db.run(&format!(
-                "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+                "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                   event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                  schema_version, payload, occurred_at) \
-                 VALUES ('00000000-0000-7000-8000-{nth:012}', 'blob', '{nth}', 1, \
+                 VALUES ((SELECT producer_id FROM outbox_meta), 'blob', '{nth}', \
+                   '00000000-0000-7000-8000-{nth:012}', 'blob', '{nth}', 1, \
                  'blob.stored', 1, '{{\"text\": \"{text}\"}}', {})",
                 db.by_kind("1", "now()", "UTC_TIMESTAMP(6)")
             ))
@@ -139,7 +141,7 @@ each_database! {
                     .await;
                 db.run(&format!(
                     "INSERT INTO outbox_holds \
-                     (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state) \
+                     (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state) \
                      VALUES ('order', '{aggregate}', {}, '{id}', 1, '{state}')",
                     event.lane.unwrap()
                 ))

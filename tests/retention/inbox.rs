@@ -57,8 +57,9 @@ each_database! {
         // An event that is both processed and parked keeps its inbox row, which deduplicates the retry.
         db.run(&format!(
             "INSERT INTO consumer_parked \
-             (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason) \
-             VALUES ('billing', '{}', 'ledger', 'a', 3, '{{}}', 'quarantined')",
+             (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, \
+              envelope, reason) \
+             VALUES ('billing', '{}', '/ledger/a', 'ledger', 'a', 3, '{{}}', 'quarantined')",
             id(2)
         ))
         .await;

@@ -167,7 +167,8 @@ stage_model() { nextest "$MODEL" --profile full; }
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
-  for features in sqlite postgres mysql sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http}; do
+  for features in sqlite postgres mysql sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http} \
+    sqlite,{kafka-tls,redis-tls} sqlite,cli,kafka,redis; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
   done
@@ -182,7 +183,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency growth consumer upcast brokers sample overhead; do
+  for suite in producer relay latency growth consumer upcast brokers sample overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

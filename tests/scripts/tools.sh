@@ -80,7 +80,8 @@ require_tansu() {
 
 prepare_build() {
   command -v cargo >/dev/null || die "cargo is not on PATH; install Rust from https://rustup.rs"
-  require_packages gcc:cc g++:c++ make:make git:git python3:python3
+  require_packages gcc:cc g++:c++ make:make git:git python3:python3 \
+    pkg-config:pkg-config libssl-dev:/usr/include/openssl/ssl.h openssl:openssl
   cargo nextest --version &>/dev/null || require_crate cargo-nextest@0.9.143
 
   # librdkafka's makefile ignores Cargo's profile and uses `-g -O2`, which takes minutes. Replace those flags.

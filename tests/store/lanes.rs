@@ -67,7 +67,7 @@ each_database! {
         .await;
         assert!(outcome.is_err());
         assert_eq!(db.stored("tallies").await, [0; 4]);
-        db.run("INSERT INTO outbox_meta (lanes, schema_version) VALUES (64, 1)").await;
+        db.run("INSERT INTO outbox_meta (lanes, producer_id, schema_version) VALUES (64, 'shop', 1)").await;
         tally.save(&db.conn).await.unwrap();
         assert_eq!(db.stored("tallies").await, [1; 4]);
     }
@@ -100,6 +100,11 @@ mod renamed {
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema, DomainEvent)]
         #[event(type = "invoice.sent", version = 1)]
         pub struct InvoiceSent {}
+
+        /// A consumer's own copy of an event. No aggregate emits it, so it must not prevent a relay from starting.
+        #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+        #[event(type = "bill.sent", version = 1)]
+        pub struct BillSentCopy {}
 
         #[aggregate(root = Invoice, name = "invoice", formerly = "bill", events(InvoiceSent))]
         #[sea_orm::model]
@@ -134,5 +139,33 @@ each_database! {
             ["bill", "bill", "invoice"]
         );
         assert!(log.iter().all(|event| event.lane == lane_of("bill", "42", 64).map(i32::from)));
+    }
+}
+
+each_database! {
+    async fn renamed_aggregate_is_found_under_either_name(db: TestDb) {
+        use renamed::{
+            after::{self, Invoice, InvoiceSent},
+            before::{self, Bill, BillSent},
+        };
+        db.create_table(before::Entity).await;
+        for id in [1, 2] {
+            let mut bill = Bill::new(before::ActiveModel { id: sea_orm::Set(id) });
+            bill.emit(BillSent {});
+            bill.save(&db.conn).await.unwrap();
+        }
+        let mut invoice = Invoice::from(after::Model { id: 1 });
+        invoice.emit(InvoiceSent {});
+        invoice.emit(InvoiceSent {});
+        invoice.save(&db.conn).await.unwrap();
+        assert_eq!(db.texts("SELECT DISTINCT sequence_name FROM outbox_events").await, ["bill"]);
+        for name in ["--aggregate-type bill", "--aggregate-type invoice", ""] {
+            for (id, count) in [("", 4), ("--aggregate-id 1", 3), ("--aggregate-id 2", 1), ("--aggregate-id 3", 0)] {
+                let command = format!("events list --json {name} {id}");
+                let args: Vec<_> = command.split_whitespace().collect();
+                let events = crate::cli::outbox::outbox_ok(&db, &args).await.json();
+                assert_eq!(events.as_array().unwrap().len(), count, "{command}");
+            }
+        }
     }
 }

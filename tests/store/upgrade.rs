@@ -62,9 +62,11 @@ async fn write_outbox(db: &TestDb) {
     for Row(number, aggregate, sequence, is_pending, is_held) in EVENTS {
         let id = id(number);
         db.run(&format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                schema_version, payload, headers, occurred_at) \
-             VALUES ('{id}', 'order', '{aggregate}', {sequence}, 'order.raised', 1, \
+             VALUES ((SELECT producer_id FROM outbox_meta), 'order', '{aggregate}', \
+               '{id}', 'order', '{aggregate}', {sequence}, 'order.raised', 1, \
                '{{\"by_cents\": {sequence}}}', '{{}}', {at})"
         ))
         .await;
@@ -90,7 +92,7 @@ async fn write_outbox(db: &TestDb) {
     ] {
         let lane = lane_of("order", aggregate, 64).unwrap();
         db.run(&format!(
-            "INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, \
+            "INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, \
                released_through, attempt_count, retry_at) \
              VALUES ('order', '{aggregate}', {lane}, '{}', 1, '{state}', {through}, 3, {retry})",
             id(head)
@@ -111,12 +113,13 @@ async fn write_inbox(db: &TestDb) {
         );
         db.run(&format!(
             "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, \
-               envelope, reason, attempt_count, retry_at) \
-             VALUES ('billing', '{id}', 'order', 'parked', {sequence}, '{envelope}', '{reason}', 1, {retry})"
+               envelope, reason, attempt_count, retry_at, ordering_key) \
+             VALUES ('billing', '{id}', 'order', 'parked', {sequence}, '{envelope}', '{reason}', 1, {retry}, \
+               '/order/parked')"
         ))
         .await;
     }
-    db.run("INSERT INTO consumer_positions VALUES ('billing', 'order', 'parked', 0)").await;
+    db.run("INSERT INTO consumer_positions VALUES ('billing', '/order/parked', 0)").await;
 }
 
 async fn drain_outbox(db: &TestDb) {

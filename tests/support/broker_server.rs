@@ -3,7 +3,7 @@
 use std::{
     env,
     net::{Ipv4Addr, TcpListener},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::Stdio,
     sync::Mutex,
 };
@@ -32,14 +32,28 @@ pub struct Server {
     software: Software,
     pub port: u16,
     dir: TempDir,
+    is_tls: bool,
     child: Mutex<Option<Child>>,
 }
 
 impl Server {
     pub async fn start(software: Software) -> Self {
-        let server = Self { software, port: free_port(), dir: tempfile::tempdir().unwrap(), child: Mutex::default() };
+        let dir = tempfile::tempdir().unwrap();
+        let server = Self { software, port: free_port(), dir, is_tls: false, child: Mutex::default() };
         server.restart().await;
         server
+    }
+
+    /// Starts NATS, RabbitMQ or Redis with the files of [`configure_tls`], which are in [`dir`](Self::dir).
+    pub async fn start_tls(software: Software) -> Self {
+        let port = free_port();
+        let server = Self { software, port, dir: configure_tls(port).await, is_tls: true, child: Mutex::default() };
+        server.restart().await;
+        server
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     fn command(&self) -> (Command, &'static str) {
@@ -56,16 +70,23 @@ impl Server {
             Software::Nats => {
                 command = Command::new("nats-server");
                 command.args(["-a", "127.0.0.1", "-p", &port, "-js", "-sd"]).arg(dir);
+                if self.is_tls {
+                    command.arg("-c").arg(dir.join("nats.conf"));
+                }
                 "Server is ready"
             }
             Software::RabbitMq => {
-                command = super::database_server::serve("rabbitmq", dir, self.port);
+                let plaintext_port = if self.is_tls { free_port() } else { self.port };
+                command = super::database_server::serve("rabbitmq", dir, plaintext_port);
                 "completed with"
             }
             Software::Redis => {
                 command = Command::new("redis-server");
                 command.args(["--bind", "127.0.0.1", "--port", &port, "--save", "", "--appendonly", "yes"]);
                 command.args(["--appendfsync", "always", "--proto-max-bulk-len", "1mb", "--dir"]).arg(dir);
+                if self.is_tls {
+                    command.args(["--port", "0", "--include"]).arg(dir.join("redis.conf"));
+                }
                 "Ready to accept connections"
             }
         };
@@ -100,6 +121,15 @@ impl Server {
     pub fn signal(&self, signal: Signal) {
         signal::send(self.child.lock().unwrap().as_ref().unwrap().id().unwrap(), signal);
     }
+}
+
+/// Returns a directory with certificates, and with broker configurations that serve TLS on `port`.
+pub async fn configure_tls(port: u16) -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/configure-tls"));
+    let output = command.arg(dir.path()).arg(port.to_string()).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    dir
 }
 
 fn free_port() -> u16 {

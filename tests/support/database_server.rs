@@ -18,11 +18,33 @@ pub struct DatabaseServer {
 
 impl DatabaseServer {
     pub async fn start(kind: Kind) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        Self::start_in(kind, tempfile::tempdir().unwrap()).await
+    }
+
+    async fn start_in(kind: Kind, dir: TempDir) -> Self {
         let port = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
         let server = Self { kind, port, dir, child: Mutex::default() };
         server.restart().await;
         server
+    }
+
+    /// Restarts this server and starts another with a copy of its data. On PostgreSQL, that is a streaming standby.
+    pub async fn start_copy(&self) -> Self {
+        self.kill().await;
+        let dir = tempfile::tempdir().unwrap();
+        let copied = Command::new("cp").arg("-a").arg(self.dir.path().join("data")).arg(dir.path()).status().await;
+        assert!(copied.unwrap().success());
+        if self.kind == Kind::Postgres {
+            let primary = format!("primary_conninfo = '{}'\n", self.url());
+            std::fs::write(dir.path().join("data/postgresql.auto.conf"), primary).unwrap();
+            std::fs::write(dir.path().join("data/standby.signal"), "").unwrap();
+        }
+        self.restart().await;
+        Self::start_in(self.kind, dir).await
+    }
+
+    pub fn address(&self) -> std::net::SocketAddr {
+        (Ipv4Addr::LOCALHOST, self.port).into()
     }
 
     pub fn url(&self) -> String {

@@ -117,12 +117,6 @@ impl TestDb {
         }
     }
 
-    /// Returns whether a running statement can be dropped safely. On MariaDB, the pooled connection may afterwards
-    /// return that statement's response to another query (sqlx issue 563).
-    pub fn is_cancel_safe(&self) -> bool {
-        self.kind != Kind::MariaDb
-    }
-
     /// Begins a plain SeaORM write transaction.
     pub async fn begin(&self) -> sea_orm::DatabaseTransaction {
         begin_writing(&self.conn).await.unwrap()

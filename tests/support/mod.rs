@@ -8,7 +8,7 @@ pub mod database_server;
 pub mod error;
 pub mod gateway;
 pub mod log;
-#[cfg(feature = "brokers")]
+#[cfg_attr(not(feature = "brokers"), allow(dead_code))]
 pub mod network;
 pub mod pooler;
 pub mod proxy;

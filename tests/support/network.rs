@@ -17,23 +17,31 @@ pub enum LinkState {
     Slow,
     /// Sends EOF to the server without notifying the client.
     HalfClosed,
+    /// Discards all data and keeps connections open.
+    Silent,
 }
 
 #[derive(Debug)]
 pub struct Link {
     pub address: SocketAddr,
     state: watch::Sender<LinkState>,
+    server: watch::Sender<String>,
 }
 
 impl Link {
     /// Listens on a free port and forwards to `server` (`host:port`).
     pub async fn to(server: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let link = Self { address: listener.local_addr().unwrap(), state: watch::Sender::new(LinkState::Up) };
-        let state = link.state.clone();
+        let link = Self {
+            address: listener.local_addr().unwrap(),
+            state: watch::Sender::new(LinkState::Up),
+            server: watch::Sender::new(server),
+        };
+        let (state, server) = (link.state.clone(), link.server.clone());
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (mut state, proxying) = (state.subscribe(), proxy(client, server.clone(), state.subscribe()));
+                let (mut state, proxying) =
+                    (state.subscribe(), proxy(client, server.borrow().clone(), state.subscribe()));
                 tokio::spawn(async move {
                     tokio::select! {
                         biased;
@@ -45,6 +53,11 @@ impl Link {
             }
         });
         link
+    }
+
+    /// Forwards new connections to `server`. Existing connections are unaffected, as after a DNS change.
+    pub fn redirect(&self, server: String) {
+        self.server.send_replace(server);
     }
 
     /// Changes the state of all connections. For [`LinkState::Down`], waits until they are closed.
@@ -89,6 +102,9 @@ async fn forward(
         let read = from.read(&mut buffer).await?;
         if read == 0 {
             return to.shutdown().await;
+        }
+        if *state.borrow() == LinkState::Silent {
+            continue;
         }
         let is_slow = *state.borrow() == LinkState::Slow;
         if is_slow {

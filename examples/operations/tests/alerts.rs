@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     process::{Child, Command},
-    time::{interval, timeout},
+    time::{Instant, interval},
 };
 
 /// Long enough for every alert tested here to fire.
@@ -55,21 +55,21 @@ impl Program {
             .collect()
     }
 
-    /// Scrapes until the value of `series` exceeds `threshold`.
+    /// Scrapes until the value of `series` exceeds `threshold`. Fails if it stops growing.
     async fn wait_until_above(&self, series: &str, threshold: f64) -> Scrape {
-        let waiting = async {
-            let mut ticker = interval(Duration::from_millis(50));
-            loop {
-                ticker.tick().await;
-                let scrape = self.scrape().await;
-                if value(&scrape, series) > threshold {
-                    return scrape;
-                }
+        let mut ticker = interval(Duration::from_millis(50));
+        let (mut highest, mut grew_at) = (0.0, Instant::now());
+        loop {
+            ticker.tick().await;
+            let scrape = self.scrape().await;
+            let current = value(&scrape, series);
+            if current > threshold {
+                return scrape;
+            } else if current > highest {
+                (highest, grew_at) = (current, Instant::now());
             }
-        };
-        timeout(Duration::from_secs(30), waiting)
-            .await
-            .unwrap_or_else(|_| panic!("{series} did not exceed {threshold}"))
+            assert!(grew_at.elapsed() < Duration::from_secs(30), "{series} stopped at {highest} of {threshold}");
+        }
     }
 
     async fn advance_one_minute(&self) {

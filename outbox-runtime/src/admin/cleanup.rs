@@ -79,8 +79,7 @@ impl Cleanup {
 
     /// Runs the pass now, regardless of the relays' cleanup schedule.
     ///
-    /// Dropping the future loses no data, but blocks other cleanups for up to 30 seconds, until its lease expires. On
-    /// MySQL and MariaDB, run it to completion in its own task: a cancelled statement can desynchronize the connection.
+    /// Dropping the future loses no data, but blocks other cleanups for up to 30 seconds, until its lease expires.
     ///
     /// # Errors
     /// Returns [`CleanupError::Busy`] if another pass is running. See [`CleanupError`] for the other cases.

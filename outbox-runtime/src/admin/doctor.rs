@@ -10,7 +10,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 
 use super::{
     repair::Reason,
-    status::{ParkedCount, Status, status},
+    status::{ParkedCount, RelayInfo, Status, status},
 };
 use crate::{
     db::{StoreError, is_behind_pooler},
@@ -281,6 +281,7 @@ fn check_relays(status: &Status) -> Vec<Finding> {
     } else {
         passed("relays", format!("{live} running, all {} lanes claimed", status.lanes.len()))
     });
+    findings.extend(status.relays.iter().filter_map(check_relay_error));
     if let Some(oldest) = status.backlog.oldest_ready.filter(|oldest| live > 0 && *oldest > SLOW_THRESHOLD) {
         let age = oldest.as_secs();
         let severity = if oldest > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
@@ -299,6 +300,18 @@ fn check_relays(status: &Status) -> Vec<Finding> {
         findings.push(finding("quarantine", Severity::Problem, found, "run `outbox quarantine list`"));
     }
     findings
+}
+
+fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
+    let (id, error) = (&relay.relay, relay.error.as_ref().filter(|_| relay.is_live)?);
+    Some(if relay.is_standby {
+        let remedy = "check this relay's network and credentials. It claims lanes again automatically";
+        finding("relays", Severity::Warning, format!("relay {id} has left its lanes to others: {error}"), remedy)
+    } else {
+        let remedy = "fix the cause, and publishing resumes automatically. If only some events fail, find them with \
+            `outbox events list --state retrying`";
+        finding("relays", Severity::Problem, format!("relay {id} cannot publish: {error}"), remedy)
+    })
 }
 
 /// Returns `None` for events that are only blocked by another parked event or by a rebuild.

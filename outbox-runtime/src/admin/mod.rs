@@ -8,6 +8,7 @@ pub mod events;
 mod idempotency;
 mod migrations;
 mod names;
+mod producer;
 mod publication;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
@@ -20,6 +21,7 @@ pub use doctor::{Finding, Severity, examine};
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
 pub use migrations::{MigrateError, check_schema, installed_schemas, migrate, pending_migrations};
 pub use names::{aggregate_types, consumers};
+pub use producer::{ProducerIdError, producer_id, set_producer_id};
 pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;

@@ -6,7 +6,7 @@ use sea_orm::DatabaseConnection;
 
 use crate::{
     db::StoreError,
-    store::{migrations::Schema, stats::names},
+    store::{migrations::Schema, outbox::names::sequence_names, stats::names},
 };
 
 /// Returns the names of all consumers that have ever started with this database, even if they received no events.
@@ -19,14 +19,17 @@ pub async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, Stor
 
 /// Returns the aggregate types that have recorded events in the outbox, or whose events have reached the inbox.
 ///
-/// A type remains listed after cleanup has deleted all its events, unless it is the new name of a renamed aggregate or
-/// the role cannot read `outbox_sequences`. The cost depends on the number of types and consumers, not of events.
+/// The outbox lists a renamed aggregate under its original name. A type remains listed after cleanup has deleted all
+/// its events, unless the role cannot read `outbox_sequences`.
+///
+/// The inbox also lists the new name while an event with that name is quarantined. The cost depends on the number of
+/// types, consumers and quarantined events.
 ///
 /// # Errors
 /// Returns [`StoreError`] if the tables of `schema` are missing or a query fails.
 pub async fn aggregate_types(db: &DatabaseConnection, schema: Schema) -> Result<BTreeSet<String>, StoreError> {
     match schema {
-        Schema::Outbox => names::outbox_aggregate_types(db).await,
+        Schema::Outbox => sequence_names(db).await,
         Schema::Inbox => names::inbox_aggregate_types(db).await,
     }
 }

@@ -9,10 +9,10 @@ use crate::{
     db::StoreError,
     store::{
         inbox::ParkReason,
-        outbox::log,
+        outbox::{log, producer},
         stats::{
             backlog::{Backlog, measure},
-            overview::{self, LaneLease, ParkedGroup, RebuildInfo},
+            overview::{self, Heartbeat, LaneLease, ParkedGroup, RebuildInfo},
         },
     },
 };
@@ -21,6 +21,8 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
+    /// The [producer ID](crate::admin::producer_id), or `None` if the database has only the inbox tables.
+    pub producer_id: Option<String>,
     /// The size and age of the backlog.
     pub backlog: Backlog,
     /// The number of events recorded in the last minute by the database clock, up to [`Self::RECENT_LIMIT`]. Excludes
@@ -57,6 +59,10 @@ pub struct RelayInfo {
     pub age: Duration,
     /// The number of lanes on which the relay has a current lease.
     pub lanes: usize,
+    /// Whether the relay leaves all lanes to others, because it is stopping or cannot reach a broker.
+    pub is_standby: bool,
+    /// Why the relay could not publish at its last heartbeat.
+    pub error: Option<String>,
 }
 
 /// A lane and the relay that publishes its events.
@@ -134,6 +140,7 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
 
 async fn outbox_status(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let mut status = Status { backlog: backlog(db).await?, ..Status::default() };
+    status.producer_id = Some(producer::id(db).await?);
     (status.recorded_last_minute, status.pending_last_minute) = log::count_recent(db, Status::RECENT_LIMIT).await?;
     let to_owner = |lease: LaneLease| LaneOwner {
         lane: u16::try_from(lease.lane).unwrap_or(0),
@@ -144,7 +151,8 @@ async fn outbox_status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         let lanes = status.lanes.iter().filter(|lane| lane.relay.as_ref() == Some(&heartbeat.relay)).count();
         let heartbeat_overdue = u64::try_from(heartbeat.expires_in_ms.saturating_neg()).ok().map(Duration::from_millis);
         let is_live = heartbeat_overdue.is_none();
-        status.relays.push(RelayInfo { relay: heartbeat.relay, is_live, heartbeat_overdue, age: heartbeat.age, lanes });
+        let Heartbeat { relay, age, is_standby, error, .. } = heartbeat;
+        status.relays.push(RelayInfo { relay, is_live, heartbeat_overdue, age, lanes, is_standby, error });
     }
     Ok(status)
 }

@@ -15,16 +15,19 @@ use crate::db::Tx;
 /// against these cases:
 ///
 /// - PostgreSQL reports success for the `COMMIT` of an aborted transaction, but stores nothing.
-/// - A cancelled `save` may have written the row without its events.
+/// - On MySQL and MariaDB, a cancelled `save` can roll back the whole transaction. Later writes then commit without
+///   the earlier ones. Cancelling any other statement, including `load`, can make the connection hang.
 /// - SQLite can roll back automatically, for example when the disk is full. Later writes then commit without the
 ///   earlier ones.
 /// - A `save` on the outer transaction while a savepoint is open is rolled back with that savepoint.
 ///
 /// # Cancel safety
 ///
-/// Do not cancel a `save` on MySQL or MariaDB. The driver would return the connection to the pool and match later
-/// responses to the wrong statements. If a timeout or client disconnect can drop the future, spawn it and await the
-/// task.
+/// A cancelled `save` or `delete` never commits a row without its events, and the root keeps its events.
+///
+/// - On a `DatabaseConnection`, it is rolled back unless the commit has started.
+/// - A [`Tx`] refuses to commit.
+/// - On a `DatabaseTransaction`, the commit stores all of the save or none of it, or fails.
 ///
 /// # Examples
 ///

@@ -10,16 +10,16 @@ use std::{
 
 use async_trait::async_trait;
 use sea_orm::{
-    AccessMode, ConnectionTrait, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult,
-    Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
+    AccessMode, ConnectionTrait, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult, Statement,
+    TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
 
-use crate::db::{Liveness, PROBE};
+use crate::db::{ConnectionRef, Liveness, PROBE};
 
 /// Tracks the statements that hooks run, and rejects them once the database has ended the transaction.
 #[derive(Debug)]
 pub struct HookConnection<'t> {
-    tx: &'t DatabaseTransaction,
+    tx: ConnectionRef<'t>,
     /// Set by queries too, because a query may be an `INSERT … RETURNING`.
     used: AtomicBool,
     liveness: Liveness,
@@ -29,7 +29,7 @@ pub struct HookConnection<'t> {
 
 impl<'t> HookConnection<'t> {
     /// Wraps the transaction of a save or delete.
-    pub fn new(tx: &'t DatabaseTransaction) -> Self {
+    pub fn new(tx: ConnectionRef<'t>) -> Self {
         Self { tx, used: AtomicBool::new(false), liveness: Liveness::default(), failed: AtomicBool::new(false) }
     }
 
@@ -37,7 +37,7 @@ impl<'t> HookConnection<'t> {
         self.used.load(Ordering::Acquire)
     }
 
-    async fn raw(&self) -> Result<&'t DatabaseTransaction, DbErr> {
+    async fn raw(&self) -> Result<ConnectionRef<'t>, DbErr> {
         if self.liveness.recover_from_cancellation(self.tx).await {
             self.failed.store(true, Ordering::Release);
         }

@@ -74,8 +74,8 @@ impl IdempotencyKey {
 ///
 /// # Cancel safety
 ///
-/// Do not cancel this future on MySQL or MariaDB (see [`OutboxConnection`](crate::OutboxConnection)). Web servers drop
-/// a handler when its client disconnects, so run this function in a spawned task.
+/// Dropping this future rolls the transaction back, unless the commit has started. In both cases it is safe to retry
+/// with the same key.
 ///
 /// # Errors
 ///

@@ -8,11 +8,16 @@ use super::{
     error::LoadError,
     root::Aggregate,
 };
+use crate::db::ConnectionRef;
 
 type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
 async fn read<A: Aggregate, C: OutboxConnection>(db: &C, query: Select<A::Entity>) -> Result<Option<A>, LoadError> {
-    let found = query.one(db).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
+    let found = match db.connection_kind() {
+        ConnectionKind::Pool(pool) => query.one(&ConnectionRef::pool(pool)).await,
+        ConnectionKind::Transaction(_) | ConnectionKind::Tx(_) => query.one(db).await,
+    };
+    let found = found.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
     Ok(found.map(A::from))
 }
 

@@ -3,14 +3,17 @@
 use std::{fmt, future::Future};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ActiveModelTrait, DatabaseTransaction, EntityTrait, ModelTrait};
+use sea_orm::{ActiveModelTrait, EntityTrait, ModelTrait};
 use uuid::Uuid;
 
 use super::{
     pending::PendingEvent,
     row::{Write, WriteError},
 };
-use crate::{db::Scope, event::EventOf};
+use crate::{
+    db::{ConnectionRef, Scope},
+    event::EventOf,
+};
 
 /// A row together with its unsaved events. Generated for a SeaORM entity by [`aggregate`](macro@crate::aggregate).
 #[diagnostic::on_unimplemented(
@@ -41,10 +44,10 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     fn __write(
         row: Self::Row,
         write: Write,
-        tx: &DatabaseTransaction,
+        tx: ConnectionRef<'_>,
     ) -> impl Future<Output = Result<(Self::Row, Self::Model), WriteError>> + Send;
     #[doc(hidden)]
-    fn __delete(row: Self::Row, tx: &DatabaseTransaction) -> impl Future<Output = Result<u64, WriteError>> + Send;
+    fn __delete(row: Self::Row, tx: ConnectionRef<'_>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 }
 
 /// The persistence state and unsaved events of a generated root.

@@ -2,13 +2,14 @@
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
-    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr,
-    EntityTrait, IntoActiveModel, Iterable as _, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _,
-    QuerySelect as _, Value,
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DbBackend, DbErr, EntityTrait,
+    IntoActiveModel, Iterable as _, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _,
+    Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
 use super::hook_connection::HookConnection;
+use crate::db::ConnectionRef;
 
 /// The statement with which `save` writes the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl From<DbErr> for WriteError {
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
 
 /// Inserts the row or updates it by primary key, and runs the save hooks.
-pub async fn write_row<R>(row: R, write: Write, tx: &DatabaseTransaction) -> Result<(R, ModelOf<R>), WriteError>
+pub async fn write_row<R>(row: R, write: Write, tx: ConnectionRef<'_>) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
     ModelOf<R>: IntoActiveModel<R> + Clone + Send,
@@ -64,7 +65,7 @@ pub async fn write_versioned_row<R>(
     row: R,
     write: Write,
     version_check: SimpleExpr,
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
@@ -79,7 +80,7 @@ async fn write_with_hooks<R>(
     row: R,
     write: Write,
     version_check: Option<SimpleExpr>,
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<(R, ModelOf<R>), WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
@@ -98,11 +99,11 @@ where
                 update = update.filter(version_check);
             }
             let model = if is_changed && tx.support_returning() {
-                update.exec(tx).await.map(Some)
+                update.exec(&tx).await.map(Some)
             } else {
                 // Without a lock, MySQL would return the row from the transaction's snapshot, and another transaction
                 // could delete an unchanged row before the events are stored.
-                match update.exec_without_returning(tx).await {
+                match update.exec_without_returning(&tx).await {
                     Ok(_) => select_for_update::<R::Entity>(key, tx).await,
                     Err(error) => Err(error),
                 }
@@ -120,7 +121,7 @@ where
 }
 
 /// Deletes the row by primary key and runs the delete hooks. Returns the number of deleted rows.
-pub async fn delete_row<R>(row: R, tx: &DatabaseTransaction) -> Result<u64, WriteError>
+pub async fn delete_row<R>(row: R, tx: ConnectionRef<'_>) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
@@ -131,7 +132,7 @@ where
 pub async fn delete_versioned_row<R>(
     row: R,
     version_check: SimpleExpr,
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
@@ -143,7 +144,7 @@ where
 async fn delete_with_hooks<R>(
     row: R,
     version_check: Option<SimpleExpr>,
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
@@ -157,7 +158,7 @@ where
     if let Some(version_check) = version_check {
         delete = delete.filter(version_check);
     }
-    let deleted = delete.exec(tx).await?.rows_affected;
+    let deleted = delete.exec(&tx).await?.rows_affected;
     if deleted == 0 {
         return Err(no_match_error(versioned, hooks.was_used()));
     }
@@ -175,21 +176,21 @@ fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
 /// Reads the current row and locks it until the transaction ends.
 async fn select_for_update<E: EntityTrait>(
     key: Option<ValueTuple>,
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<Option<E::Model>, DbErr> {
     let key = key.ok_or(DbErr::UpdateGetPrimaryKey)?;
     let key = <<E::PrimaryKey as PrimaryKeyTrait>::ValueType as FromValueTuple>::from_value_tuple(key);
     // Like `UPDATE`, `FOR NO KEY UPDATE` does not block inserts that reference the row. MySQL has no equivalent.
     let is_postgres = tx.get_database_backend() == DbBackend::Postgres;
     let kind = if is_postgres { LockType::NoKeyUpdate } else { LockType::Update };
-    E::find_by_id(key).lock(kind).one(tx).await
+    E::find_by_id(key).lock(kind).one(&tx).await
 }
 
 /// Locks the row of a `nested` root and checks that it exists.
 ///
 /// SeaORM does not access the row if no column has changed, and its error for a missing row could also come from a
 /// child or a hook.
-pub async fn lock_row<R: ActiveModelTrait>(row: &R, tx: &DatabaseTransaction) -> Result<(), WriteError> {
+pub async fn lock_row<R: ActiveModelTrait>(row: &R, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
     match select_for_update::<R::Entity>(row.get_primary_key_value(), tx).await? {
         Some(_) => Ok(()),
         None => Err(WriteError::NotFound { hook_ran_sql: false }),

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, DatabaseTransaction, ModelTrait as _};
+use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, ModelTrait as _};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
@@ -16,6 +16,7 @@ use super::{
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
+    db::ConnectionRef,
     store::{
         lane_hash,
         outbox::append::{NewEvent, append, is_duplicate_event},
@@ -138,7 +139,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
     let new_events = build_events::<A>(state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
-    let work = async move |tx: &DatabaseTransaction| {
+    let work = async move |tx: ConnectionRef<'_>| {
         match A::__delete(row, tx).await {
             // Only a `nested` delete returns 0. Its hooks have run and may have written data.
             Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME }.into()),
@@ -184,7 +185,7 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
 async fn write_all<A: Aggregate>(
     roots: &[A],
     writes: &[Write],
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
 ) -> Result<Vec<(A::Row, Saved<A::Model>)>, SaveFailure> {
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
     if roots.len() > 1 {
@@ -248,10 +249,10 @@ fn build_events<A: Aggregate>(
 }
 
 async fn append_events<A: Aggregate>(
-    tx: &DatabaseTransaction,
+    tx: ConnectionRef<'_>,
     new_events: &[NewEvent],
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
-    let sequences = append(tx, new_events).await.map_err(|source| {
+    let sequences = append(&tx, new_events).await.map_err(|source| {
         let is_duplicate = is_duplicate_event(tx.get_database_backend(), &source);
         let duplicate = new_events.first().filter(|_| is_duplicate).map(|event| event.event_id);
         SaveFailure::from_append::<A>(source, duplicate)

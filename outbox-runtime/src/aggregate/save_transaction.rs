@@ -1,6 +1,6 @@
 //! Makes a save atomic, either in a new transaction or within the caller's.
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DatabaseTransaction, DbErr};
+use sea_orm::{DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use super::{
@@ -11,16 +11,11 @@ use super::{
     row::WriteError,
 };
 use crate::{
-    db::{Dialect, TxError, begin, default_options, detect_rollback},
+    db::{AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only},
     fault::{FaultPoint, reach},
     notify::signal,
-    store::outbox::{append::dialect_of, log::event_exists},
+    store::outbox::log::event_exists,
 };
-
-const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT outbox_save";
-const ROLLBACK_TO_SAVEPOINT: &str = "ROLLBACK TO SAVEPOINT outbox_save";
-/// Always fails, which aborts a PostgreSQL transaction so that `COMMIT` stores nothing.
-const ABORT_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION 'aggregate was partially saved; roll back'; END $$";
 
 /// The IDs of the events that a save appends.
 pub(super) struct EventIds {
@@ -89,12 +84,12 @@ pub(super) async fn run<A, C, T, F>(db: &C, events: EventIds, work: F) -> Result
 where
     A: Aggregate,
     C: OutboxConnection,
-    F: for<'t> AsyncFnOnce(&'t DatabaseTransaction) -> Result<T, SaveFailure> + Send,
+    F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
     match db.connection_kind() {
         ConnectionKind::Pool(db) => {
             let tx = begin(db, default_options(db)).await?;
-            match work(&tx).await {
+            match work(ConnectionRef::transaction(&tx)).await {
                 Ok(value) => {
                     if events.ids.is_empty() {
                         tx.commit().await.map_err(TxError::Commit)?;
@@ -108,12 +103,16 @@ where
                 }
                 Err(SaveFailure { error, .. }) => {
                     tx.abort().await;
+                    if let SaveError::Db { source, .. } = &error {
+                        reconnect_if_read_only(db, source);
+                    }
                     Err(detect_earlier_commit::<A>(error, &events, db).await)
                 }
             }
         }
         ConnectionKind::Transaction(tx) => {
-            let value = run_joined::<A, _, _>(tx, work).await.map_err(SaveFailure::into_joined_error::<A>)?;
+            let section = AtomicSection::begin_unguarded(tx).await;
+            let value = run_joined::<A, _, _>(section, work).await.map_err(SaveFailure::into_joined_error::<A>)?;
             if !events.ids.is_empty() {
                 signal::hinted();
             }
@@ -122,7 +121,8 @@ where
         ConnectionKind::Tx(tx) => {
             let inner = tx.raw().await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
             let guard = tx.begin_save();
-            let result = run_joined::<A, _, _>(inner, work).await;
+            let section = AtomicSection::begin(inner).await;
+            let result = run_joined::<A, _, _>(section, work).await;
             guard.finish();
             match result {
                 Ok(value) => {
@@ -152,56 +152,31 @@ where
 }
 
 /// Runs `work` in an open transaction, so that a caller that ignores its error cannot commit a partial save.
-///
-/// MySQL and SQLite continue a transaction after a failed statement, so they roll back to a savepoint. On PostgreSQL
-/// the whole transaction is aborted instead.
-async fn run_joined<A, T, F>(tx: &DatabaseTransaction, work: F) -> Result<T, SaveFailure>
+async fn run_joined<A, T, F>(section: Result<AtomicSection<'_>, DbErr>, work: F) -> Result<T, SaveFailure>
 where
     A: Aggregate,
-    F: for<'t> AsyncFnOnce(&'t DatabaseTransaction) -> Result<T, SaveFailure> + Send,
+    F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
-    let db_error = |source: DbErr| SaveFailure::from(SaveError::Db { aggregate: A::NAME, source });
-    let savepoint = match dialect_of(tx).map_err(db_error)? {
-        Dialect::Postgres => None,
-        // A deadlock may already have ended the transaction. `SAVEPOINT` is then ignored, but `ROLLBACK TO` fails.
-        Dialect::MySql => Some("SAVEPOINT outbox_save; ROLLBACK TO SAVEPOINT outbox_save"),
-        Dialect::Sqlite => Some("SAVEPOINT outbox_save"),
+    let lost = |source: DbErr| SaveFailure {
+        transaction_lost: true,
+        ..SaveFailure::from(SaveError::Db { aggregate: A::NAME, source })
     };
-    if let Some(sql) = savepoint
-        && let Err(error) = tx.execute_unprepared(sql).await
-    {
-        return Err(SaveFailure { transaction_lost: true, ..db_error(error) });
-    }
-    // `detect_rollback` is called below for its side effect, which lets sqlx end a rolled-back SQLite transaction.
-    match work(tx).await {
+    let section = section.map_err(lost)?;
+    // On cancellation, this future releases the connection before `section` is dropped.
+    let result = work(section.connection()).await;
+    match result {
         Ok(value) => {
-            if savepoint.is_some()
-                && let Err(error) = tx.execute_unprepared(RELEASE_SAVEPOINT).await
-            {
-                detect_rollback(tx).await;
-                return Err(SaveFailure { transaction_lost: true, ..db_error(error) });
-            }
+            section.end(false).await.map_err(lost)?;
             Ok(value)
         }
         Err(mut failure) => {
-            if savepoint.is_some() {
-                if let Err(error) = rollback_savepoint(tx).await {
-                    tracing::debug!(%error, "failed to roll back the savepoint of a failed save");
-                    failure.transaction_lost = true;
-                    detect_rollback(tx).await;
-                }
-            } else if failure.may_have_written {
-                let _ = tx.execute_unprepared(ABORT_TRANSACTION).await;
+            if let Err(error) = section.end(failure.may_have_written).await {
+                tracing::debug!(%error, "failed to roll back the savepoint of a failed save");
+                failure.transaction_lost = true;
             }
             Err(failure)
         }
     }
-}
-
-/// Rolls back and releases the savepoint. Fails if the database has rolled back the whole transaction.
-async fn rollback_savepoint(tx: &DatabaseTransaction) -> Result<(), DbErr> {
-    tx.execute_unprepared(ROLLBACK_TO_SAVEPOINT).await?;
-    tx.execute_unprepared(RELEASE_SAVEPOINT).await.map(drop)
 }
 
 /// Replaces `error` with [`SaveError::AlreadyCommitted`] if an earlier attempt committed the whole save.

@@ -74,7 +74,8 @@ impl TxPolicy {
 ///
 /// # Cancel safety
 ///
-/// Do not cancel this future on MySQL or MariaDB. See [`OutboxConnection`](crate::OutboxConnection).
+/// Dropping this future rolls the transaction back, unless the commit has started. A running statement finishes first,
+/// in the background.
 ///
 /// # Errors
 ///

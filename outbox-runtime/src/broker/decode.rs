@@ -8,17 +8,15 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::{
     event::{
-        CloudEvents, Envelope, EventContext, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, RawEvent,
-        UNREADABLE_EVENT, to_validated_json,
+        CloudEvents, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID, to_validated_json,
     },
     telemetry::chain,
 };
 
 /// Decodes a CloudEvents message. The names in `attributes` must not include the protocol's prefix.
 ///
-/// An invalid message becomes an [`UNREADABLE_EVENT`] that preserves the body and attributes. It gets its own
-/// aggregate, so the consumer quarantines it without blocking other events. Its ID is derived from `location`, which
-/// must identify the message and stay the same on redelivery.
+/// An invalid message becomes an [unreadable event](Envelope::unreadable) that preserves the body and attributes. Its
+/// ID is derived from `location`, which must identify the message and stay the same on redelivery.
 pub(super) fn envelope(
     attributes: BTreeMap<String, String>,
     content_type: &str,
@@ -48,14 +46,7 @@ pub(super) fn envelope(
     });
     // Hash the body too, because locations are reused when a topic or stream is recreated.
     let event_id = Uuid::from_u128(xxh3_128_with_seed(body, xxh3_64(location.as_bytes())));
-    let context = EventContext {
-        event_id,
-        aggregate_type: UNREADABLE_EVENT.into(),
-        aggregate_id: event_id.to_string(),
-        aggregate_sequence: 1,
-        ..EventContext::default()
-    };
-    RawEvent { event_type: UNREADABLE_EVENT.into(), version: 1, payload, context }.into()
+    Envelope::unreadable(event_id, payload)
 }
 
 /// Returns the reason why the consumer's database could not store the envelope, if any.
@@ -67,15 +58,22 @@ fn validation_error(envelope: &Envelope) -> Option<String> {
     if context.aggregate_sequence < 1 {
         return Some("`sequence` must be at least 1".into());
     }
+    let key = context.ordering_key();
     let names = [
-        ("type", &envelope.event_type, MAX_EVENT_TYPE),
-        ("aggregatetype", &context.aggregate_type, MAX_AGGREGATE_TYPE),
-        ("subject", &context.aggregate_id, MAX_AGGREGATE_ID),
+        ("type", envelope.event_type.as_str(), MAX_EVENT_TYPE),
+        ("aggregatetype", context.aggregate_type.as_str(), MAX_AGGREGATE_TYPE),
+        ("subject", context.aggregate_id.as_str(), MAX_AGGREGATE_ID),
+        ("producerid", key.producer_id, MAX_PRODUCER_ID),
+        ("sequencename", key.name, MAX_AGGREGATE_TYPE),
+        ("sequenceid", key.id, MAX_AGGREGATE_ID),
     ];
     for (name, value, max_chars) in names {
         if value.contains('\0') || value.chars().count() > max_chars {
             return Some(format!("`{name}` is longer than {max_chars} characters, or contains U+0000"));
         }
+    }
+    if let Some(problem) = key.validation_error() {
+        return Some(problem);
     }
     if context.headers.iter().any(|(name, value)| name.contains('\0') || value.contains('\0')) {
         return Some("a header contains U+0000".into());
@@ -93,8 +91,27 @@ pub(super) fn attribute_name(prefix: &str, name: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::{RawEvent, UNREADABLE_EVENT};
 
-    /// MariaDB would reject the consumer position on every attempt.
+    #[test]
+    fn invalid_ordering_key_is_unreadable() {
+        let decoded_type = |name: &str, value: &str| {
+            let mut sent: Envelope = RawEvent::new("order.paid", 1, json!({})).into();
+            sent.context.aggregate_sequence = 1;
+            let message = CloudEvents::default().encode(&sent);
+            let mut attributes: BTreeMap<String, String> =
+                message.attributes.into_iter().map(|(name, value)| (name.into_owned(), value)).collect();
+            attributes.insert(name.to_owned(), value.to_owned());
+            envelope(attributes, &message.content_type, &message.body, "here").event_type
+        };
+        for (name, max_chars) in [("producerid", 64), ("sequencename", 64), ("sequenceid", 255)] {
+            assert_eq!(decoded_type(name, &"x".repeat(max_chars)), "order.paid");
+            assert_eq!(decoded_type(name, &"x".repeat(max_chars + 1)), UNREADABLE_EVENT);
+            assert_eq!(decoded_type(name, "a\0"), UNREADABLE_EVENT);
+            assert_eq!(decoded_type(name, "a/b") == UNREADABLE_EVENT, name != "sequenceid");
+        }
+    }
+
     #[test]
     fn sequence_below_one_is_unreadable() {
         let decoded_type = |sequence: i64| {

@@ -2,16 +2,16 @@
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use crate::{event::Envelope, transport::with_original_type};
+use crate::event::{Envelope, OrderingKey};
 
 /// The default name of the topic, subject, exchange or stream.
 pub(super) const DEFAULT_DESTINATION: &str = "outbox";
 
-/// A destination name that is either fixed or computed from the event.
+/// A destination name that is either fixed or computed from the ordering key, so that it cannot split a sequence.
 #[derive(Clone)]
 pub(super) enum Destination {
     Fixed(Cow<'static, str>),
-    PerEvent(Arc<dyn Fn(&Envelope) -> String + Send + Sync>),
+    PerKey(Arc<dyn Fn(OrderingKey<'_>) -> String + Send + Sync>),
 }
 
 impl Default for Destination {
@@ -21,14 +21,14 @@ impl Default for Destination {
 }
 
 impl Destination {
-    pub(super) fn per_event(name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        Self::PerEvent(Arc::new(name))
+    pub(super) fn per_key(name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        Self::PerKey(Arc::new(name))
     }
 
     pub(super) fn resolve(&self, event: &Envelope) -> Cow<'_, str> {
         match self {
             Self::Fixed(name) => Cow::Borrowed(name),
-            Self::PerEvent(name) => name(&with_original_type(event)).into(),
+            Self::PerKey(name) => name(event.context.ordering_key()).into(),
         }
     }
 }
@@ -37,7 +37,7 @@ impl fmt::Debug for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fixed(name) => name.fmt(f),
-            Self::PerEvent(_) => f.write_str("<per event>"),
+            Self::PerKey(_) => f.write_str("<per key>"),
         }
     }
 }

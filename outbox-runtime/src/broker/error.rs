@@ -1,5 +1,7 @@
 //! Configuration errors of broker adapters.
 
+use std::{io, path::PathBuf};
+
 use crate::event::BoxError;
 
 /// An error while creating a publisher or source.
@@ -15,6 +17,15 @@ pub enum BrokerError {
         value: String,
         /// The reason why the value is not allowed.
         reason: &'static str,
+    },
+    /// A file named in a [`TlsConfig`](crate::TlsConfig) is unreadable or not in PEM format.
+    #[error("cannot load TLS file `{}`", path.display())]
+    TlsFile {
+        /// The path of the file.
+        path: PathBuf,
+        /// The underlying error.
+        #[source]
+        source: io::Error,
     },
     /// The client library rejected the configuration.
     #[error("invalid broker client configuration")]

@@ -4,15 +4,20 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
 use reqwest::{
-    Client, Response, StatusCode,
+    Certificate, Client, ClientBuilder, Identity, Response, StatusCode,
     header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER},
     redirect::Policy,
 };
 use standardwebhooks::{HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook};
 
-use super::{destination::Destination, error::BrokerError, percent};
+use super::{
+    destination::Destination,
+    error::BrokerError,
+    percent,
+    tls::{TlsConfig, require_scheme},
+};
 use crate::{
-    event::{BoxError, CloudEventMessage, CloudEvents, Envelope},
+    event::{BoxError, CloudEventMessage, CloudEvents, Envelope, OrderingKey},
     transport::{PublishError, Publisher},
 };
 
@@ -45,28 +50,63 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 pub struct HttpPublisher {
     client: Client,
     url: Destination,
+    headers: HeaderMap,
     signer: Option<Arc<Webhook>>,
     format: CloudEvents,
 }
 
 impl HttpPublisher {
-    /// Creates a publisher that posts to `url`.
+    /// Creates a publisher that posts to `url`. Credentials in the URL are sent with basic authentication.
     ///
     /// # Errors
     /// Returns [`BrokerError::Client`] if the URL is invalid or TLS cannot be initialized.
     pub fn new(url: impl Into<String>) -> Result<Self, BrokerError> {
-        let url = url.into();
-        let _ = reqwest::Url::parse(&url).map_err(client_error)?;
-        let client = Client::builder().timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
-        Ok(Self { client, url: Destination::Fixed(url.into()), signer: None, format: CloudEvents::default() })
+        Self::build(url.into(), Client::builder())
     }
 
-    /// Sets a function that selects the URL for each event, replacing the URL passed to [`new`](Self::new).
+    /// Creates a publisher that uses a private certificate authority or a client certificate, and posts only to
+    /// `https://` URLs.
     ///
-    /// The result should depend only on the aggregate, so that one receiver gets all of its events.
-    pub fn url(mut self, url: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.url = Destination::per_event(url);
+    /// # Errors
+    /// Returns [`BrokerError::TlsFile`] if a file is unreadable or not in PEM format, and [`BrokerError::Client`] if a
+    /// certificate or the URL is invalid, or the URL does not use TLS.
+    pub fn with_tls(url: impl Into<String>, tls: &TlsConfig) -> Result<Self, BrokerError> {
+        let url = url.into();
+        require_scheme(&url, "https")?;
+        // Another crate can enable native-tls, which does not accept this kind of identity.
+        let mut client = Client::builder().tls_backend_rustls().https_only(true);
+        if let Some(ca) = tls.read_ca()? {
+            client = client.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes()).map_err(client_error)?);
+        }
+        if let Some((certificate, key)) = tls.read_identity()? {
+            let pem = format!("{certificate}\n{key}");
+            client = client.identity(Identity::from_pem(pem.as_bytes()).map_err(client_error)?);
+        }
+        Self::build(url, client)
+    }
+
+    fn build(url: String, client: ClientBuilder) -> Result<Self, BrokerError> {
+        let _ = reqwest::Url::parse(&url).map_err(client_error)?;
+        let client = client.timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
+        let url = Destination::Fixed(url.into());
+        Ok(Self { client, url, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
+    }
+
+    /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
+    pub fn url(mut self, url: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.url = Destination::per_key(url);
         self
+    }
+
+    /// Sets a header on every request, such as `Authorization`. The event's own headers take precedence.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::Client`] if the name or value is not valid in HTTP.
+    pub fn header(mut self, name: &str, value: &str) -> Result<Self, BrokerError> {
+        let mut value = HeaderValue::from_str(value).map_err(client_error)?;
+        value.set_sensitive(true);
+        self.headers.insert(name.parse::<HeaderName>().map_err(client_error)?, value);
+        Ok(self)
     }
 
     /// Signs requests according to [Standard Webhooks](https://www.standardwebhooks.com).
@@ -88,7 +128,7 @@ impl HttpPublisher {
     }
 
     fn headers(&self, event: &Envelope, message: &CloudEventMessage) -> Result<HeaderMap, BoxError> {
-        let mut headers = HeaderMap::new();
+        let mut headers = self.headers.clone();
         let id = event.deduplication_id();
         headers.insert(CONTENT_TYPE, HeaderValue::from_str(&message.content_type)?);
         headers.insert("idempotency-key", HeaderValue::from_str(&id)?);

@@ -21,11 +21,12 @@ mod rabbitmq;
 mod redis;
 #[cfg(any(feature = "nats", feature = "rabbitmq", feature = "redis"))]
 mod resumable;
+mod tls;
 
 #[cfg(feature = "kafka")]
 pub use self::kafka::{KafkaPublisher, KafkaSource};
 #[cfg(feature = "nats")]
-pub use self::nats::{NatsPublisher, NatsSource};
+pub use self::nats::{NatsPublisher, NatsSource, connect_nats};
 #[cfg(feature = "rabbitmq")]
 pub use self::rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource};
 #[cfg(feature = "redis")]
@@ -35,3 +36,4 @@ pub use error::BrokerError;
 pub use http::HttpPublisher;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use partition::{PARTITIONS, partition_of};
+pub use tls::TlsConfig;

@@ -8,14 +8,13 @@ use xxhash_rust::xxh3::xxh3_64;
 /// consumer can receive events concurrently.
 pub const PARTITIONS: u16 = 32;
 
-/// Returns an aggregate's partition: the `xxh3_64` hash of its ID modulo [`PARTITIONS`].
+/// Returns the partition of an [ordering key's ID](crate::OrderingKey::id): its `xxh3_64` hash modulo [`PARTITIONS`].
 ///
-/// The result is stable across versions and platforms. The aggregate type is not hashed, so renaming it does not change
-/// the partition.
+/// The result is stable across versions and platforms.
 ///
 /// ```
 /// assert_eq!(outbox_runtime::partition_of("42"), 17);
 /// ```
-pub fn partition_of(aggregate_id: &str) -> u16 {
-    u16::try_from(xxh3_64(aggregate_id.as_bytes()) % u64::from(PARTITIONS)).unwrap_or_default()
+pub fn partition_of(id: &str) -> u16 {
+    u16::try_from(xxh3_64(id.as_bytes()) % u64::from(PARTITIONS)).unwrap_or_default()
 }

@@ -134,6 +134,12 @@ pub(super) enum DatabaseCommand {
         #[command(flatten)]
         mode: ModeArgs,
     },
+    /// Show or set the ID that identifies this outbox to consumers
+    ProducerId {
+        /// New ID; cannot be changed after the first event is saved
+        #[arg(long, value_name = "ID")]
+        set: Option<String>,
+    },
     /// Show the backlog, relays and parked events
     Status,
     /// Refresh the status periodically and show how fast the backlog changes
@@ -365,9 +371,18 @@ impl QuarantineCommand {
 #[derive(derive_more::Debug, Args)]
 pub(super) struct ReplayArgs {
     /// Broker URL, or the name of a publisher registered by this program
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) to: String,
+    /// PEM file with the certificate authority of the broker
+    #[arg(long, value_name = "FILE")]
+    pub(super) tls_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for the broker
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of the client certificate
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    pub(super) tls_key: Option<PathBuf>,
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,

@@ -12,7 +12,7 @@ use super::{
     output::{Output, format_elapsed, format_time, table, truncate, visible_payload, with_fields},
 };
 use crate::{
-    ArchivedEvent,
+    ArchivedEvent, OrderingKey,
     admin::{
         events::{self, EventFilter, EventState, LoggedEvent},
         repair::Target,
@@ -22,7 +22,6 @@ use crate::{
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
     match command {
         EventsCommand::List { aggregate_type, aggregate_id, event_type, unpublished, state, page } => {
-            names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
             let state = state.map(|state| match state {
                 UnpublishedState::Pending => EventState::Pending,
                 UnpublishedState::Waiting => EventState::Waiting,
@@ -38,7 +37,11 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
                 state: state.as_ref(),
                 after: page.after,
             };
-            Ok(list(&events::list(db, &filter, page.limit).await?, page.limit))
+            let found = events::list(db, &filter, page.limit).await?;
+            if found.is_empty() {
+                names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
+            }
+            Ok(list(&found, page.limit))
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
             Some((event, stored)) => Ok(show(&event, &stored, display.reveal)),
@@ -101,6 +104,8 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
         "aggregate",
         &format_args!("{} {}, sequence {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence),
     );
+    let key = OrderingKey { producer_id: &stored.producer_id, name: &stored.sequence_name, id: &stored.sequence_id };
+    line("key", &key);
     line("emitted", &format_time(stored.occurred_at));
     line("recorded", &format_args!("{} ({} ago)", format_time(event.recorded_at), format_elapsed(event.recorded_at)));
     line("state", &event.state);
@@ -131,6 +136,11 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
     });
     line("headers", &stored.headers);
     let _ = write!(text, "payload\n{payload:#}");
-    let details = [("headers", stored.headers.clone()), ("payload", payload), ("repair", repair.into())];
+    let details = [
+        ("ordering_key", key.to_string().into()),
+        ("headers", stored.headers.clone()),
+        ("payload", payload),
+        ("repair", repair.into()),
+    ];
     Output::new(text, with_fields(to_json(event), details))
 }

@@ -24,6 +24,7 @@ mod locked_schema;
 mod migrate;
 mod names;
 mod output;
+mod producer;
 mod prompt;
 mod quarantine;
 mod replay;

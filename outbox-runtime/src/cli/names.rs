@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use sea_orm::DatabaseConnection;
 
 use super::error::CliError;
-use crate::admin::{self, Schema, repair::Target};
+use crate::admin::{self, Schema, events::EventFilter, repair::Target};
 
 pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<(), CliError> {
     check("consumer", name, &admin::consumers(db).await?)
@@ -18,7 +18,13 @@ pub(super) async fn check_aggregate_type(
 ) -> Result<(), CliError> {
     let Some(name) = name else { return Ok(()) };
     let known = if target == Target::Outbox {
-        admin::aggregate_types(db, Schema::Outbox).await?
+        let known = admin::aggregate_types(db, Schema::Outbox).await?;
+        // The new name of a renamed aggregate appears only in its events.
+        let filter = EventFilter { aggregate_type: Some(name), ..EventFilter::default() };
+        if !known.contains(name) && !admin::events::list(db, &filter, 1).await?.is_empty() {
+            return Ok(());
+        }
+        known
     } else {
         let mut known = admin::aggregate_types(db, Schema::Inbox).await?;
         // Also accept a type that has not reached any consumer yet.

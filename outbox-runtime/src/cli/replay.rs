@@ -1,12 +1,8 @@
 //! `outbox replay`.
 
-use std::{
-    fmt::Write as _,
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::{fmt::Write as _, io::Write, time::Duration};
 
-use chrono::{DateTime, TimeDelta, Utc};
+use chrono::{TimeDelta, Utc};
 use indicatif::ProgressBar;
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
@@ -33,8 +29,11 @@ pub(super) async fn run(
     db: &DatabaseConnection,
     args: &ReplayArgs,
     publishers: &[(String, BoxPublisher)],
+    is_json: bool,
+    err: &mut (dyn Write + Send),
 ) -> Result<Output, CliError> {
     names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
+    let publisher = broker::publisher(args, publishers).await?;
     let selection = build_selection(args);
     let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
     // An event type that matches nothing even without the other filters is probably misspelled.
@@ -55,7 +54,6 @@ pub(super) async fn run(
     if let Some(name) = unmatched {
         return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
     }
-    let publisher = broker::publisher(&args.to, publishers).await?;
     let question = match args.resume {
         None => format!("Replay {} to all subscribers of the destination?", plural(total, "event", "events")),
         Some(id) => format!("Resume replay {id}?"),
@@ -74,8 +72,16 @@ pub(super) async fn run(
     if let Some(rate) = args.rate {
         replay = replay.rate(rate);
     }
+    // A process that is killed cannot report the ID later. Write errors are ignored because the reader may have closed
+    // the pipe.
+    let id = replay.id();
+    let _ = if is_json {
+        writeln!(err, "{}", json!({ "replay_id": id }))
+    } else {
+        writeln!(err, "Starting replay. If it is interrupted, continue with --resume {id}")
+    };
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
-    let (id, stop_handle, progress_bar) = (replay.id(), replay.stop_handle(), bar.clone());
+    let (stop_handle, progress_bar) = (replay.stop_handle(), bar.clone());
     let mut running =
         std::pin::pin!(replay.on_progress(move |progress| progress_bar.set_position(progress.sent)).run());
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -94,8 +100,7 @@ pub(super) async fn run(
                 if bar.position() == 0 {
                     let warning = "warning: no events sent yet; the broker is unavailable, or a relay has not \
                         published the first event. Still retrying; press Ctrl-C to stop.";
-                    // The reader may have closed the pipe.
-                    let _ = writeln!(io::stderr(), "{warning}");
+                    let _ = writeln!(err, "{warning}");
                 }
             }
         }
@@ -174,11 +179,9 @@ fn build_selection(args: &ReplayArgs) -> Selection {
     if let Some(event_type) = &args.event_type {
         selection = selection.event_type(event_type);
     }
-    if args.from.is_some() || args.until.is_some() {
-        selection = selection.recorded(
-            args.from.unwrap_or(DateTime::UNIX_EPOCH),
-            args.until.unwrap_or_else(|| Utc::now() + TimeDelta::days(36_500)),
-        );
+    match (args.from, args.until) {
+        (Some(from), until) => selection.recorded(from, until.unwrap_or_else(|| Utc::now() + TimeDelta::days(36_500))),
+        (None, Some(until)) => selection.recorded_before(until),
+        (None, None) => selection,
     }
-    selection
 }

@@ -15,7 +15,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
-    quarantine, replay, status, top,
+    producer, quarantine, replay, status, top,
 };
 use crate::{
     StoreError,
@@ -56,7 +56,7 @@ pub async fn run(cli: Cli) -> ExitCode {
 /// ```
 pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write + Send)) -> ExitCode {
     // Write errors are ignored because the reader may have closed the pipe.
-    match execute(&cli, out).await {
+    match execute(&cli, out, err).await {
         Ok(None) => ExitCode::SUCCESS,
         Ok(Some(output)) => {
             let text = if cli.json { format!("{:#}", output.json) } else { sanitize(&output.text) };
@@ -93,11 +93,15 @@ fn redact_urls(cli: &Cli, message: String) -> String {
 }
 
 /// Runs the command. Returns `None` if it has written its own output.
-async fn execute(cli: &Cli, out: &mut (dyn Write + Send)) -> Result<Option<Output>, CliError> {
+async fn execute(
+    cli: &Cli,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> Result<Option<Output>, CliError> {
     match &cli.command {
         Command::Database(command) => {
             let db = connect(cli.database_url()).await?;
-            let result = execute_on(&db, cli, command, out).await;
+            let result = execute_on(&db, cli, command, out, err).await;
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, db.close()).await;
             result
         }
@@ -122,12 +126,14 @@ async fn execute_on(
     cli: &Cli,
     command: &DatabaseCommand,
     out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
 ) -> Result<Option<Output>, CliError> {
     for schema in required_schemas(db, command).await? {
         check_schema(db, command, schema).await?;
     }
     Ok(Some(match command {
         DatabaseCommand::Migrate { part, lanes, mode } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
+        DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
         DatabaseCommand::Status => status::run(db).await?,
         DatabaseCommand::Top { interval, count } => {
             top::run(db, *interval, *count, cli.json, out).await?;
@@ -135,7 +141,7 @@ async fn execute_on(
         }
         DatabaseCommand::Events(command) => events::run(db, command).await?,
         DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
-        DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers).await?,
+        DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Cleanup { older_than, yes, mode } => cleanup::run(db, *older_than, *yes, mode.dry_run).await?,
         DatabaseCommand::Doctor => doctor::run(db).await?,
     }))
@@ -143,11 +149,11 @@ async fn execute_on(
 
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
-    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, Quarantine, Replay, Status, Top};
+    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Replay, Status, Top};
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
-        Quarantine(_) | Events(_) | Replay(_) | Cleanup { .. } => vec![Schema::Outbox],
+        Quarantine(_) | Events(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => vec![Schema::Outbox],
         Status | Top { .. } => admin::installed_schemas(db).await?,
         // These commands handle a mismatch themselves.
         Migrate { .. } | Doctor => Vec::new(),

@@ -68,6 +68,7 @@ fn outbox_text(status: &Status) -> String {
         backlog.scheduled
     );
     let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
+    let _ = writeln!(text, "producer   {}", status.producer_id.as_deref().unwrap_or_default());
     if status.relays.is_empty() {
         text.push_str("\nNo relay is running, so events are not being published.");
     } else {
@@ -111,6 +112,7 @@ pub(super) fn to_json(status: &Status) -> Value {
     let oldest_by_type: serde_json::Map<String, Value> =
         backlog.oldest_by_type.iter().map(|(name, age)| (name.clone(), seconds(*age).into())).collect();
     json!({
+        "producer_id": status.producer_id,
         "pending": backlog.pending,
         "pending_is_estimated": backlog.is_estimated,
         "oldest_seconds": backlog.oldest.map(seconds),

@@ -13,6 +13,7 @@ use super::{
     error::{ConsumeError, HandlerError},
     handler::{Dispatch, Handlers, NoHandlers, On, OnEffects},
     instance::Instance,
+    memory::MemoryBudget,
     processor::Processor,
     rebuild::ReplayConsumer,
     runner,
@@ -20,7 +21,7 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::Tx,
+    db::{PoolQuota, Tx},
     event::EventSet,
     retention::CleanupConfig,
     store::inbox::{Inbox, RetryOrder},
@@ -59,7 +60,7 @@ use crate::{
 /// async fn start(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), Box<dyn std::error::Error>> {
 ///     let consumer = Consumer::builder(db, "billing")
 ///         .retries(RetryPolicy::default().max_attempts(5))
-///         .concurrency(32)
+///         .handler_timeout(Duration::from_secs(10))
 ///         .on(bill);
 ///     let running = tokio::spawn(consumer.run(bus.source("billing")?));
 ///     running.await??;
@@ -75,9 +76,10 @@ use crate::{
 /// # Idle transactions
 ///
 /// An aggregate is locked while its handler runs, so a frozen instance could block it for hours. On PostgreSQL, the
-/// consumer therefore sets `idle_in_transaction_session_timeout` to one minute, unless the connection already has a
-/// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
-/// limit counts as a failed attempt after at most three occurrences.
+/// consumer therefore sets `idle_in_transaction_session_timeout` to twice the
+/// [`handler_timeout`](Self::handler_timeout) and at least one minute, unless the connection already has a limit. Set
+/// `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the limit
+/// counts as a failed attempt after at most three occurrences.
 #[must_use = "a consumer does nothing until you call `run` or `run_until`"]
 #[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
 pub struct Consumer<H = NoHandlers> {
@@ -134,10 +136,49 @@ impl<H> Consumer<H> {
         self
     }
 
-    /// Sets the maximum number of deliveries or batches processed concurrently. Each uses one pooled connection. Events
-    /// of one aggregate run sequentially. Defaults to 16; 0 is treated as 1.
+    /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
+    /// sequentially. Defaults to 16; 0 is treated as 1.
+    ///
+    /// Each transaction uses one pooled connection. The consumers that share a pool of two or more connections leave
+    /// one free, so a small pool lowers the effective limit.
     pub fn concurrency(mut self, deliveries: usize) -> Self {
-        self.config.concurrency = deliveries.max(1);
+        self.config.concurrency = Some(deliveries.max(1));
+        self
+    }
+
+    /// Sets how long the handlers of one event may run. Defaults to 30 seconds, must not be zero, and is capped at one
+    /// day.
+    ///
+    /// A handler that exceeds the limit is cancelled at its current `await`, which counts as a failed attempt. The
+    /// limit applies separately to a [reconciler](OrderPolicy::reconcile), and to the time that
+    /// [`effects`](Self::effects) closures spend outside their steps.
+    ///
+    /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
+    /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other
+    /// databases apply only their own limits.
+    pub fn handler_timeout(mut self, timeout: Duration) -> Self {
+        self.config.handler_timeout = timeout.min(Duration::from_hours(24));
+        self
+    }
+
+    /// Sets how long the consumer waits for running deliveries after the [shutdown signal](Self::run_until) or a fatal
+    /// error. Defaults to 30 seconds.
+    ///
+    /// Unfinished deliveries are then rolled back and left unacknowledged, without counting an attempt. This is logged
+    /// as a warning and is not an error. An interrupted external call has an unknown outcome.
+    pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.config.shutdown_timeout = timeout;
+        self
+    }
+
+    /// Sets the estimated memory of queued and running events at which the consumer stops reading its source. Defaults
+    /// to 64 MiB.
+    ///
+    /// The last event read and the parked events being retried can exceed the limit, so events of any size are
+    /// processed. One event counts as at most half of the limit. The prefetch buffer of the broker's client is not
+    /// included.
+    pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_buffer_bytes = bytes;
         self
     }
 
@@ -156,6 +197,20 @@ impl<H> Consumer<H> {
     /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
     pub fn order(mut self, order: OrderPolicy) -> Self {
         self.config.order = order;
+        self
+    }
+
+    /// Sets whether an aggregate starts at the first event that the consumer receives for it. Defaults to `false`:
+    /// sequences start at 1, and any other first event follows a gap.
+    ///
+    /// Enable this for a consumer that subscribes to an existing stream and does not need its history. The consumer
+    /// then **cannot detect that an aggregate's first events are late or lost**, for example after its database is
+    /// restored. If they arrive later, they are sequence conflicts. Other gaps follow the [order policy](Self::order).
+    ///
+    /// At startup, this also releases the events that are waiting for the start of their sequence. Stop all instances
+    /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
+    pub fn join_mid_stream(mut self, enabled: bool) -> Self {
+        self.config.join_mid_stream = enabled;
         self
     }
 
@@ -340,13 +395,12 @@ impl<H: Handlers> Consumer<H> {
     ///
     /// An event that the database [rejects](ConsumerStatus::write_errors), such as one with U+0000 in its aggregate ID
     /// on PostgreSQL, is also retried without being acknowledged. Other aggregates continue until 256 deliveries are
-    /// waiting, excluding duplicates, or until the broker stops delivering. NATS stops the event's partition, and
-    /// RabbitMQ stops at the prefetch limit.
+    /// waiting, excluding duplicates, until they reach [`max_buffer_bytes`](Self::max_buffer_bytes), or until the
+    /// broker stops delivering. NATS stops the event's partition, and RabbitMQ stops at the prefetch limit.
     ///
     /// # Cancellation
     ///
-    /// Dropping the future loses no events, because unacknowledged ones are redelivered. On MySQL and MariaDB, use
-    /// [`Consumer::run_until`] instead; see [`OutboxConnection`](crate::OutboxConnection).
+    /// Dropping the future loses no events, because unacknowledged ones are redelivered.
     ///
     /// # Errors
     ///
@@ -358,7 +412,8 @@ impl<H: Handlers> Consumer<H> {
 
     /// Runs like [`Consumer::run`], but stops gracefully when `shutdown` completes.
     ///
-    /// Running transactions finish. Deliveries that are queued or waiting for a retry are left unacknowledged.
+    /// Running transactions have until the [`shutdown_timeout`](Self::shutdown_timeout) to finish. Deliveries that are
+    /// queued or waiting for a retry are left unacknowledged.
     ///
     /// ```
     /// use outbox_runtime::prelude::*;
@@ -403,9 +458,13 @@ impl<H: Handlers> Consumer<H> {
     fn into_processor(self, shutdown: CancellationToken) -> Result<Processor<H>, ConsumeError> {
         let Self { db, name, config, status, handlers } = self;
         config.retention.validate()?;
+        if config.handler_timeout.is_zero() {
+            return Err(ConsumeError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
+        }
+        let (quota, memory) = (PoolQuota::of(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = if config.is_ordered() { RetryOrder::Sequence } else { RetryOrder::DueTime };
-        let store = Inbox::new(&db, &name, retry_order).map_err(ConsumeError::Tables)?;
-        Ok(Processor::new(Instance { name, config, db, store, status, shutdown }, handlers))
+        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumeError::Tables)?;
+        Ok(Processor::new(Instance { name, config, db, quota, memory, store, status, shutdown }, handlers))
     }
 }
 

@@ -5,6 +5,8 @@ use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 use super::{error::HandlerError, retention::InboxRetention};
 use crate::{backoff::RetryPolicy, db::Tx};
 
+pub(super) const DEFAULT_CONCURRENCY: usize = 16;
+
 /// The settings of a consumer, documented on its builder methods.
 #[derive(Debug)]
 pub(super) struct Config {
@@ -13,7 +15,12 @@ pub(super) struct Config {
     pub(super) upgrade_retry_interval: Duration,
     pub(super) unknown_types: UnknownTypes,
     pub(super) order: OrderPolicy,
-    pub(super) concurrency: usize,
+    pub(super) join_mid_stream: bool,
+    /// `None` for [`DEFAULT_CONCURRENCY`].
+    pub(super) concurrency: Option<usize>,
+    pub(super) handler_timeout: Duration,
+    pub(super) shutdown_timeout: Duration,
+    pub(super) max_buffer_bytes: usize,
     pub(super) batch_size: usize,
     pub(super) retention: InboxRetention,
 }
@@ -32,7 +39,11 @@ impl Default for Config {
             upgrade_retry_interval: Duration::from_mins(1),
             unknown_types: UnknownTypes::default(),
             order: OrderPolicy::default(),
-            concurrency: 16,
+            join_mid_stream: false,
+            concurrency: None,
+            handler_timeout: Duration::from_secs(30),
+            shutdown_timeout: Duration::from_secs(30),
+            max_buffer_bytes: 64 * 1024 * 1024,
             batch_size: 1,
             retention: InboxRetention::default(),
         }
@@ -43,8 +54,9 @@ impl Default for Config {
 ///
 /// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
 ///
-/// The first event that a consumer receives for an aggregate initializes its position, so it never follows a gap. All
-/// policies except `Ignore` park an unknown event at or below the position as a sequence conflict.
+/// Sequences start at 1, so any other first event follows a gap, unless
+/// [`Consumer::join_mid_stream`](crate::Consumer::join_mid_stream) is set. All policies except `Ignore` park an unknown
+/// event at or below the position as a sequence conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderPolicy {
@@ -101,11 +113,13 @@ impl OrderPolicy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Gap {
+    /// The ID of the outbox that stored the events.
+    pub producer_id: String,
     /// The aggregate's `name`.
     pub aggregate_type: String,
     /// The aggregate's encoded primary key.
     pub aggregate_id: String,
-    /// The sequence of the last applied event.
+    /// The sequence of the last applied event, or 0 if there is none.
     pub last_applied: i64,
     /// The sequence of the event that follows the gap.
     pub found: i64,

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::effects::{EffectError, decode_response};
 use crate::{
-    event::{Headers, REPLAY_HEADER, RawEvent},
+    event::{Headers, OrderingKey, REPLAY_HEADER, RawEvent},
     store::inbox::effects::StoredResponse,
 };
 
@@ -71,6 +71,11 @@ impl Delivery {
     /// Returns the aggregate's encoded primary key.
     pub fn aggregate_id(&self) -> &str {
         &self.event.context.aggregate_id
+    }
+
+    /// Returns the key of the event's sequence, which includes the ID of its producer.
+    pub fn ordering_key(&self) -> OrderingKey<'_> {
+        self.event.context.ordering_key()
     }
 
     /// Returns the event's sequence within its aggregate, starting at 1.

@@ -8,16 +8,19 @@ use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use sea_orm::{DbErr, SqlErr, TransactionSession as _};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
     config::{Gap, GapAction, OrderPolicy},
     instance::Instance,
+    memory::Reservation,
     ordering::{self, DeliveryDecision, RetryDecision},
     retry::{park_state_after, with_retry},
+    timeout::{timed_out, with_pool_hint},
     types::{
-        AttemptError, AttemptInfo, DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem,
-        aggregate_of,
+        AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome,
+        PriorAttempt, WorkItem, key_of,
     },
 };
 use crate::{
@@ -26,8 +29,8 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
-            AggregateRef, FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
-            batch::{AggregatePosition, AggregateProgress},
+            FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
+            batch::{AggregateProgress, KeyPosition},
         },
         migrations::check_inbox,
     },
@@ -57,8 +60,8 @@ pub(super) struct ReadyEvent {
 }
 
 impl ReadyEvent {
-    pub(super) fn is_in_order(&self) -> bool {
-        ordering::is_next(self.position, self.event.context.aggregate_sequence)
+    pub(super) fn continuity(&self, join_mid_stream: bool) -> Continuity {
+        ordering::continuity(self.position, self.event.context.aggregate_sequence, join_mid_stream)
     }
 }
 
@@ -80,6 +83,7 @@ pub(super) struct ParkedRetry {
     pub(super) is_reconciled: bool,
     info: AttemptInfo,
     previous_reason: Option<ParkReason>,
+    _memory: Reservation,
 }
 
 /// The result of [`InboxTx::record`].
@@ -97,6 +101,9 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
         if has_effects {
             let journal = store.effects(Uuid::nil());
             with_retry(instance, || journal.get(db, (0, ""))).await?;
+        }
+        if instance.config.join_mid_stream {
+            with_retry(instance, || store.parked.reschedule_initial_gaps(db)).await?;
         }
         with_retry(instance, || store.parked.reschedule_on_startup(db)).await
     })
@@ -125,7 +132,7 @@ impl<'a> InboxTx<'a> {
                 Box::pin(self.plan_rebuild(event, *id, *accept_gaps, failed))
             }
             WorkItem::Delivery(event, origin) => Box::pin(self.plan_delivery(event, *origin, failed)),
-            WorkItem::Parked(_) => Box::pin(self.plan_parked(item.aggregate(), failed)),
+            WorkItem::Parked(key) => Box::pin(self.plan_parked(key, failed)),
         }
     }
 
@@ -139,7 +146,7 @@ impl<'a> InboxTx<'a> {
                 return Ok(Recorded { is_duplicate: false, more_due: false });
             }
             let Self { instance, store, tx } = self;
-            let (aggregate, event_id, sequence) = identify(&ready.event);
+            let (key, event_id, sequence) = identify(&ready.event);
             let is_new = if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
                 let is_new = store.processed.insert(&separate, event_id).await?;
@@ -152,12 +159,12 @@ impl<'a> InboxTx<'a> {
                 store.parked.remove(tx, event_id).await?;
             }
             // Without ordering, the position may already be past this event.
-            store.positions.advance(tx, aggregate, sequence.max(ready.position)).await?;
+            store.positions.advance(tx, &key, sequence.max(ready.position)).await?;
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
                 ReadyVia::Parked if !instance.config.is_ordered() => true,
                 ReadyVia::Parked | ReadyVia::Delivered { has_blocked_events: true } => {
-                    store.parked.unblock_head(tx, aggregate, sequence).await?
+                    store.parked.unblock_head(tx, &key, sequence).await?
                 }
                 ReadyVia::FastPath | ReadyVia::Delivered { has_blocked_events: false } => false,
             };
@@ -184,26 +191,23 @@ impl<'a> InboxTx<'a> {
         self,
         groups: &'a [Vec<Arc<RawEvent>>],
     ) -> BoxFuture<'a, Result<Option<Vec<AggregateProgress>>, DbErr>> {
-        let starts: Vec<AggregatePosition<'a>> = groups
-            .iter()
-            .filter_map(|events| events.first())
-            .map(|event| (aggregate_of(event), event.context.aggregate_sequence.saturating_sub(1)))
-            .collect();
+        let keys: Vec<AggregateKey> =
+            groups.iter().filter_map(|events| events.first()).map(|event| key_of(event)).collect();
         Box::pin(async move {
             if !self.try_share_rebuild_lock().await? {
                 return Ok(None);
             }
-            self.store.batches.lock(self.tx, &starts).await.map(Some)
+            self.store.batches.lock(self.tx, &keys).await.map(Some)
         })
     }
 
     /// Records all events as processed and advances each aggregate to the last event of its group.
     pub(super) fn record_batch(self, groups: &'a [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), DbErr>> {
         let event_ids: Vec<Uuid> = groups.iter().flatten().map(|event| event.context.event_id).collect();
-        let ends: Vec<AggregatePosition<'a>> = groups
+        let ends: Vec<KeyPosition> = groups
             .iter()
             .filter_map(|events| events.last())
-            .map(|event| (aggregate_of(event), event.context.aggregate_sequence))
+            .map(|event| (key_of(event), event.context.aggregate_sequence))
             .collect();
         Box::pin(async move { self.store.batches.record(self.tx, event_ids, &ends).await })
     }
@@ -234,8 +238,8 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn try_fast_path(self, event: &Arc<RawEvent>) -> Result<Option<Plan>, DbErr> {
-        let (aggregate, event_id, sequence) = identify(event);
-        let plan = match self.store.positions.try_fast_path(self.tx, aggregate, sequence, event_id).await? {
+        let (key, event_id, sequence) = identify(event);
+        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id).await? {
             FastPath::NotTaken => return Ok(None),
             FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
             FastPath::Recorded => {
@@ -254,14 +258,20 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { instance, store, tx } = self;
-        let (aggregate, event_id, sequence) = identify(event);
+        let (key, event_id, sequence) = identify(event);
         if store.positions.has_fast_path() {
             // Few deliveries miss the fast path, so the extra statement is cheap. Those that do often belong to an
             // aggregate that another instance is retrying.
-            self.try_lock_position(aggregate, failed).await?;
+            self.try_lock_position(&key, failed).await?;
         }
-        let position = store.positions.lock(tx, aggregate, ordering::initial_position(origin, sequence)).await?;
-        let head = store.parked.head(tx, aggregate).await?.map(|head| (head.event_id, head.sequence));
+        let mut position = store.positions.lock(tx, &key).await?;
+        let head = store.parked.head(tx, &key).await?.map(|head| (head.event_id, head.sequence));
+        if matches!(origin, DeliveryOrigin::Redelivery { accept_gaps: true }) && position == 0 && sequence > 1 {
+            // No parked event may end up at or below the position.
+            position = head.map_or(sequence, |(_, parked)| parked.min(sequence)).max(1) - 1;
+            store.positions.advance(tx, &key, position).await?;
+            store.parked.unblock_head(tx, &key, position).await?;
+        }
         let reason = match ordering::on_delivery(position, head, event_id, sequence) {
             DeliveryDecision::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
             DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(Outcome::DUPLICATE)),
@@ -299,9 +309,9 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
-        let (aggregate, event_id, sequence) = identify(event);
+        let (key, event_id, sequence) = identify(event);
         // The lock serializes instances that received the same event.
-        let position = store.positions.lock(tx, aggregate, sequence.saturating_sub(1)).await?;
+        let position = store.positions.lock(tx, &key).await?;
         if store.parked.get(tx, event_id).await?.is_some() {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
@@ -326,22 +336,22 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
-        let (aggregate, event_id, sequence) = identify(event);
-        let Some(history) = store.rebuild_lock.share_as_owner(tx, rebuild, aggregate, sequence, event_id).await? else {
+        let (key, event_id, sequence) = identify(event);
+        let Some(history) = store.rebuild_lock.share_as_owner(tx, rebuild, &key, sequence, event_id).await? else {
             return Ok(Plan::Commit(Outcome::Superseded));
         };
         let predecessor = sequence.saturating_sub(1);
-        let position = store.positions.lock(tx, aggregate, predecessor).await?;
+        let position = store.positions.lock(tx, &key).await?;
         if sequence <= position {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
-        let mut head = store.parked.head(tx, aggregate).await?;
+        let mut head = store.parked.head(tx, &key).await?;
         // Discard parked live deliveries of events that the rebuild has applied.
         while let Some(duplicate) = head.as_ref().filter(|head| head.sequence <= position)
             && store.processed.contains(tx, duplicate.event_id).await?
         {
             store.parked.remove(tx, duplicate.event_id).await?;
-            head = store.parked.head(tx, aggregate).await?;
+            head = store.parked.head(tx, &key).await?;
         }
         if head.as_ref().is_some_and(|head| head.sequence < sequence) {
             if history.was_applied == Some(true) || history.replacement.is_some() {
@@ -360,7 +370,7 @@ impl<'a> InboxTx<'a> {
             if !accept_gaps {
                 return Ok(Plan::Commit(Outcome::MissingPredecessor(position.saturating_add(1))));
             }
-            store.positions.advance(tx, aggregate, predecessor).await?;
+            store.positions.advance(tx, &key, predecessor).await?;
         }
         let has_blocked_events = head.is_some();
         let parked = head.filter(|head| head.event_id == event_id);
@@ -374,7 +384,7 @@ impl<'a> InboxTx<'a> {
         // If the history is inconclusive, only a parked event counts as new and runs its external effects.
         let replay = history.was_applied.unwrap_or(parked.is_none()).then_some(rebuild);
         if replay.is_none() && history.is_past_former_position && failed.is_none() {
-            store.rebuild_lock.set_former_position(tx, aggregate, sequence).await?;
+            store.rebuild_lock.set_former_position(tx, &key, sequence).await?;
         }
         let replacement = history.replacement.or(parked.and_then(|entry| entry.envelope.ok()));
         let event = rebuilt_event(event, replacement, replay);
@@ -418,47 +428,39 @@ impl<'a> InboxTx<'a> {
         Ok(Outcome::Parked { info, reason, is_new: true, is_failure: attempts > 0, error })
     }
 
-    async fn plan_parked(
-        self,
-        aggregate: AggregateRef<'_>,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<Plan, AttemptError> {
+    async fn plan_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
         if !self.try_share_rebuild_lock().await? {
             return Ok(Plan::Commit(Outcome::Unchanged));
         }
-        // The first read only initializes a missing position. It must be repeated under the lock.
-        let Some(entry) = self.next_parked(aggregate, failed).await? else {
+        // The first read only avoids a needless lock. It must be repeated under the lock.
+        if self.next_parked(key, failed).await?.is_none() {
             return Ok(Plan::Commit(Outcome::Unchanged));
-        };
-        self.try_lock_position(aggregate, failed).await?;
-        let position = self.store.positions.lock(self.tx, aggregate, entry.sequence.saturating_sub(1)).await?;
-        let Some(entry) = self.next_parked(aggregate, failed).await? else {
+        }
+        self.try_lock_position(key, failed).await?;
+        let position = self.store.positions.lock(self.tx, key).await?;
+        let Some(entry) = self.next_parked(key, failed).await? else {
             return Ok(Plan::Commit(Outcome::Unchanged));
         };
         if self.instance.config.is_ordered() {
-            self.plan_head(aggregate, entry, position, failed).await
+            self.plan_head(key, entry, position, failed).await
         } else {
-            self.next_attempt(aggregate, entry, position, failed).await
+            self.next_attempt(entry, position, failed).await
         }
     }
 
-    async fn next_parked(
-        self,
-        aggregate: AggregateRef<'_>,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<Option<ParkedEntry>, StoreError> {
+    async fn next_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Option<ParkedEntry>, StoreError> {
         if self.instance.config.is_ordered() {
-            self.store.parked.head(self.tx, aggregate).await
+            self.store.parked.head(self.tx, key).await
         } else if let Some(failed) = failed {
             self.store.parked.get(self.tx, failed.info.event_id).await
         } else {
-            self.store.parked.earliest_due(self.tx, aggregate).await
+            self.store.parked.earliest_due(self.tx, key).await
         }
     }
 
     async fn plan_head(
         self,
-        aggregate: AggregateRef<'_>,
+        key: &str,
         head: ParkedEntry,
         position: i64,
         failed: Option<&FailedAttempt>,
@@ -466,15 +468,15 @@ impl<'a> InboxTx<'a> {
         let Self { store, tx, .. } = self;
         if head.sequence <= position && store.processed.contains(tx, head.event_id).await? {
             store.parked.remove(tx, head.event_id).await?;
-            let more_due = store.parked.unblock_head(tx, aggregate, position).await?;
+            let more_due = store.parked.unblock_head(tx, key, position).await?;
             return Ok(Plan::Commit(Outcome::Duplicate { more_due }));
         }
         let outcome = match ordering::on_retry(position, head.sequence, head.reason, head.is_due) {
-            RetryDecision::Apply => return self.next_attempt(aggregate, head, position, failed).await,
+            RetryDecision::Apply => return self.next_attempt(head, position, failed).await,
             RetryDecision::NotDue => Outcome::Unchanged,
-            RetryDecision::Conflict => self.keep_parked(aggregate, &head, ParkReason::SequenceConflict).await?,
+            RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
             RetryDecision::Gap => {
-                let info = AttemptInfo::parked(aggregate, &head, head.attempts.saturating_add(1));
+                let info = AttemptInfo::parked(&head, head.attempts.saturating_add(1));
                 if let Some(failed) = failed
                     && (failed.info.event_id, failed.info.attempt) != (info.event_id, info.attempt)
                 {
@@ -482,12 +484,12 @@ impl<'a> InboxTx<'a> {
                     return Ok(Plan::Commit(Outcome::Unchanged));
                 }
                 match self.resolve_gap(info, position, failed).await? {
-                    GapAction::Apply => return self.next_attempt(aggregate, head, position, failed).await,
-                    GapAction::Wait => self.keep_parked(aggregate, &head, ParkReason::Gap).await?,
+                    GapAction::Apply => return self.next_attempt(head, position, failed).await,
+                    GapAction::Wait => self.keep_parked(&head, ParkReason::Gap).await?,
                     GapAction::Quarantine => {
                         let state = gap_quarantine(position, head.sequence, head.attempts);
                         store.parked.update(tx, head.event_id, &state).await?;
-                        let info = AttemptInfo::parked(aggregate, &head, head.attempts);
+                        let info = AttemptInfo::parked(&head, head.attempts);
                         Outcome::GapQuarantined { info, is_new: false, error: state.error }
                     }
                 }
@@ -499,23 +501,24 @@ impl<'a> InboxTx<'a> {
     /// Plans the next attempt of a parked event, or records the failure if that attempt has already been made.
     async fn next_attempt(
         self,
-        aggregate: AggregateRef<'_>,
         entry: ParkedEntry,
         position: i64,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let attempt = entry.attempts.saturating_add(1);
-        let info = AttemptInfo::parked(aggregate, &entry, attempt);
-        let event = match entry.envelope {
-            Ok(envelope) => Arc::new(envelope.into_raw()),
+        let info = AttemptInfo::parked(&entry, attempt);
+        let (size, event) = match entry.envelope {
+            Ok(envelope) => (envelope.memory_size(), Arc::new(envelope.into_raw())),
             Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
         };
+        let continuity = ordering::continuity(position, entry.sequence, self.instance.config.join_mid_stream);
         let retry = ParkedRetry {
             ready: ReadyEvent { event, attempt, position, via: ReadyVia::Parked },
-            // With ordering, only a reconciler can admit an event that is not next.
-            is_reconciled: self.instance.config.is_ordered() && !ordering::is_next(position, entry.sequence),
+            // With ordering, only a reconciler can admit an event that is out of order.
+            is_reconciled: self.instance.config.is_ordered() && continuity == Continuity::OutOfOrder,
             info,
             previous_reason: entry.reason,
+            _memory: self.instance.memory.reserve(size),
         };
         let Some(failed) = failed else { return Ok(Plan::Retry(retry)) };
         if !failed.info.matches(&retry.ready.event, attempt) {
@@ -525,18 +528,13 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Updates a due event that cannot be applied because of a gap or a conflict.
-    async fn keep_parked(
-        self,
-        aggregate: AggregateRef<'_>,
-        head: &ParkedEntry,
-        reason: ParkReason,
-    ) -> Result<Outcome, DbErr> {
+    async fn keep_parked(self, head: &ParkedEntry, reason: ParkReason) -> Result<Outcome, DbErr> {
         // A newly detected gap gets one retry, which reports it. Further retries could not make progress.
         let is_new_reason = head.reason != Some(reason);
         let retry_after = (is_new_reason && reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
         let state = ParkState { reason, attempts: head.attempts, retry_after, error: None };
         self.store.parked.update(self.tx, head.event_id, &state).await?;
-        let info = AttemptInfo::parked(aggregate, head, head.attempts);
+        let info = AttemptInfo::parked(head, head.attempts);
         Ok(match reason {
             _ if is_new_reason => Outcome::Parked { info, reason, is_new: false, is_failure: false, error: None },
             ParkReason::Gap => Outcome::GapOverdue(info),
@@ -560,6 +558,9 @@ impl<'a> InboxTx<'a> {
         position: i64,
         failed: Option<&FailedAttempt>,
     ) -> Result<GapAction, AttemptError> {
+        if ordering::continuity(position, info.sequence, self.instance.config.join_mid_stream) == Continuity::Joined {
+            return Ok(GapAction::Apply);
+        }
         let reconciler = match &self.instance.config.order {
             OrderPolicy::Ordered | OrderPolicy::Ignore => return Ok(GapAction::Wait),
             OrderPolicy::Reject => return Ok(GapAction::Quarantine),
@@ -570,6 +571,7 @@ impl<'a> InboxTx<'a> {
             return Ok(GapAction::Apply);
         }
         let gap = Gap {
+            producer_id: info.producer_id.clone(),
             aggregate_type: info.aggregate_type.clone(),
             aggregate_id: info.aggregate_id.clone(),
             last_applied: position,
@@ -577,9 +579,16 @@ impl<'a> InboxTx<'a> {
         };
         let savepoint = self.tx.savepoint().await?;
         // The async block also catches a panic that occurs before the callback returns its future.
-        let action = match AssertUnwindSafe(async { reconciler.call(gap, &savepoint).await }).catch_unwind().await {
+        let call = AssertUnwindSafe(async { reconciler.call(gap, &savepoint).await }).catch_unwind();
+        let Ok(result) = timeout(self.instance.config.handler_timeout, call).await else {
+            let failure = timed_out(self.instance, &info, Some(&savepoint)).await;
+            return Err(AttemptError::failed(info, failure));
+        };
+        let action = match result {
             Ok(Ok(action)) => action,
-            Ok(Err(error)) => return Err(AttemptError::failed(info, Failure::Handler(error.into_inner()))),
+            Ok(Err(error)) => {
+                return Err(AttemptError::failed(info, with_pool_hint(Failure::Handler(error.into_inner()))));
+            }
             Err(panic) => return Err(AttemptError::failed(info, Failure::from_panic(&*panic))),
         };
         // Detect an ignored statement error now, before it makes one of the consumer's own statements fail.
@@ -609,26 +618,23 @@ impl<'a> InboxTx<'a> {
     /// should not all wait for one handler.
     ///
     /// Does nothing if there is a failure to record, so that the caller waits for the lock.
-    async fn try_lock_position(
-        self,
-        aggregate: AggregateRef<'_>,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<(), AttemptError> {
-        if failed.is_none() && self.store.positions.try_lock(self.tx, aggregate).await? == PositionLock::Contended {
+    async fn try_lock_position(self, key: &str, failed: Option<&FailedAttempt>) -> Result<(), AttemptError> {
+        if failed.is_none() && self.store.positions.try_lock(self.tx, key).await? == PositionLock::Contended {
             return Err(AttemptError::Contended(CONTENDED_LOCK_DELAY));
         }
         Ok(())
     }
 }
 
-/// Returns an event's aggregate, ID and sequence.
-fn identify(event: &RawEvent) -> (AggregateRef<'_>, Uuid, i64) {
-    (aggregate_of(event), event.context.event_id, event.context.aggregate_sequence)
+/// Returns an event's ordering key, ID and sequence.
+fn identify(event: &RawEvent) -> (AggregateKey, Uuid, i64) {
+    (key_of(event), event.context.event_id, event.context.aggregate_sequence)
 }
 
 fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
     let missing = position.saturating_add(1);
-    let error = Some(format!("received sequence {sequence}, but sequence {missing} is missing"));
+    let remedy = if position == 0 { "; replay the earlier events or set `Consumer::join_mid_stream`" } else { "" };
+    let error = Some(format!("received sequence {sequence}, but sequence {missing} is missing{remedy}"));
     ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
 }
 

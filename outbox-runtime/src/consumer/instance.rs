@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::{config::Config, status::StatusReporter, types::Halt};
-use crate::store::inbox::Inbox;
+use super::{config::Config, memory::MemoryBudget, status::StatusReporter, types::Halt};
+use crate::{db::PoolQuota, store::inbox::Inbox};
 
 /// One instance of a consumer, without its handlers. Several instances may have the same name.
 #[derive(Debug)]
@@ -14,6 +14,9 @@ pub(super) struct Instance {
     pub(super) name: Arc<str>,
     pub(super) config: Config,
     pub(super) db: DatabaseConnection,
+    /// Shared with the other consumers that use `db`.
+    pub(super) quota: Arc<PoolQuota>,
+    pub(super) memory: Arc<MemoryBudget>,
     pub(super) store: Inbox,
     pub(super) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.

@@ -8,8 +8,8 @@
 //!
 //! | Modules | Responsibility |
 //! | --- | --- |
-//! | `error`, `types`, `status`, `retention`, `config`, `instance` | Data, counters and settings |
-//! | `retry` | Error classification and backoff |
+//! | `error`, `types`, `status`, `retention`, `config`, `memory`, `instance` | Data, counters and settings |
+//! | `retry`, `timeout` | Error classification, backoff and timeouts |
 //! | `ordering` | Whether to apply or park an event, without I/O |
 //! | `effects`, `delivery`, `handler` | The interface to application code |
 //! | `inbox` | The statements before and after a handler call |
@@ -25,6 +25,7 @@ mod error;
 mod handler;
 mod inbox;
 mod instance;
+mod memory;
 mod ordering;
 mod permits;
 mod poller;
@@ -36,6 +37,7 @@ mod retry;
 mod runner;
 mod scheduler;
 mod status;
+mod timeout;
 mod types;
 
 pub use builder::Consumer;
@@ -44,6 +46,6 @@ pub use delivery::Delivery;
 pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
 pub use error::{ConsumeError, HandlerError};
 pub use handler::{Handlers, NoHandlers, On, OnEffects};
-pub(crate) use rebuild::{ClearError, Cleared, ReplayConsumer, ReplayOutcome, StopOn};
+pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;
 pub(crate) use types::{DeliveryOrigin, Halt};

@@ -1,11 +1,11 @@
 //! Decides from an event's sequence whether it can be applied.
 //!
 //! An aggregate's *position* is its last applied sequence, and its *head* is its parked event with the lowest sequence.
-//! Callers must read both under the position lock.
+//! Every position starts at 0. Callers must read both under the position lock.
 
 use uuid::Uuid;
 
-use super::types::DeliveryOrigin;
+use super::types::Continuity;
 use crate::store::inbox::ParkReason;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,13 +37,13 @@ pub(super) fn is_next(position: i64, sequence: i64) -> bool {
     sequence == position.saturating_add(1)
 }
 
-/// Returns the position of an unknown aggregate whose first delivery has the given sequence.
-///
-/// A subscription can start in the middle of an aggregate's history, whereas the log can supply all of it.
-pub(super) fn initial_position(origin: DeliveryOrigin, sequence: i64) -> i64 {
-    match origin {
-        DeliveryOrigin::Redelivery { accept_gaps: false } => 0,
-        _ => sequence.saturating_sub(1),
+pub(super) fn continuity(position: i64, sequence: i64, join_mid_stream: bool) -> Continuity {
+    if is_next(position, sequence) {
+        Continuity::Next
+    } else if join_mid_stream && position == 0 {
+        Continuity::Joined
+    } else {
+        Continuity::OutOfOrder
     }
 }
 
@@ -116,10 +116,11 @@ mod tests {
     }
 
     #[test]
-    fn only_strict_redelivery_requires_full_history() {
-        assert_eq!(initial_position(DeliveryOrigin::Source, 7), 6);
-        assert_eq!(initial_position(DeliveryOrigin::Redelivery { accept_gaps: true }, 7), 6);
-        assert_eq!(initial_position(DeliveryOrigin::Redelivery { accept_gaps: false }, 7), 0);
+    fn joining_is_explicit_and_only_covers_the_start() {
+        assert_eq!(continuity(0, 7, false), Continuity::OutOfOrder);
+        assert_eq!(continuity(0, 7, true), Continuity::Joined);
+        assert_eq!(continuity(0, 1, true), Continuity::Next);
+        assert_eq!(continuity(1, 7, true), Continuity::OutOfOrder);
     }
 
     #[test]

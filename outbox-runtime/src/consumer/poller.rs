@@ -18,6 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay after a retry was reported as due but no aggregate was found. Prevents a busy loop.
 const EMPTY_POLL_DELAY: Duration = Duration::from_millis(20);
 
+/// How long a poll waits for the pool's quota before it uses the spare connection. Without a query, it could not
+/// distinguish slow handlers from an unresponsive database.
+const MAX_QUOTA_WAIT: Duration = Duration::from_secs(5);
+
 /// The number of aggregates to fetch, in addition to those that may already be running.
 const POLL_LIMIT: u32 = 64;
 
@@ -44,8 +48,6 @@ impl<'a> Poller<'a> {
 
     /// Waits for due aggregates, or returns an empty list once stopped. Set `throttle` if the previous call found no
     /// new work.
-    ///
-    /// Await the future to completion: cancelling a query can desynchronize a MySQL connection.
     pub(super) fn next_due(&self, throttle: bool, running_jobs: usize) -> BoxFuture<'_, Vec<AggregateKey>> {
         let limit = POLL_LIMIT.saturating_add(u32::try_from(running_jobs).unwrap_or(u32::MAX));
         Box::pin(self.poll_until_due(if throttle { POLL_INTERVAL } else { Duration::ZERO }, limit))
@@ -62,6 +64,10 @@ impl<'a> Poller<'a> {
                 () = sleep(delay) => {}
                 () = self.retry_wakeup.notified() => {}
             }
+            let _connection = tokio::select! {
+                permit = timeout(MAX_QUOTA_WAIT, self.instance.quota.acquire()) => permit,
+                () = self.stop.cancelled() => return Vec::new(),
+            };
             let mut query = pin!(self.query(limit, mem::take(&mut expect_due)));
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
+use tokio::time::timeout;
 use tracing::Instrument as _;
 
 use super::{
@@ -14,7 +15,8 @@ use super::{
     instance::Instance,
     ordering,
     retry::{ProcessError, Retry},
-    types::{AttemptError, AttemptInfo, FailedAttempt, Failure, Outcome, PriorAttempt, WorkItem},
+    timeout::{timed_out, with_pool_hint},
+    types::{AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
     db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
@@ -84,10 +86,17 @@ impl<H: Dispatch> Processor<H> {
         retry: &mut Retry<'_>,
     ) -> Result<Outcome, ProcessError> {
         loop {
+            let is_new = matches!(prior, PriorAttempt::None);
+            let connection = tokio::select! {
+                biased;
+                permit = self.instance.quota.acquire() => permit,
+                () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
+            };
             let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(aborted) => aborted,
             };
+            drop(connection);
             match reason {
                 Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior).await?,
                 Rollback::EffectsPending(info, delivery) => match self.run_effects(info, &delivery).await {
@@ -100,7 +109,15 @@ impl<H: Dispatch> Processor<H> {
 
     async fn run_effects(&self, info: AttemptInfo, delivery: &Delivery) -> Result<(), AttemptError> {
         let context = Arc::new(EffectContext::new(Arc::clone(&self.instance), Arc::clone(delivery.event())));
-        let result = handler::run_effects(&self.handlers, delivery, &context).await;
+        let finished = tokio::select! {
+            biased;
+            result = handler::run_effects(&self.handlers, delivery, &context) => Some(result),
+            () = context.expired() => None,
+        };
+        let result = match finished {
+            Some(result) => result,
+            None => Err(timed_out(&self.instance, &info, None).await),
+        };
         // An interruption takes precedence, because the closure may have ignored or wrapped its error.
         match context.take_interruption() {
             Some(error) => Err(error),
@@ -192,7 +209,7 @@ impl<H: Dispatch> Processor<H> {
         if mode != EffectMode::None {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
         }
-        Ok(self.handle(tx, &delivery, more_due, ready.is_in_order()).await?)
+        Ok(self.handle(tx, &delivery, more_due, ready.continuity(self.instance.config.join_mid_stream)).await?)
     }
 
     /// Calls the handlers for an event that `tx` has recorded as processed.
@@ -201,22 +218,27 @@ impl<H: Dispatch> Processor<H> {
         tx: &Tx,
         delivery: &Delivery,
         more_due: bool,
-        in_order: bool,
+        continuity: Continuity,
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
-        let result = handler::dispatch(&self.handlers, delivery, tx).await;
+        let limit = self.instance.config.handler_timeout;
+        let finished = timeout(limit, handler::dispatch(&self.handlers, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
+        let Ok(result) = finished else {
+            let failure = timed_out(&self.instance, &info, Some(tx)).await;
+            return Err(AttemptError::failed(info, failure));
+        };
         let failure = match result {
-            Ok(true) => return Ok(Outcome::Applied { info, more_due, in_order }),
+            Ok(true) => return Ok(Outcome::Applied { info, more_due, continuity }),
             // The placeholder of a skipped event never needs a handler.
             Ok(false)
                 if self.instance.config.unknown_types == UnknownTypes::Skip || event.event_type == SKIPPED_EVENT =>
             {
-                return Ok(Outcome::Ignored { info, more_due });
+                return Ok(Outcome::Ignored { info, more_due, continuity });
             }
             Ok(false) => Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() }),
-            Err(failure) => failure,
+            Err(failure) => with_pool_hint(failure),
         };
         Err(AttemptError::failed(info, failure))
     }
@@ -242,6 +264,11 @@ impl<H: Dispatch> Processor<H> {
 
     async fn run_batch_transaction(&self, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let db = &self.instance.db;
+        let _connection = tokio::select! {
+            biased;
+            permit = self.instance.quota.acquire() => permit,
+            () = self.instance.shutdown.cancelled() => return Err(BatchError::Other),
+        };
         let Ok(tx) = Tx::open(db, default_options(db)).await else { return Err(BatchError::Other) };
         let outcomes = self.apply_batch(&tx, groups).await;
         let mut is_transient = tx.saw_transient_failure();
@@ -270,7 +297,7 @@ impl<H: Dispatch> Processor<H> {
             for event in events {
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
                 let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
-                group.push(self.handle(tx, &delivery, false, true).instrument(span).await.ok()?);
+                group.push(self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await.ok()?);
             }
             outcomes.push(group);
         }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     db::{StoreError, Tx, TxError, is_outage, read_committed},
-    event::{BoxError, DecodeError, Envelope},
+    event::{BoxError, DecodeError, Envelope, UNREADABLE_EVENT},
     store::inbox::rebuild::RebuildPhase,
 };
 
@@ -45,6 +45,14 @@ pub(crate) enum ReplayOutcome {
     Failed(BoxError),
 }
 
+/// The sequences that a rebuild restores.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Coverage<'a> {
+    pub(crate) producer_id: &'a str,
+    /// `None` for all of the producer's sequences.
+    pub(crate) sequence_name: Option<&'a str>,
+}
+
 /// The result of [`ReplayConsumer::clear`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cleared {
@@ -62,6 +70,8 @@ pub(crate) enum ClearError {
     Superseded,
     /// The consumer has processed this aggregate type, which the rebuild would not restore.
     NotCovered(String),
+    /// The consumer has processed events of this producer, which are not in the rebuild's log.
+    OtherProducer(String),
     /// The application's reset callback failed.
     Reset(HandlerError),
     Halt(Halt),
@@ -79,6 +89,7 @@ enum ClearAttempt {
     Unnecessary(Cleared),
     Superseded,
     NotCovered(String),
+    OtherProducer(String),
     ResetFailed {
         error: HandlerError,
         is_transient: bool,
@@ -148,12 +159,12 @@ impl<H: Dispatch> ReplayConsumer<H> {
 
     /// Acquires the rebuild lock, clears the inbox and calls `reset`. The state is cleared at most once per rebuild.
     ///
-    /// `replaces` is an abandoned rebuild to take over from. `aggregate_type` is the selected type, or `None` for all.
+    /// `replaces` is an abandoned rebuild to take over from.
     pub(crate) async fn clear<R>(
         &self,
         rebuild: Uuid,
         replaces: Option<Uuid>,
-        aggregate_type: Option<&str>,
+        coverage: Coverage<'_>,
         reset: &R,
     ) -> Result<Cleared, ClearError>
     where
@@ -167,7 +178,7 @@ impl<H: Dispatch> ReplayConsumer<H> {
         if let Some(other) = with_retry(instance, || lock.request(db, rebuild)).await? {
             return Err(ClearError::LockedBy(other));
         }
-        let result = self.clear_with_retry(rebuild, aggregate_type, reset).await;
+        let result = self.clear_with_retry(rebuild, coverage, reset).await;
         if !matches!(result, Ok(Cleared::InProgress) | Err(ClearError::LockedBy(_) | ClearError::Superseded)) {
             // A rebuild that failed to start or has finished must not block live deliveries.
             with_retry(instance, || lock.cancel_request(db, rebuild)).await?;
@@ -175,24 +186,20 @@ impl<H: Dispatch> ReplayConsumer<H> {
         result
     }
 
-    async fn clear_with_retry<R>(
-        &self,
-        rebuild: Uuid,
-        aggregate_type: Option<&str>,
-        reset: &R,
-    ) -> Result<Cleared, ClearError>
+    async fn clear_with_retry<R>(&self, rebuild: Uuid, coverage: Coverage<'_>, reset: &R) -> Result<Cleared, ClearError>
     where
         R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
     {
         let instance = self.processor.instance();
         let (mut retry, mut disconnects, mut final_error) = (Retry::new(instance), 0, None);
         loop {
-            match with_retry(instance, || self.try_clear(rebuild, aggregate_type, reset, final_error.as_ref())).await? {
+            match with_retry(instance, || self.try_clear(rebuild, coverage, reset, final_error.as_ref())).await? {
                 ClearAttempt::Succeeded => return Ok(Cleared::InProgress),
                 ClearAttempt::Unnecessary(cleared) => return Ok(cleared),
                 ClearAttempt::Superseded => {
                     return Err(self.active_rebuild().await?.map_or(ClearError::Superseded, ClearError::LockedBy));
                 }
+                ClearAttempt::OtherProducer(other) => return Err(ClearError::OtherProducer(other)),
                 ClearAttempt::NotCovered(other) => return Err(ClearError::NotCovered(other)),
                 ClearAttempt::ResetFailed { error, is_transient } => {
                     if is_transient && let Some(delay) = retry.next_conflict_delay() {
@@ -213,7 +220,7 @@ impl<H: Dispatch> ReplayConsumer<H> {
     async fn try_clear<R>(
         &self,
         rebuild: Uuid,
-        aggregate_type: Option<&str>,
+        coverage: Coverage<'_>,
         reset: &R,
         final_error: Option<&DbErr>,
     ) -> Result<ClearAttempt, StoreError>
@@ -233,9 +240,16 @@ impl<H: Dispatch> ReplayConsumer<H> {
             if let Some(error) = final_error {
                 return Ok(ClearAttempt::ResetFailed { error: error.clone().into(), is_transient: false });
             }
-            for known in lock.aggregate_types(&tx).await? {
-                if aggregate_type.is_some_and(|selected| selected != known) {
-                    return Ok(ClearAttempt::NotCovered(known));
+            for (producer_id, name) in lock.processed_names(&tx).await? {
+                // Unreadable messages never reach a handler.
+                if name == UNREADABLE_EVENT {
+                    continue;
+                }
+                if producer_id != coverage.producer_id {
+                    return Ok(ClearAttempt::OtherProducer(producer_id));
+                }
+                if coverage.sequence_name.is_some_and(|selected| selected != name) {
+                    return Ok(ClearAttempt::NotCovered(name));
                 }
             }
             lock.acquire_and_clear(&tx, rebuild).await?;

@@ -135,7 +135,12 @@ impl<'a> Retry<'a> {
         is_transient: bool,
         prior: &mut PriorAttempt,
     ) -> Result<(), ProcessError> {
-        if is_transient && let Some(delay) = self.next_conflict_delay() {
+        // A fast retry after a timeout would multiply the limit.
+        let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
+        if is_transient
+            && !is_timeout
+            && let Some(delay) = self.next_conflict_delay()
+        {
             return Ok(self.instance.sleep(delay).await?);
         }
         let error = match error {
@@ -164,8 +169,11 @@ impl<'a> Retry<'a> {
     /// Waits after a conflict or an outage. Returns a rejection as the inner error, without waiting.
     async fn back_off(&mut self, error: StoreError, is_transient: bool) -> Result<Result<(), StoreError>, Halt> {
         let instance = self.instance;
+        if let Some(error) = error.database_error() {
+            db::failover::reconnect_if_read_only(&instance.db, error);
+        }
         let should_probe = self.probes_disconnects && error.database_error().is_some_and(db::is_connection_lost);
-        let is_isolated = should_probe && instance.db.execute_unprepared(PROBE).await.is_ok();
+        let is_isolated = should_probe && db::ConnectionRef::pool(&instance.db).execute_unprepared(PROBE).await.is_ok();
         self.isolated_disconnects = if is_isolated { self.isolated_disconnects + 1 } else { 0 };
 
         let class = classify(&error, is_transient, self.isolated_disconnects);
@@ -192,10 +200,12 @@ where
 {
     let mut retry = Retry::new(instance);
     loop {
+        let connection = instance.quota.acquire().await;
         let error = match operation().await {
             Ok(value) => return Ok(Ok(value)),
             Err(error) => error,
         };
+        drop(connection);
         let backend = instance.db.get_database_backend();
         let is_transient = error.database_error().is_some_and(|error| db::is_transient(backend, error));
         if is_transient && let Some(delay) = retry.next_conflict_delay() {

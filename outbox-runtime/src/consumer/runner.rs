@@ -7,10 +7,12 @@ use futures_util::{
     future::{OptionFuture, join_all},
     stream::{FuturesUnordered, StreamExt as _},
 };
-use tokio::time::timeout;
+use sea_orm::DbBackend;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    config::DEFAULT_CONCURRENCY,
     error::ConsumeError,
     handler::Dispatch,
     inbox,
@@ -42,7 +44,7 @@ enum Wakeup {
     JobFinished(JobResult),
     RetriesDue(Vec<AggregateKey>),
     Received(Result<Option<Incoming>, SourceError>),
-    PermitReleased,
+    CapacityFreed,
     CleanupStopped,
     Shutdown,
 }
@@ -56,7 +58,8 @@ struct JobResult {
 
 /// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
 ///
-/// Jobs are not spawned, so dropping this future rolls back their transactions and leaves them unacknowledged.
+/// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
+/// leaves them unacknowledged.
 pub(super) async fn run<H: Dispatch, S: Source>(
     processor: Processor<H>,
     source: S,
@@ -70,20 +73,21 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         result = &mut startup => result,
         _ = &mut shutdown => {
             instance.shutdown.cancel();
-            // Cancelling a statement can desynchronize a MySQL connection, so do that only as a last resort.
-            let _ = timeout(UNRESPONSIVE_AFTER, startup).await;
+            // A cancelled statement would keep its connection after the consumer has stopped.
+            let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), startup).await;
             return Ok(());
         }
     };
     if let Err(Halt::Fatal(error)) = initialized {
         return Err(error);
     }
+    warn_if_pool_is_small(instance, H::HAS_EFFECTS);
     let _running = status.running_guard();
 
     let batch_size = if config.is_ordered() { config.batch_size } else { 1 };
     // Stops the poller and cleanup. Unlike shutdown, it lets buffered deliveries finish after the source has closed.
     let draining = CancellationToken::new();
-    let permits = Permits::new(config.concurrency);
+    let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
     let mut reader = Reader::new(source, status.clone());
     let mut scheduler = Scheduler::default();
@@ -92,16 +96,17 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let mut cleanup = config.retention.cleanup_future(db, name, status.clone(), draining.clone())?;
     let mut is_source_open = true;
     let mut fatal = None;
+    let mut deadline = pin!(shutdown_deadline(instance));
     loop {
         // Collect the deliveries that have already arrived, so that they can share a transaction.
         while batch_size > 1
             && is_source_open
             && fatal.is_none()
             && !instance.shutdown.is_cancelled()
-            && has_capacity(&scheduler, &permits)
+            && has_capacity(instance, &scheduler, &permits)
             && let Some(received) = reader.next().now_or_never()
         {
-            is_source_open = enqueue(&mut scheduler, received, &mut fatal);
+            is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal);
         }
         if fatal.is_some() {
             // Jobs that retry indefinitely would otherwise keep the error from being returned.
@@ -124,15 +129,18 @@ pub(super) async fn run<H: Dispatch, S: Source>(
                 break;
             }
         }
+        let can_read = is_reading && has_capacity(instance, &scheduler, &permits);
         let wakeup = tokio::select! {
             Some(result) = jobs.next(), if !jobs.is_empty() => Wakeup::JobFinished(result),
             Some(keys) = async { OptionFuture::from(due.as_mut()).await }, if due.is_some() => Wakeup::RetriesDue(keys),
-            received = reader.next(), if is_reading && has_capacity(&scheduler, &permits) => Wakeup::Received(received),
-            () = permits.released() => Wakeup::PermitReleased,
+            received = reader.next(), if can_read => Wakeup::Received(received),
+            () = permits.released() => Wakeup::CapacityFreed,
+            () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
             Some(()) = async { OptionFuture::from(cleanup.as_mut()).await }, if cleanup.is_some() => {
                 Wakeup::CleanupStopped
             }
             _ = &mut shutdown, if !is_stopping => Wakeup::Shutdown,
+            () = &mut deadline, if is_stopping => break,
         };
         match wakeup {
             Wakeup::JobFinished(result) => finish_job(&mut scheduler, result, &mut fatal),
@@ -144,8 +152,8 @@ pub(super) async fn run<H: Dispatch, S: Source>(
                     scheduler.push_retry(key);
                 }
             }
-            Wakeup::Received(received) => is_source_open = enqueue(&mut scheduler, received, &mut fatal),
-            Wakeup::PermitReleased => {}
+            Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),
+            Wakeup::CapacityFreed => {}
             Wakeup::CleanupStopped => cleanup = None,
             Wakeup::Shutdown => instance.shutdown.cancel(),
         }
@@ -153,19 +161,45 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     fatal.map_or(Ok(()), Err)
 }
 
-fn has_capacity(scheduler: &Scheduler, permits: &Permits) -> bool {
-    scheduler.queued() + permits.suspended() < MAX_BUFFERED
+/// Completes when the shutdown timeout has elapsed since the first poll.
+async fn shutdown_deadline(instance: &Instance) {
+    let (consumer, limit) = (&*instance.name, instance.config.shutdown_timeout);
+    sleep(limit).await;
+    tracing::warn!(consumer, ?limit, "shutdown timed out; rolling back unfinished deliveries");
+}
+
+fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
+    let (consumer, max_connections) = (&*instance.name, instance.quota.pool_size());
+    // External calls use no connection, so they can benefit from a higher concurrency.
+    let concurrency = instance.config.concurrency.filter(|_| !has_effects).unwrap_or(1);
+    if concurrency > 1 && concurrency >= max_connections {
+        tracing::warn!(
+            consumer,
+            concurrency,
+            max_connections,
+            "`concurrency` would exhaust the connection pool; running fewer handlers until `max_connections` is raised"
+        );
+    } else if max_connections == 1 && instance.db.get_database_backend() != DbBackend::Sqlite {
+        // A single connection is the default on SQLite, which allows only one writer anyway.
+        tracing::warn!(consumer, "each handler exhausts the pool of one connection; raise `max_connections`");
+    }
+}
+
+fn has_capacity(instance: &Instance, scheduler: &Scheduler, permits: &Permits) -> bool {
+    scheduler.queued() + permits.suspended() < MAX_BUFFERED && !instance.memory.is_full()
 }
 
 /// Queues a delivery or stores the source's error. Returns whether the source is still open.
 fn enqueue(
+    instance: &Instance,
     scheduler: &mut Scheduler,
     received: Result<Option<Incoming>, SourceError>,
     fatal: &mut Option<ConsumeError>,
 ) -> bool {
     match received {
         Ok(Some(incoming)) => {
-            scheduler.push_delivery(incoming);
+            let memory = instance.memory.reserve(incoming.envelope().memory_size());
+            scheduler.push_delivery(incoming, memory);
             true
         }
         Ok(None) => false,
@@ -262,7 +296,7 @@ async fn process_until_committed<H: Dispatch>(
             Err(ProcessError::Failed(failed)) => prior = PriorAttempt::Failed(failed),
             Err(ProcessError::Contended(delay)) => permit.suspend(instance, delay).await?,
             Err(ProcessError::Rejected(error)) => {
-                instance.status.record_write_error(item.aggregate(), &error);
+                instance.status.record_write_error(&item.key(), &error);
                 permit.suspend(instance, rejection_delays.next()).await?;
             }
             Err(ProcessError::Halt(halt)) => return Err(halt),

@@ -5,12 +5,15 @@ use std::{
     sync::Arc,
 };
 
+use serde_json::json;
+
 use super::{
+    memory::Reservation,
     status::StatusReporter,
     types::{AggregateKey, Outcome},
 };
 use crate::{
-    event::RawEvent,
+    event::{Envelope, RawEvent},
     telemetry::chain,
     transport::{Acknowledge, Incoming},
 };
@@ -22,6 +25,7 @@ pub(super) struct UnackedDelivery {
     duplicates: Vec<Box<dyn Acknowledge>>,
     /// Cleared when a batch fails to apply the delivery.
     is_batchable: bool,
+    _memory: Reservation,
 }
 
 impl UnackedDelivery {
@@ -103,10 +107,15 @@ impl Scheduler {
     ///
     /// A broker may keep redelivering the events of a blocked aggregate. Counting these duplicates would fill the
     /// buffer, and dropping them would cause an immediate redelivery.
-    pub(super) fn push_delivery(&mut self, incoming: Incoming) {
-        let Incoming { envelope, acknowledger } = incoming;
+    pub(super) fn push_delivery(&mut self, incoming: Incoming, memory: Reservation) {
+        let Incoming { mut envelope, acknowledger } = incoming;
+        // A custom source may not have validated the key.
+        if let Some(problem) = envelope.context.ordering_key().validation_error() {
+            let body = serde_json::to_string(&envelope).unwrap_or_default();
+            envelope = Envelope::unreadable(envelope.context.event_id, json!({ "problem": problem, "body": body }));
+        }
         let context = &envelope.context;
-        let key = (context.aggregate_type.clone(), context.aggregate_id.clone());
+        let key = context.ordering_key().to_string();
         for task in self.queues.get_mut(&key).into_iter().flatten() {
             if let Task::Deliver(original) = task
                 && original.event.context.event_id == context.event_id
@@ -116,7 +125,8 @@ impl Scheduler {
             }
         }
         let event = Arc::new(envelope.into_raw());
-        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable: true };
+        let delivery =
+            UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable: true, _memory: memory };
         self.push(key, Task::Deliver(delivery));
     }
 

@@ -12,10 +12,10 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 use uuid::Uuid;
 
-use super::types::{AttemptInfo, Outcome};
+use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     db::StoreError,
-    store::inbox::{AggregateRef, ParkReason},
+    store::inbox::ParkReason,
     telemetry::{Health, chain, metrics},
 };
 
@@ -47,6 +47,9 @@ pub struct ConsumerStatus {
     /// [`OrderPolicy::Reconcile`](crate::OrderPolicy::Reconcile) and
     /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore) allow.
     pub out_of_order: u64,
+    /// Aggregates whose first events were skipped because of
+    /// [`Consumer::join_mid_stream`](crate::Consumer::join_mid_stream).
+    pub joined_mid_stream: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
     /// Events that were skipped because no handler accepts their type.
@@ -187,11 +190,15 @@ impl StatusReporter {
     /// Records the outcome of a replayed event, whose age does not indicate consumer lag.
     pub(super) fn record_without_lag(&self, outcome: &Outcome) {
         self.status.send_modify(|status| match outcome {
-            Outcome::Applied { in_order, .. } => {
+            Outcome::Applied { continuity, .. } => {
                 status.applied += 1;
-                status.out_of_order += u64::from(!in_order);
+                status.out_of_order += u64::from(*continuity == Continuity::OutOfOrder);
+                status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
             }
-            Outcome::Ignored { .. } => status.ignored += 1,
+            Outcome::Ignored { continuity, .. } => {
+                status.ignored += 1;
+                status.joined_mid_stream += u64::from(*continuity == Continuity::Joined);
+            }
             Outcome::Duplicate { .. } => status.duplicates += 1,
             Outcome::Parked { reason, is_new, is_failure, .. } => {
                 status.parked += u64::from(*is_new);
@@ -224,10 +231,13 @@ impl StatusReporter {
                     "no handler for event type; skipping event"
                 );
             }
-            Outcome::GapOverdue(AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }) => {
+            Outcome::GapOverdue(AttemptInfo {
+                event_id, producer_id, aggregate_type, aggregate_id, sequence, ..
+            }) => {
                 tracing::error!(
-                    consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "sequence gap is overdue; check the producer's outbox for the missing event"
+                    consumer = &*self.consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
+                    "sequence gap is overdue; check the producer's outbox for the missing event, or set \
+                     `Consumer::join_mid_stream` if it predates this consumer"
                 );
             }
             _ => {}
@@ -236,6 +246,11 @@ impl StatusReporter {
 
     fn emit_metrics(&self, outcome: &Outcome) {
         let count = |metric| metrics::count_labeled(metric, "consumer", &self.consumer);
+        if let Outcome::Applied { continuity, .. } | Outcome::Ignored { continuity, .. } = outcome
+            && *continuity == Continuity::Joined
+        {
+            count(metrics::CONSUMER_JOINED);
+        }
         match outcome {
             Outcome::Applied { .. } => count(metrics::CONSUMER_APPLIED),
             Outcome::Ignored { .. } => count(metrics::CONSUMER_IGNORED),
@@ -267,14 +282,13 @@ impl StatusReporter {
         }
     }
 
-    pub(super) fn record_write_error(&self, (aggregate_type, aggregate_id): AggregateRef<'_>, error: &StoreError) {
+    pub(super) fn record_write_error(&self, ordering_key: &str, error: &StoreError) {
         self.status.send_modify(|status| status.write_errors += 1);
         metrics::count_labeled(metrics::CONSUMER_WRITE_ERRORS, "consumer", &self.consumer);
         let error = chain(error);
         tracing::error!(
             consumer = &*self.consumer,
-            aggregate_type,
-            aggregate_id,
+            ordering_key,
             error,
             "database rejected a write for an event; blocking its aggregate and retrying"
         );
@@ -282,7 +296,7 @@ impl StatusReporter {
 
     fn log_parked(&self, reason: ParkReason, info: &AttemptInfo, error: Option<&str>) {
         let consumer = &*self.consumer;
-        let AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
+        let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
         let error = error.unwrap_or_default();
         match reason {
             ParkReason::Quarantined => tracing::error!(
@@ -290,7 +304,7 @@ impl StatusReporter {
                 "event quarantined; its aggregate is blocked until the event is repaired"
             ),
             ParkReason::SequenceConflict => tracing::error!(
-                consumer, %event_id, aggregate_type, aggregate_id, sequence,
+                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
                 "unknown event reuses a processed sequence; check whether the producer was restored from a backup"
             ),
             ParkReason::NewerVersion => tracing::warn!(
@@ -302,8 +316,9 @@ impl StatusReporter {
                 "handler failed; event parked for retry"
             ),
             ParkReason::Gap => tracing::warn!(
-                consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                "sequence gap detected; event parked until its predecessor arrives"
+                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
+                "sequence gap detected; event parked until its predecessor arrives; set `Consumer::join_mid_stream` \
+                 to skip events that predate this consumer"
             ),
             ParkReason::BehindParked => tracing::debug!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,

@@ -9,15 +9,15 @@ use super::error::ConsumeError;
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, EventContext, REPLAY_HEADER, RawEvent},
-    store::inbox::{AggregateRef, ParkReason, ParkedEntry},
+    store::inbox::{ParkReason, ParkedEntry},
     telemetry::chain,
 };
 
-/// An aggregate's type and ID.
-pub(super) type AggregateKey = (String, String);
+/// The displayed form of an [`OrderingKey`](crate::event::OrderingKey).
+pub(super) type AggregateKey = String;
 
-pub(super) fn aggregate_of(event: &RawEvent) -> AggregateRef<'_> {
-    (&event.context.aggregate_type, &event.context.aggregate_id)
+pub(super) fn key_of(event: &RawEvent) -> AggregateKey {
+    event.context.ordering_key().to_string()
 }
 
 /// The work of one transaction.
@@ -29,10 +29,10 @@ pub(super) enum WorkItem {
 }
 
 impl WorkItem {
-    pub(super) fn aggregate(&self) -> AggregateRef<'_> {
+    pub(super) fn key(&self) -> AggregateKey {
         match self {
-            Self::Delivery(event, _) => aggregate_of(event),
-            Self::Parked((aggregate_type, aggregate_id)) => (aggregate_type, aggregate_id),
+            Self::Delivery(event, _) => key_of(event),
+            Self::Parked(key) => key.clone(),
         }
     }
 }
@@ -57,6 +57,7 @@ pub(crate) enum DeliveryOrigin {
 #[derive(Clone, Debug)]
 pub(super) struct AttemptInfo {
     pub(super) event_id: Uuid,
+    pub(super) producer_id: String,
     pub(super) aggregate_type: String,
     pub(super) aggregate_id: String,
     pub(super) sequence: i64,
@@ -72,6 +73,7 @@ impl AttemptInfo {
         let context = &event.context;
         Self {
             event_id: context.event_id,
+            producer_id: context.producer_id.clone(),
             aggregate_type: context.aggregate_type.clone(),
             aggregate_id: context.aggregate_id.clone(),
             sequence: context.aggregate_sequence,
@@ -81,14 +83,16 @@ impl AttemptInfo {
         }
     }
 
-    pub(super) fn parked((aggregate_type, aggregate_id): AggregateRef<'_>, entry: &ParkedEntry, attempt: u32) -> Self {
+    pub(super) fn parked(entry: &ParkedEntry, attempt: u32) -> Self {
+        let context = entry.envelope.as_ref().ok().map(|envelope| &envelope.context);
         Self {
             event_id: entry.event_id,
-            aggregate_type: aggregate_type.to_owned(),
-            aggregate_id: aggregate_id.to_owned(),
+            producer_id: context.map(|context| context.producer_id.clone()).unwrap_or_default(),
+            aggregate_type: entry.aggregate_type.clone(),
+            aggregate_id: entry.aggregate_id.clone(),
             sequence: entry.sequence,
             attempt,
-            occurred_at: entry.envelope.as_ref().ok().and_then(|envelope| live_timestamp(&envelope.context)),
+            occurred_at: context.and_then(live_timestamp),
             event: None,
         }
     }
@@ -105,18 +109,28 @@ fn live_timestamp(context: &EventContext) -> Option<DateTime<Utc>> {
     (!context.headers.contains_key(REPLAY_HEADER)).then_some(context.occurred_at)
 }
 
+/// How a processed event relates to the previous position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Continuity {
+    Next,
+    /// The consumer joined the sequence at this event, without its predecessors.
+    Joined,
+    OutOfOrder,
+}
+
 /// The result of a committed transaction. `more_due` means that a parked event of the aggregate may be due now.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Applied {
         info: AttemptInfo,
         more_due: bool,
-        in_order: bool,
+        continuity: Continuity,
     },
     /// No handler accepts the event's type. The position advanced.
     Ignored {
         info: AttemptInfo,
         more_due: bool,
+        continuity: Continuity,
     },
     Duplicate {
         more_due: bool,
@@ -159,6 +173,13 @@ impl Outcome {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the handler did not finish within `handler_timeout` ({limit:?}){hint}")]
+pub(super) struct HandlerTimeout {
+    pub(super) limit: Duration,
+    pub(super) hint: &'static str,
+}
+
 /// A failure caused by the event or by application code.
 #[derive(Debug)]
 pub enum Failure {
@@ -166,7 +187,7 @@ pub enum Failure {
     Decode(DecodeError),
     /// The source could not parse the broker's message as an event.
     Unreadable(String),
-    /// Application code returned an error, panicked or left its transaction unable to commit.
+    /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),
 }
 
@@ -174,6 +195,10 @@ impl Failure {
     pub(super) fn from_panic(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
         Self::Handler(format!("the handler panicked: {}", text.unwrap_or("non-string panic payload")).into())
+    }
+
+    pub(super) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Handler(error) if error.is::<HandlerTimeout>())
     }
 
     /// Returns whether a newer deployment of the consumer may be able to decode the event.

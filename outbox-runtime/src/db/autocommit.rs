@@ -6,13 +6,18 @@
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, QueryResult, Statement, StreamTrait};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, QueryResult, Statement, StreamTrait};
 
 use super::{
     classify::{is_connection_lost, is_immediately_retryable},
     error::{StoreError, TxError},
+    failover::reconnect_if_read_only,
+    pool::must_finish_statements,
     pooler::is_behind_pooler,
-    transaction::guard::{begin, default_options},
+    transaction::{
+        connection::ConnectionRef,
+        guard::{begin, default_options},
+    },
 };
 
 /// The idle timeout ends the transaction of a frozen process, which would otherwise keep its locks. JIT compilation
@@ -78,9 +83,11 @@ trait Operation: Sync {
     /// report the wrong number of affected rows.
     const RETRY_ON_DISCONNECT: bool = true;
 
-    fn run<C: ConnectionTrait + StreamTrait>(
+    /// `streaming` is the same connection as `db`. It is `None` if a stream of rows could not be dropped safely.
+    fn run<C: StreamTrait>(
         &self,
-        db: &C,
+        db: ConnectionRef<'_>,
+        streaming: Option<&C>,
         statement: Statement,
     ) -> impl Future<Output = Result<Self::Output, StoreError>> + Send;
 }
@@ -92,9 +99,10 @@ struct QueryMap<F>(F);
 impl Operation for QueryAll {
     type Output = Vec<QueryResult>;
 
-    async fn run<C: ConnectionTrait + StreamTrait>(
+    async fn run<C: StreamTrait>(
         &self,
-        db: &C,
+        db: ConnectionRef<'_>,
+        _: Option<&C>,
         statement: Statement,
     ) -> Result<Self::Output, StoreError> {
         Ok(db.query_all_raw(statement).await?)
@@ -105,7 +113,12 @@ impl Operation for Execute {
     type Output = u64;
     const RETRY_ON_DISCONNECT: bool = false;
 
-    async fn run<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<u64, StoreError> {
+    async fn run<C: StreamTrait>(
+        &self,
+        db: ConnectionRef<'_>,
+        _: Option<&C>,
+        statement: Statement,
+    ) -> Result<u64, StoreError> {
         Ok(db.execute_raw(statement).await?.rows_affected())
     }
 }
@@ -113,7 +126,16 @@ impl Operation for Execute {
 impl<T: Send, F: Fn(&QueryResult) -> Result<T, StoreError> + Send + Sync> Operation for QueryMap<F> {
     type Output = Vec<T>;
 
-    async fn run<C: ConnectionTrait + StreamTrait>(&self, db: &C, statement: Statement) -> Result<Vec<T>, StoreError> {
+    async fn run<C: StreamTrait>(
+        &self,
+        db: ConnectionRef<'_>,
+        streaming: Option<&C>,
+        statement: Statement,
+    ) -> Result<Vec<T>, StoreError> {
+        let Some(db) = streaming else {
+            let rows = db.query_all_raw(statement).await?;
+            return rows.into_iter().map(|row| (self.0)(&row)).collect();
+        };
         let (mut rows, mut decoded) = (pin!(db.stream_raw(statement).await?), Vec::new());
         while let Some(row) = rows.try_next().await? {
             decoded.push((self.0)(&row)?);
@@ -137,7 +159,7 @@ async fn run_with_retry<O: Operation>(
         let result = if needs_transaction {
             Box::pin(run_in_transaction(db, statement, operation)).await
         } else {
-            operation.run(db, statement).await
+            operation.run(ConnectionRef::pool(db), (!must_finish_statements(db)).then_some(db), statement).await
         };
         match result.as_ref().err().and_then(StoreError::database_error).filter(|_| attempt < MAX_ATTEMPTS) {
             // A relay's pool does not test connections before every use.
@@ -145,7 +167,11 @@ async fn run_with_retry<O: Operation>(
             // The default isolation level may be `SERIALIZABLE`. Retry at `READ COMMITTED`, which waits for concurrent
             // writers instead of failing.
             Some(error) if is_immediately_retryable(db.get_database_backend(), error) => needs_transaction = true,
-            _ => return result,
+            Some(error) => {
+                reconnect_if_read_only(db, error);
+                return result;
+            }
+            None => return result,
         }
         attempt += 1;
     }
@@ -160,7 +186,7 @@ async fn run_in_transaction<O: Operation>(
     if db.get_database_backend() == DbBackend::Postgres {
         tx.execute_unprepared(POSTGRES_SETTINGS).await?;
     }
-    match operation.run(&*tx, statement).await {
+    match operation.run(ConnectionRef::transaction(&tx), tx.unguarded(), statement).await {
         Ok(output) => {
             tx.commit().await.map_err(TxError::Commit)?;
             Ok(output)

@@ -92,6 +92,11 @@ pub(crate) fn may_be_missing_table(error: &DbErr) -> bool {
     matches!(code(error).as_deref(), Some("42P01" | "42S02" | "1"))
 }
 
+/// Returns whether a PostgreSQL or MySQL server, session or transaction is read-only.
+pub(super) fn is_read_only(error: &DbErr) -> bool {
+    matches!(mysql_number(error), Some(1290 | 1836 | 1874)) || code(error).as_deref() == Some("25006")
+}
+
 /// Returns whether the database is unreachable, out of resources or read-only, so the statement is not at fault.
 pub(crate) fn is_outage(error: &DbErr) -> bool {
     match sqlx_error(error) {
@@ -103,9 +108,10 @@ pub(crate) fn is_outage(error: &DbErr) -> bool {
             | SqlxError::PoolClosed
             | SqlxError::WorkerCrashed,
         ) => true,
+        Some(_) if is_read_only(error) => true,
         Some(_) => match mysql_number(error) {
-            // A full disk or table (1021, 1114) and a read-only server (1290, 1836) have no specific SQLSTATE.
-            Some(1021 | 1114 | 1290 | 1836 | MYSQL_IDLE_DISCONNECT) => true,
+            // A full disk or table has no specific SQLSTATE.
+            Some(1021 | 1114 | MYSQL_IDLE_DISCONNECT) => true,
             // An oversized packet has the SQLSTATE of a lost connection.
             Some(1153) => false,
             _ => code(error).is_some_and(|code| is_outage_code(&code)),
@@ -118,7 +124,7 @@ fn is_outage_code(code: &str) -> bool {
     match code.parse::<i32>() {
         // `SQLITE_READONLY`, `SQLITE_FULL`.
         Ok(result) if code.len() < 5 => matches!(result & 0xff, 8 | 13),
-        // Connection exception, insufficient resources, operator intervention, read-only transaction.
-        _ => ["08", "53", "57P", "25006"].iter().any(|class| code.starts_with(class)),
+        // Connection exception, insufficient resources, operator intervention.
+        _ => ["08", "53", "57P"].iter().any(|class| code.starts_with(class)),
     }
 }

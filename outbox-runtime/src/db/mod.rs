@@ -4,8 +4,10 @@ pub(crate) mod autocommit;
 mod classify;
 pub(crate) mod dialect;
 mod error;
+pub(crate) mod failover;
 pub(crate) mod pool;
 mod pooler;
+mod quota;
 mod timeout;
 mod transaction;
 
@@ -17,10 +19,12 @@ pub(crate) use dialect::Dialect;
 pub(crate) use error::PERMISSION_HINT;
 pub use error::{StoreError, TxError};
 pub(crate) use pooler::is_behind_pooler;
+pub(crate) use quota::PoolQuota;
 pub(crate) use timeout::with_timeout;
-pub use transaction::tx::Tx;
 pub(crate) use transaction::{
+    atomic::AtomicSection,
     guard::{TransactionGuard, begin, default_options, read_committed},
-    liveness::{Liveness, PROBE, detect_rollback},
+    liveness::{Liveness, PROBE},
     tx::Scope,
 };
+pub use transaction::{connection::ConnectionRef, tx::Tx};

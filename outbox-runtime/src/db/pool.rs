@@ -1,7 +1,12 @@
 //! A small connection pool for a relay, so that application load cannot delay its lease renewals.
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code, reason = "SQLite shares its pool"))]
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    ptr,
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
@@ -28,6 +33,45 @@ const MYSQL_SESSION_TIMEOUTS: &str =
 
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<(), sqlx::Error>>;
+
+/// The addresses of the dedicated pools.
+static DEDICATED: RwLock<BTreeSet<usize>> = RwLock::new(BTreeSet::new());
+
+/// Returns whether a cancelled statement on `db` must be finished in a background task.
+///
+/// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
+/// issue 563). A dedicated pool closes such connections instead, so that an unresponsive one cannot keep its slot.
+pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
+    match &db.inner {
+        #[cfg(feature = "mysql")]
+        sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => {
+            let pool = address(db.get_mysql_connection_pool());
+            !DEDICATED.read().unwrap_or_else(PoisonError::into_inner).contains(&pool)
+        }
+        _ => false,
+    }
+}
+
+/// Identifies a pool by the address of its options, which are part of the allocation that its clones share.
+pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
+    ptr::from_ref(pool.options()).addr()
+}
+
+/// Lists a pool in [`DEDICATED`], and keeps it allocated so that no other pool can have its address.
+struct Registration<DB: Database>(Pool<DB>);
+
+impl<DB: Database> Registration<DB> {
+    fn new(pool: &Pool<DB>) -> Self {
+        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).insert(address(pool));
+        Self(pool.clone())
+    }
+}
+
+impl<DB: Database> Drop for Registration<DB> {
+    fn drop(&mut self) {
+        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).remove(&address(&self.0));
+    }
+}
 
 pub(crate) struct RelayPool {
     pub(crate) db: DatabaseConnection,
@@ -100,6 +144,7 @@ impl RelayPool {
             .connect_lazy_with(customize(options.as_ref().clone()));
         let (users, in_use) = watch::channel(());
         let (db, parent) = (wrap(pool.clone()), parent.clone());
+        let registration = Registration::new(&pool);
         let closed = tokio::spawn(async move {
             let mut refresh = tokio::time::interval(OPTIONS_REFRESH_INTERVAL);
             loop {
@@ -115,6 +160,7 @@ impl RelayPool {
                 }
             }
             pool.close().await;
+            drop(registration);
         });
         Some(Self { db, in_use, closed: Some(closed) })
     }

@@ -11,7 +11,7 @@ use super::envelope::{Envelope, EventContext};
 const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 const JSON_CONTENT_TYPE: &str = "application/json";
 /// Attribute names that never map to an event header of the same name.
-const RESERVED_ATTRIBUTES: [&str; 13] = [
+const RESERVED_ATTRIBUTES: [&str; 16] = [
     "specversion",
     "id",
     "source",
@@ -22,6 +22,9 @@ const RESERVED_ATTRIBUTES: [&str; 13] = [
     "dataschema",
     "data",
     "aggregatetype",
+    "producerid",
+    "sequencename",
+    "sequenceid",
     "sequence",
     "schemaversion",
     "headers",
@@ -39,7 +42,8 @@ const RESERVED_ATTRIBUTES: [&str; 13] = [
 /// | `subject` | The aggregate ID |
 /// | `time` | The time the event was emitted, by the producer's clock |
 /// | `aggregatetype` | The aggregate type |
-/// | `sequence` | The event's sequence number within its aggregate |
+/// | `producerid`, `sequencename`, `sequenceid` | The [ordering key](crate::OrderingKey) |
+/// | `sequence` | The event's sequence number for that key |
 /// | `schemaversion` | The payload's schema version |
 /// | `traceparent` etc. | Event headers with unreserved names that consist of lowercase ASCII letters and digits |
 /// | `headers` | All other event headers, as a JSON object |
@@ -130,7 +134,7 @@ impl CloudEvents {
     }
 
     fn attributes(&self, event: &Envelope) -> Vec<(Cow<'static, str>, String)> {
-        let context = &event.context;
+        let (context, key) = (&event.context, event.context.ordering_key());
         let source = match &self.source {
             Some(source) => source.to_string(),
             None => format!("urn:outbox:{}", context.aggregate_type),
@@ -143,9 +147,14 @@ impl CloudEvents {
             ("subject".into(), context.aggregate_id.clone()),
             ("time".into(), context.occurred_at.to_rfc3339_opts(SecondsFormat::AutoSi, true)),
             ("aggregatetype".into(), context.aggregate_type.clone()),
+            ("sequencename".into(), key.name.into()),
+            ("sequenceid".into(), key.id.into()),
             ("sequence".into(), context.aggregate_sequence.to_string()),
             ("schemaversion".into(), event.schema_version.to_string()),
         ];
+        if !key.producer_id.is_empty() {
+            attributes.push(("producerid".into(), key.producer_id.into()));
+        }
         let mut extra_headers = Map::new();
         for (name, value) in &context.headers {
             let is_extension = !name.is_empty()
@@ -206,6 +215,9 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
         take("schemaversion")?.parse().map_err(|_| invalid("schemaversion", "not a version number"))?;
     let occurred_at =
         DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
+    let producer_id = attributes.remove("producerid").unwrap_or_default();
+    let sequence_name = attributes.remove("sequencename").filter(|name| *name != aggregate_type);
+    let sequence_id = attributes.remove("sequenceid").filter(|id| *id != aggregate_id);
     let extra_headers = attributes.remove("headers").unwrap_or_else(|| json!({}).to_string());
     let mut headers: BTreeMap<String, String> =
         serde_json::from_str(&extra_headers).map_err(|_| invalid("headers", "not a JSON object of strings"))?;
@@ -215,6 +227,9 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
         aggregate_type,
         aggregate_id,
         aggregate_sequence,
+        producer_id,
+        sequence_name,
+        sequence_id,
         occurred_at: occurred_at.with_timezone(&Utc),
         headers,
     };
@@ -241,6 +256,9 @@ mod tests {
                 aggregate_type: "order".into(),
                 aggregate_id: "ä b/~1".into(),
                 aggregate_sequence: i64::MAX,
+                producer_id: "shop".into(),
+                sequence_name: Some("purchase".into()),
+                sequence_id: None,
                 occurred_at: DateTime::from_timestamp_micros(1_767_323_045_000_001).unwrap_or_default(),
                 headers: headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
             },

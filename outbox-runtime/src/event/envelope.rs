@@ -1,6 +1,6 @@
 //! Undecoded events and their metadata.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use chrono::{DateTime, Utc};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ pub const SKIPPED_EVENT: &str = "outbox.skipped";
 /// Consumers quarantine these events. The payload describes the message and its location in the broker.
 pub const UNREADABLE_EVENT: &str = "outbox.unreadable";
 
+/// The maximum length of a producer ID, in characters.
+pub const MAX_PRODUCER_ID: usize = 64;
 /// The maximum length of an aggregate type, in characters.
 pub const MAX_AGGREGATE_TYPE: usize = 64;
 /// The maximum length of an event type, in characters.
@@ -41,13 +43,78 @@ pub struct EventContext {
     pub aggregate_type: String,
     /// The encoded primary key of the aggregate's row.
     pub aggregate_id: String,
-    /// The event's sequence number within its aggregate. Sequences start at 1 and have no gaps.
+    /// The event's number in the sequence that [`ordering_key`](Self::ordering_key) identifies. Sequences start at 1
+    /// and have no gaps.
     pub aggregate_sequence: i64,
+    /// The ID of the outbox that stored the event. Empty if the event did not come from an outbox.
+    #[serde(default)]
+    pub producer_id: String,
+    /// The name of the event's sequence, if it differs from `aggregate_type`, as it does after a rename.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence_name: Option<String>,
+    /// The ID of the event's sequence, if it differs from `aggregate_id`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence_id: Option<String>,
     /// The time the event was emitted, by the producer's clock, with microsecond precision.
     pub occurred_at: DateTime<Utc>,
     /// The headers stored with the event.
     #[serde(default)]
     pub headers: Headers,
+}
+
+impl EventContext {
+    /// Returns the key of the sequence in which the event was numbered.
+    pub fn ordering_key(&self) -> OrderingKey<'_> {
+        OrderingKey {
+            producer_id: &self.producer_id,
+            name: self.sequence_name.as_deref().unwrap_or(&self.aggregate_type),
+            id: self.sequence_id.as_deref().unwrap_or(&self.aggregate_id),
+        }
+    }
+}
+
+/// Identifies a sequence of events. Events with the same key are numbered, published and applied in order.
+///
+/// The key does not change when an aggregate is renamed, and differs between services that use the same aggregate
+/// names. It is displayed as `<producer ID>/<name>/<ID>`, where only the ID can contain a slash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct OrderingKey<'a> {
+    /// The ID of the outbox that numbers the sequence.
+    pub producer_id: &'a str,
+    /// The aggregate's original name.
+    pub name: &'a str,
+    /// The aggregate's ID.
+    pub id: &'a str,
+}
+
+impl<'a> OrderingKey<'a> {
+    /// Parses the displayed form of a key. Returns `None` if `text` has fewer than three parts.
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (producer_id, rest) = text.split_once('/')?;
+        let (name, id) = rest.split_once('/')?;
+        Some(Self { producer_id, name, id })
+    }
+
+    /// Returns the reason why the displayed form could be truncated or equal that of another key, if any.
+    pub(crate) fn validation_error(&self) -> Option<String> {
+        if self.producer_id.contains('/') || self.name.contains('/') {
+            return Some("the producer ID or sequence name contains a slash".into());
+        }
+        let parts = [
+            ("producer ID", self.producer_id, MAX_PRODUCER_ID),
+            ("sequence name", self.name, MAX_AGGREGATE_TYPE),
+            ("sequence ID", self.id, MAX_AGGREGATE_ID),
+        ];
+        let (part, _, max_chars) =
+            parts.into_iter().find(|(_, value, max_chars)| value.chars().count() > *max_chars)?;
+        Some(format!("the {part} is longer than {max_chars} characters"))
+    }
+}
+
+impl fmt::Display for OrderingKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.producer_id, self.name, self.id)
+    }
 }
 
 /// A stored event whose payload has not been decoded.
@@ -119,6 +186,26 @@ impl Envelope {
         }
     }
 
+    /// Creates an [`UNREADABLE_EVENT`]. It has a sequence of its own, so that it blocks no other event.
+    pub(crate) fn unreadable(event_id: Uuid, payload: serde_json::Value) -> Self {
+        let context = EventContext {
+            event_id,
+            aggregate_type: UNREADABLE_EVENT.into(),
+            aggregate_id: event_id.to_string(),
+            aggregate_sequence: 1,
+            ..EventContext::default()
+        };
+        Self { context, event_type: UNREADABLE_EVENT.into(), schema_version: 1, payload }
+    }
+
+    /// Estimates the number of bytes that the envelope occupies in memory.
+    pub(crate) fn memory_size(&self) -> usize {
+        let EventContext { aggregate_type, aggregate_id, producer_id, headers, .. } = &self.context;
+        let names = self.event_type.len() + aggregate_type.len() + aggregate_id.len() + producer_id.len();
+        let headers: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+        size_of::<Self>() + names + headers + heap_size(&self.payload)
+    }
+
     /// Returns the payload of the [`SKIPPED_EVENT`] marker that replaces this event.
     pub(crate) fn skip_marker_payload(&self, reason: &str) -> serde_json::Value {
         serde_json::json!({
@@ -142,5 +229,21 @@ impl Envelope {
 impl From<RawEvent> for Envelope {
     fn from(raw: RawEvent) -> Self {
         Self { context: raw.context, event_type: raw.event_type, schema_version: raw.version, payload: raw.payload }
+    }
+}
+
+fn heap_size(value: &serde_json::Value) -> usize {
+    use serde_json::Value;
+
+    /// A B-tree node allocates this many entries, and is about half full.
+    const NODE_CAPACITY: usize = 11;
+    match value {
+        Value::String(text) => text.capacity(),
+        Value::Array(items) => items.capacity() * size_of::<Value>() + items.iter().map(heap_size).sum::<usize>(),
+        Value::Object(fields) if !fields.is_empty() => {
+            let nodes = (2 * fields.len()).max(NODE_CAPACITY) * size_of::<(String, Value)>();
+            nodes + fields.iter().map(|(name, value)| name.len() + heap_size(value)).sum::<usize>()
+        }
+        _ => 0,
     }
 }

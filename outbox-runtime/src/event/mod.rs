@@ -3,6 +3,7 @@
 mod cloudevents;
 mod decode;
 mod descriptor;
+mod emitted;
 mod envelope;
 mod error;
 mod payload;
@@ -15,9 +16,11 @@ pub(crate) use descriptor::check_decodable;
 #[cfg(feature = "testing")]
 pub use descriptor::schema_of;
 pub use descriptor::{EventDescriptor, EventSetDescriptor, Redaction};
+pub(crate) use emitted::check_emitted_events;
+pub use emitted::{DuplicateEventError, EmittedEvent};
 pub use envelope::{
-    Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, REPLAY_HEADER, RawEvent,
-    SKIPPED_EVENT, UNREADABLE_EVENT,
+    Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PRODUCER_ID,
+    OrderingKey, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub use error::{BoxError, DecodeError};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};

@@ -4,7 +4,9 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use sea_orm::{
     DatabaseConnection,
-    sqlx::{self, Acquire as _, Connection as _, PgExecutor, PgPool, Row as _, postgres::PgListener, raw_sql},
+    sqlx::{
+        self, Connection as _, Executor as _, PgExecutor, PgPool, Row as _, postgres::PgListener, raw_sql,
+    },
 };
 use tokio::{
     sync::watch,
@@ -18,7 +20,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{StoreError, with_timeout},
+    db::{StoreError, failover::POSTGRES_READ_ONLY, with_timeout},
     telemetry::chain,
 };
 
@@ -49,6 +51,8 @@ enum ListenError {
         "probe notification was not received; check that `listen_on` connects to the same database without a pooler"
     )]
     ProbeTimeout,
+    #[error("the server has become read-only")]
+    ReadOnly,
 }
 
 /// Spawns a listener that runs until the receiver is dropped. Returns `None` if `direct` is not a PostgreSQL pool.
@@ -126,8 +130,11 @@ impl Listener {
             if let Ok(received) = timeout(self.ping_interval, listener.try_recv()).await {
                 self.forward(received?.ok_or(ListenError::Closed)?.payload().parse().ok());
             } else {
-                let ping = async { listener.acquire().await?.ping().await };
-                timeout(ping_timeout, ping).await.map_err(|_| ListenError::PingTimeout(ping_timeout))??;
+                // After a failover, the old primary still answers but receives no commits.
+                let ping = timeout(ping_timeout, listener.fetch_all(POSTGRES_READ_ONLY)).await;
+                if !ping.map_err(|_| ListenError::PingTimeout(ping_timeout))??.is_empty() {
+                    return Err(ListenError::ReadOnly);
+                }
                 while let Some(buffered) = listener.next_buffered() {
                     self.forward(buffered.payload().parse().ok());
                 }

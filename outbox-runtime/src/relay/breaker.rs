@@ -3,6 +3,9 @@
 //! `Unavailable` opens the route's circuit. After a backoff, a single batch is sent as a probe, and any success closes
 //! the circuit. Probes rotate through aggregate types and aggregates, so that a missing topic or one bad event is not
 //! mistaken for an outage. An event that keeps failing while others succeed is isolated in a hold.
+//!
+//! Without other traffic, a bad event cannot be told from an outage. If only a few aggregates keep failing, their
+//! errors are stored in holds that are due immediately. The events remain probes, but an operator can repair them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +15,7 @@ use tokio::time::Instant;
 use super::config::RelayConfig;
 use crate::{
     backoff::{Backoff, RetryPolicy},
-    store::outbox::holds::OrderingKey,
+    store::outbox::holds::SequenceKey,
     transport::PublishError,
 };
 
@@ -20,6 +23,8 @@ use crate::{
 const ISOLATION_THRESHOLD: u32 = 3;
 /// Maximum number of aggregates whose failures are tracked. Tracking starts over when it is reached.
 const MAX_TRACKED: usize = 10_000;
+/// Maximum number of failing aggregates for which an outage writes holds. More than this are a backlog.
+const MAX_SUSPECTS: usize = 8;
 /// Caps a delay requested by the broker.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 
@@ -51,17 +56,24 @@ pub(super) struct Breaker {
     /// The latest start time of a successful publish.
     last_success: Option<Instant>,
     /// The aggregates rejected since the last success.
-    rejected: HashSet<OrderingKey>,
-    failing_aggregates: HashMap<OrderingKey, AggregateFailures>,
+    rejected: HashSet<SequenceKey>,
+    failing_aggregates: HashMap<SequenceKey, AggregateFailures>,
     failing_types: HashMap<Arc<str>, TypeFailures>,
 }
 
 #[derive(Debug)]
 struct OpenCircuit {
     backoff: Backoff,
+    opened_at: Instant,
+    /// When the circuit opened or the last probe failed.
+    failed_at: Instant,
+    /// The first aggregates that failed, and whether each has been held.
+    suspects: HashMap<SequenceKey, bool>,
+    /// The end of the minimum backoff, or of the delay that the broker requested.
+    earliest_probe_at: Instant,
     probe_at: Instant,
     /// The aggregate whose probe is in flight.
-    probe: Option<OrderingKey>,
+    probe: Option<SequenceKey>,
 }
 
 #[derive(Debug, Default)]
@@ -96,12 +108,47 @@ impl Breaker {
         self.open.as_ref().filter(|open| open.probe.is_none()).map(|open| open.probe_at)
     }
 
+    /// Cuts the current backoff short, because there is evidence that the route has recovered.
+    pub(super) fn probe_early(&mut self) {
+        if let Some(open) = &mut self.open {
+            open.probe_at = open.earliest_probe_at;
+        }
+    }
+
+    /// Returns when the route last failed, unless the circuit is closed.
+    pub(super) fn failed_at(&self) -> Option<Instant> {
+        self.open.as_ref().map(|open| open.failed_at)
+    }
+
+    /// Returns whether the circuit has been open for half a lease, in which every live relay sends a heartbeat.
+    pub(super) fn is_persistent(&self, config: &RelayConfig, now: Instant) -> bool {
+        self.open.as_ref().is_some_and(|open| now >= open.opened_at + config.lease / 2)
+    }
+
+    /// Records that the aggregate failed during an outage. Returns whether to hold it, which happens once per outage.
+    pub(super) fn record_suspect(&mut self, config: &RelayConfig, key: &SequenceKey, now: Instant) -> bool {
+        let is_persistent = self.is_persistent(config, now);
+        let Some(open) = self.open.as_mut().filter(|open| open.suspects.len() <= MAX_SUSPECTS) else { return false };
+        // Probes rotate, so a repeated failure shows that there is little else to probe with.
+        if let Some(is_held) = open.suspects.get_mut(key) {
+            return is_persistent && !std::mem::replace(is_held, true);
+        }
+        open.suspects.insert(key.clone(), false);
+        false
+    }
+
+    pub(super) fn remove_lane(&mut self, lane: i16) {
+        if let Some(open) = &mut self.open {
+            open.suspects.retain(|key, _| key.lane != lane);
+        }
+    }
+
     pub(super) fn permits_publish(&self, now: Instant) -> bool {
         !self.is_open() || self.probe_at().is_some_and(|at| at <= now)
     }
 
     /// Returns whether the latest result for this aggregate's type was a failure.
-    pub(super) fn is_failing_type(&self, key: &OrderingKey) -> bool {
+    pub(super) fn is_failing_type(&self, key: &SequenceKey) -> bool {
         self.failing_types.contains_key(&key.name)
     }
 
@@ -110,14 +157,14 @@ impl Breaker {
     }
 
     /// Ranks a probe candidate. The type, and then the aggregate, that failed least recently has the lowest rank.
-    pub(super) fn probe_rank(&self, key: &OrderingKey) -> (u64, u64) {
+    pub(super) fn probe_rank(&self, key: &SequenceKey) -> (u64, u64) {
         (
             self.failing_types.get(&key.name).map_or(0, |failures| failures.latest),
             self.failing_aggregates.get(key).map_or(0, |failures| failures.latest),
         )
     }
 
-    pub(super) fn on_started(&mut self, key: &OrderingKey) {
+    pub(super) fn on_started(&mut self, key: &SequenceKey) {
         self.in_flight += 1;
         if let Some(open) = &mut self.open {
             open.probe = Some(key.clone());
@@ -129,7 +176,7 @@ impl Breaker {
     }
 
     /// Records an acknowledgement and closes the circuit.
-    pub(super) fn record_success(&mut self, key: &OrderingKey, started_at: Instant) {
+    pub(super) fn record_success(&mut self, key: &SequenceKey, started_at: Instant) {
         self.open = None;
         self.successes += 1;
         self.last_success = self.last_success.max(Some(started_at));
@@ -142,7 +189,7 @@ impl Breaker {
     pub(super) fn record_failure(
         &mut self,
         config: &RelayConfig,
-        key: &OrderingKey,
+        key: &SequenceKey,
         error: &PublishError,
         started_at: Instant,
         now: Instant,
@@ -172,14 +219,25 @@ impl Breaker {
         if self.is_open() && !was_probe {
             return Failure::Outage(Outage::AlreadyKnown);
         }
-        let mut backoff =
-            self.open.take().map_or_else(|| Backoff::new(config.backoff_min, config.backoff_max), |open| open.backoff);
-        let probe_at = now + backoff.next().max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER));
-        self.open = Some(OpenCircuit { backoff, probe_at, probe: None });
+        let (mut backoff, opened_at, suspects) = match self.open.take() {
+            Some(open) => (open.backoff, open.opened_at, open.suspects),
+            None => (Backoff::new(config.backoff_min, config.backoff_max), now, HashMap::new()),
+        };
+        let earliest_probe_at = now + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER).max(config.backoff_min);
+        let probe_at = earliest_probe_at.max(now + backoff.next());
+        self.open = Some(OpenCircuit {
+            backoff,
+            opened_at,
+            failed_at: now,
+            suspects,
+            earliest_probe_at,
+            probe_at,
+            probe: None,
+        });
         Failure::Outage(if was_probe { Outage::ProbeFailed } else { Outage::Started })
     }
 
-    fn count_type_failure(&mut self, key: &OrderingKey, started_at: Instant, now: Instant) -> u32 {
+    fn count_type_failure(&mut self, key: &SequenceKey, started_at: Instant, now: Instant) -> u32 {
         self.failures += 1;
         let first = TypeFailures { count: 1, counted_at: now, latest: 0 };
         let failures = self.failing_types.entry(Arc::clone(&key.name)).or_insert(first);
@@ -192,7 +250,7 @@ impl Breaker {
         failures.count
     }
 
-    fn count_aggregate_failure(&mut self, key: &OrderingKey) -> u32 {
+    fn count_aggregate_failure(&mut self, key: &SequenceKey) -> u32 {
         let successes = self.successes;
         let failures = self.track_aggregate(key);
         if failures.count == 0 || failures.successes < successes || failures.count >= ISOLATION_THRESHOLD {
@@ -202,7 +260,7 @@ impl Breaker {
         failures.count
     }
 
-    fn track_aggregate(&mut self, key: &OrderingKey) -> &mut AggregateFailures {
+    fn track_aggregate(&mut self, key: &SequenceKey) -> &mut AggregateFailures {
         if self.failing_aggregates.len() >= MAX_TRACKED {
             self.failing_aggregates.clear();
         }
@@ -216,11 +274,11 @@ impl Breaker {
 mod tests {
     use super::*;
 
-    fn key(name: &str, id: u32) -> OrderingKey {
-        OrderingKey::new(0, name, &id.to_string())
+    fn key(name: &str, id: u32) -> SequenceKey {
+        SequenceKey::new(0, name, &id.to_string())
     }
 
-    fn fail(breaker: &mut Breaker, key: &OrderingKey, started_at: Instant, now: Instant) -> Failure {
+    fn fail(breaker: &mut Breaker, key: &SequenceKey, started_at: Instant, now: Instant) -> Failure {
         breaker.record_failure(&RelayConfig::default(), key, &PublishError::unavailable("down"), started_at, now)
     }
 
@@ -244,6 +302,19 @@ mod tests {
         breaker.record_success(&key("cart", 99), at(9));
         assert!(!breaker.is_failing_type(&key("cart", 1)));
         assert_eq!(fail(&mut breaker, &key("cart", 98), at(9), at(9)), Failure::Outage(Outage::Started));
+    }
+
+    #[test]
+    fn persistent_outage_holds_a_few_aggregates_once_and_a_backlog_never() {
+        for (aggregates, expected) in [(1, 1), (8, 8), (9, 0), (100, 0)] {
+            let (mut breaker, config, start) = (Breaker::default(), RelayConfig::default(), Instant::now());
+            fail(&mut breaker, &key("order", 0), start, start);
+            let held = [0, 7, 8, 60].map(|seconds| {
+                let now = start + Duration::from_secs(seconds);
+                (0..aggregates).filter(|id| breaker.record_suspect(&config, &key("order", *id), now)).count()
+            });
+            assert_eq!(held, [0, 0, expected, 0], "{aggregates} aggregates");
+        }
     }
 
     #[test]

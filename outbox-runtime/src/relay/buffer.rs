@@ -1,7 +1,7 @@
 //! The events in memory: one queue per aggregate, with at most one batch of each in flight (INV-5).
 //!
-//! Queues are bounded, so that one busy aggregate cannot fill the buffer. A queue that overflowed is refilled by
-//! prefetching its next sequence numbers, which is cheaper than scanning its lane again.
+//! Queues are bounded in length, so that one busy aggregate cannot take every slot. A queue that overflowed is refilled
+//! by prefetching its next sequence numbers, which is cheaper than scanning its lane again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,24 +12,56 @@ use uuid::Uuid;
 use super::types::BufferedEvent;
 use crate::{
     fault::{Mutation, is_mutated},
-    store::outbox::{holds::OrderingKey, pending::PrefetchQuery},
+    store::outbox::{holds::SequenceKey, pending::PrefetchQuery},
 };
+
+/// Limits the prefetches that [`Buffer::record_gap`] requests. With more aggregates than this, scans are faster.
+const MAX_GAPS: usize = 1_024;
 
 #[derive(Debug, Default)]
 pub(super) struct Buffer {
     queue_capacity: usize,
     max_batch_size: usize,
-    queues: HashMap<OrderingKey, AggregateQueue>,
+    queues: HashMap<SequenceKey, AggregateQueue>,
     /// Indexed by route.
     ready: Vec<ReadyList>,
-    /// The lane of each event that is queued, in flight, or waiting for its result to be stored.
-    known: HashMap<Uuid, i16>,
+    /// Each event that is queued, in flight, or waiting for its result to be stored.
+    known: HashMap<Uuid, KnownEvent>,
+    /// The size of the events that are queued or in flight. Indexed by route.
+    bytes: Vec<usize>,
     lanes: HashMap<i16, LaneLoad>,
     /// Events that the running read may return although they are finished.
     removed_since_read: HashSet<Uuid>,
-    prefetches: VecDeque<OrderingKey>,
-    /// The last event of each queue that emptied while it was waiting for a prefetch.
-    drained: HashMap<OrderingKey, (String, i64)>,
+    prefetches: VecDeque<SequenceKey>,
+    /// The last sequence number of each queue that emptied while it was waiting for a prefetch.
+    drained: HashMap<SequenceKey, i64>,
+    /// Aggregates without a queue for which a scan skipped a row because it had not found the predecessor.
+    gaps: HashSet<SequenceKey>,
+}
+
+#[derive(Debug)]
+struct KnownEvent {
+    lane: i16,
+    route: usize,
+    /// Zero once only the ID is in memory.
+    bytes: usize,
+}
+
+impl KnownEvent {
+    /// Adds the event's size to its route's entry in `totals`.
+    fn charge(lane: i16, event: &BufferedEvent, totals: &mut [usize]) -> Self {
+        let (route, bytes) = (event.route(), event.envelope.memory_size());
+        if let Some(total) = totals.get_mut(route) {
+            *total += bytes;
+        }
+        Self { lane, route, bytes }
+    }
+
+    fn release(&mut self, totals: &mut [usize]) {
+        if let Some(total) = totals.get_mut(self.route) {
+            *total = total.saturating_sub(std::mem::take(&mut self.bytes));
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -74,19 +106,25 @@ pub(super) struct QueueInfo {
 #[derive(Debug)]
 pub(super) enum Next {
     /// These events are now in flight.
-    Publish(OrderingKey, Vec<BufferedEvent>),
+    Publish(SequenceKey, Vec<BufferedEvent>),
     /// The aggregate's first event is not available yet.
-    Scheduled(OrderingKey),
+    Scheduled(SequenceKey),
 }
 
 impl Buffer {
     pub(super) fn new(queue_capacity: usize, routes: usize, max_batch_size: usize) -> Self {
         let ready = (0..routes).map(|_| ReadyList::default()).collect();
-        Self { queue_capacity: queue_capacity.max(1), max_batch_size: max_batch_size.max(1), ready, ..Self::default() }
+        let (queue_capacity, max_batch_size) = (queue_capacity.max(1), max_batch_size.max(1));
+        Self { queue_capacity, max_batch_size, ready, bytes: vec![0; routes], ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
         self.known.len()
+    }
+
+    /// Returns the size of the route's events that are queued or in flight.
+    pub(super) fn bytes(&self, route: usize) -> usize {
+        self.bytes.get(route).copied().unwrap_or(0)
     }
 
     pub(super) fn contains(&self, event_id: &Uuid) -> bool {
@@ -100,7 +138,7 @@ impl Buffer {
 
     /// Returns the ID and lane of every known event, in arbitrary order.
     pub(super) fn known(&self) -> impl Iterator<Item = (Uuid, i16)> {
-        self.known.iter().map(|(id, lane)| (*id, *lane))
+        self.known.iter().map(|(id, known)| (*id, known.lane))
     }
 
     pub(super) fn lane_len(&self, lane: i16) -> usize {
@@ -112,14 +150,14 @@ impl Buffer {
     }
 
     /// Returns the key and length of each queue whose first event takes `route`, in arbitrary order.
-    pub(super) fn waiting_for(&self, route: usize) -> impl Iterator<Item = (&OrderingKey, usize)> {
+    pub(super) fn waiting_for(&self, route: usize) -> impl Iterator<Item = (&SequenceKey, usize)> {
         self.queues
             .iter()
             .filter(move |(_, queue)| queue.route() == Some(route))
             .map(|(key, queue)| (key, queue.events.len()))
     }
 
-    pub(super) fn queue_info(&self, key: &OrderingKey) -> QueueInfo {
+    pub(super) fn queue_info(&self, key: &SequenceKey) -> QueueInfo {
         self.queues.get(key).map_or_else(QueueInfo::default, |queue| QueueInfo {
             is_full: queue.events.len() >= if queue.is_truncated { 1 } else { self.queue_capacity },
             is_truncated: queue.is_truncated,
@@ -129,11 +167,14 @@ impl Buffer {
     }
 
     /// Adds an event that is not known yet, in sequence order.
-    pub(super) fn insert(&mut self, key: OrderingKey, event: BufferedEvent) {
-        self.known.insert(event.id(), key.lane);
+    pub(super) fn insert(&mut self, key: SequenceKey, event: BufferedEvent) {
+        self.known.insert(event.id(), KnownEvent::charge(key.lane, &event, &mut self.bytes));
         self.lanes.entry(key.lane).or_default().known += 1;
         self.drained.remove(&key);
         let queue = self.queues.entry(key.clone()).or_default();
+        if !self.gaps.is_empty() && self.gaps.remove(&key) {
+            queue.overflow = Overflow::Detected;
+        }
         let predecessor = queue.events.iter().rposition(|queued| queued.sequence() <= event.sequence());
         queue.events.insert(predecessor.map_or(0, |index| index + 1), event);
         if is_mutated(Mutation::OrderByTime) {
@@ -143,10 +184,14 @@ impl Buffer {
     }
 
     /// Replaces a queued event with a newer copy, which may have been repaired. Ignores an event that is not queued.
-    pub(super) fn replace(&mut self, key: OrderingKey, event: BufferedEvent) {
+    pub(super) fn replace(&mut self, key: SequenceKey, event: BufferedEvent) {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         if let Some(queued) = queue.events.iter_mut().find(|queued| queued.id() == event.id()) {
             queue.is_listed &= queued.route() == event.route();
+            if let Some(known) = self.known.get_mut(&event.id()) {
+                known.release(&mut self.bytes);
+                *known = KnownEvent::charge(key.lane, &event, &mut self.bytes);
+            }
             *queued = event;
             queue.list(key, &mut self.ready);
         }
@@ -159,7 +204,7 @@ impl Buffer {
         &mut self,
         route: usize,
         may_publish: impl Fn(i16) -> bool,
-        probe_rank: Option<&impl Fn(&OrderingKey) -> (u64, u64)>,
+        probe_rank: Option<&impl Fn(&SequenceKey) -> (u64, u64)>,
         now: Instant,
     ) -> Option<Next> {
         loop {
@@ -193,7 +238,7 @@ impl Buffer {
     }
 
     /// Ends the aggregate's publish. Its `failed` events return to the front of the queue, unless the lane was removed.
-    pub(super) fn finish_batch(&mut self, key: OrderingKey, failed: Vec<BufferedEvent>) {
+    pub(super) fn finish_batch(&mut self, key: SequenceKey, failed: Vec<BufferedEvent>) {
         let load = self.lanes.entry(key.lane).or_default();
         load.batches_in_flight = load.batches_in_flight.saturating_sub(1);
         let Some(queue) = self.queues.get_mut(&key) else { return };
@@ -223,7 +268,7 @@ impl Buffer {
     }
 
     /// Removes and returns the aggregate's queued events. They remain known until [`remove`](Self::remove) is called.
-    pub(super) fn take_queue(&mut self, key: &OrderingKey) -> VecDeque<BufferedEvent> {
+    pub(super) fn take_queue(&mut self, key: &SequenceKey) -> VecDeque<BufferedEvent> {
         let Some(queue) = self.queues.get_mut(key) else { return VecDeque::new() };
         let events = std::mem::take(&mut queue.events);
         if !queue.is_in_flight {
@@ -233,7 +278,7 @@ impl Buffer {
     }
 
     /// Limits the queue to its first event until that is published. Returns the last evicted event.
-    pub(super) fn truncate(&mut self, key: &OrderingKey) -> Option<BufferedEvent> {
+    pub(super) fn truncate(&mut self, key: &SequenceKey) -> Option<BufferedEvent> {
         let queue = self.queues.get_mut(key)?;
         queue.is_truncated = true;
         let mut evicted = queue.events.split_off(queue.events.len().min(1));
@@ -246,6 +291,55 @@ impl Buffer {
         evicted.pop_back()
     }
 
+    /// Shrinks the queues that wait for an unavailable `route` if they exceed `max_bytes`. Keeps the first events of
+    /// those with the lowest `probe_rank`, and at least one. Returns the last evicted event of each aggregate.
+    pub(super) fn trim(
+        &mut self,
+        route: usize,
+        max_bytes: usize,
+        probe_rank: impl Fn(&SequenceKey) -> (u64, u64),
+    ) -> Vec<(SequenceKey, BufferedEvent)> {
+        let size = |event: &BufferedEvent| self.known.get(&event.id()).map_or(0, |known| known.bytes);
+        let waiting = || self.queues.iter().filter(|(_, queue)| queue.route() == Some(route));
+        if self.bytes.iter().sum::<usize>() <= max_bytes
+            || waiting().flat_map(|(_, queue)| &queue.events).map(size).sum::<usize>() <= max_bytes
+        {
+            return Vec::new();
+        }
+        let mut heads = Vec::new();
+        for (key, queue) in waiting() {
+            if let Some(first) = queue.events.front() {
+                heads.push(((queue.is_in_flight, probe_rank(key), first.id()), size(first), key.clone()));
+            }
+        }
+        heads.sort_unstable_by_key(|(rank, ..)| *rank);
+        let (mut kept, mut evicted) = (0, Vec::new());
+        for (_, bytes, key) in heads {
+            let last = if kept <= max_bytes {
+                kept += bytes;
+                self.truncate(&key)
+            } else {
+                let mut events = self.take_queue(&key);
+                for event in &events {
+                    self.forget(event.id());
+                }
+                events.pop_back()
+            };
+            evicted.extend(last.map(|last| (key, last)));
+        }
+        if let Some(ready) = self.ready.get_mut(route) {
+            ready.retain(|key| self.queues.contains_key(key));
+        }
+        evicted
+    }
+
+    /// Records that an event's envelope is dropped because it was acknowledged or is about to be held.
+    pub(super) fn release_bytes(&mut self, event_id: Uuid) {
+        if let Some(known) = self.known.get_mut(&event_id) {
+            known.release(&mut self.bytes);
+        }
+    }
+
     /// Removes an event that was completed or held.
     pub(super) fn remove(&mut self, event_id: Uuid) {
         self.forget(event_id);
@@ -253,7 +347,9 @@ impl Buffer {
     }
 
     fn forget(&mut self, event_id: Uuid) {
-        if let Some(load) = self.known.remove(&event_id).and_then(|lane| self.lanes.get_mut(&lane)) {
+        let Some(mut known) = self.known.remove(&event_id) else { return };
+        known.release(&mut self.bytes);
+        if let Some(load) = self.lanes.get_mut(&known.lane) {
             load.known = load.known.saturating_sub(1);
         }
     }
@@ -276,13 +372,16 @@ impl Buffer {
         }
         self.prefetches.retain(|key| key.lane != lane);
         self.drained.retain(|key, _| key.lane != lane);
+        self.gaps.retain(|key| key.lane != lane);
         self.lanes.entry(lane).or_default().has_overflow = false;
     }
 
     /// Forgets all events of a lane that is no longer owned.
     pub(super) fn remove_lane(&mut self, lane: i16) {
         self.evict_lane(lane);
-        self.known.retain(|_, other| *other != lane);
+        for (_, mut known) in self.known.extract_if(|_, known| known.lane == lane) {
+            known.release(&mut self.bytes);
+        }
         self.lanes.entry(lane).or_default().known = 0;
     }
 
@@ -298,20 +397,33 @@ impl Buffer {
     }
 
     /// Records that a row was left in the database because its queue is full.
-    pub(super) fn record_overflow(&mut self, key: &OrderingKey) {
+    pub(super) fn record_overflow(&mut self, key: &SequenceKey) {
         self.lanes.entry(key.lane).or_default().has_overflow |= !self.queue_info(key).is_truncated;
         self.expect_more(key);
     }
 
+    /// Records that a row was left in the database because its predecessor has not been read. Once a scan has found
+    /// the aggregate's first event, prefetches read the rest, which could otherwise take a pass per event.
+    pub(super) fn record_gap(&mut self, key: &SequenceKey) {
+        if self.prefetches.len() >= MAX_GAPS {
+            return;
+        }
+        if self.queues.contains_key(key) {
+            self.expect_more(key);
+        } else if self.gaps.len() < MAX_GAPS {
+            self.gaps.insert(key.clone());
+        }
+    }
+
     /// Makes the queue request a prefetch once it is half empty.
-    pub(super) fn expect_more(&mut self, key: &OrderingKey) {
+    pub(super) fn expect_more(&mut self, key: &SequenceKey) {
         if let Some(queue) = self.queues.get_mut(key).filter(|queue| queue.overflow == Overflow::None) {
             queue.overflow = Overflow::Detected;
         }
     }
 
     /// Queues a prefetch if the queue overflowed and is half empty now that `last` was acknowledged.
-    pub(super) fn request_prefetch(&mut self, key: &OrderingKey, last: &BufferedEvent) {
+    pub(super) fn request_prefetch(&mut self, key: &SequenceKey, last: &BufferedEvent) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         if queue.overflow == Overflow::None || queue.events.len() > self.queue_capacity / 2 {
             return;
@@ -321,7 +433,7 @@ impl Buffer {
                 // Its successors stay flagged until the hold is released.
                 return;
             }
-            self.drained.insert(key.clone(), log_position(last));
+            self.drained.insert(key.clone(), last.sequence());
         }
         if std::mem::replace(&mut queue.overflow, Overflow::PrefetchQueued) == Overflow::Detected {
             self.prefetches.push_back(key.clone());
@@ -329,13 +441,13 @@ impl Buffer {
     }
 
     /// Returns whether the queue has space for rows that the last scan may have skipped and that no prefetch covers.
-    pub(super) fn needs_rescan(&self, key: &OrderingKey) -> bool {
+    pub(super) fn needs_rescan(&self, key: &SequenceKey) -> bool {
         let has_space =
             |queue: &AggregateQueue| queue.overflow == Overflow::None && queue.events.len() <= self.queue_capacity / 2;
         self.lanes.get(&key.lane).is_some_and(|load| load.has_overflow) && self.queues.get(key).is_none_or(has_space)
     }
 
-    pub(super) fn next_prefetch(&mut self) -> Option<(OrderingKey, PrefetchQuery)> {
+    pub(super) fn next_prefetch(&mut self) -> Option<(SequenceKey, PrefetchQuery)> {
         loop {
             let key = self.prefetches.pop_front()?;
             let (last, limit) = match self.queues.get_mut(&key) {
@@ -348,17 +460,17 @@ impl Buffer {
                 Some(queue) => {
                     queue.overflow = Overflow::None;
                     let last = queue.events.back().filter(|last| last.hold.is_none());
-                    (last.map(log_position), self.queue_capacity - queue.events.len())
+                    (last.map(BufferedEvent::sequence), self.queue_capacity - queue.events.len())
                 }
             };
-            if let Some((aggregate_type, after)) = last {
-                let aggregate_id = key.aggregate_id.to_string();
+            if let Some(after) = last {
                 let query = PrefetchQuery {
                     lane: key.lane,
-                    aggregate_type,
-                    aggregate_id,
+                    sequence_name: key.name.to_string(),
+                    sequence_id: key.id.to_string(),
                     after,
                     limit,
+                    max_bytes: usize::MAX,
                     has_large_backlog: false,
                 };
                 return Some((key, query));
@@ -367,17 +479,13 @@ impl Buffer {
     }
 }
 
-fn log_position(event: &BufferedEvent) -> (String, i64) {
-    (event.envelope.context.aggregate_type.clone(), event.sequence())
-}
-
 impl AggregateQueue {
     fn route(&self) -> Option<usize> {
         self.events.front().map(BufferedEvent::route)
     }
 
     /// Adds the queue to its route's ready list if it can publish.
-    fn list(&mut self, key: OrderingKey, ready: &mut [ReadyList]) {
+    fn list(&mut self, key: SequenceKey, ready: &mut [ReadyList]) {
         if !self.is_listed
             && !self.is_in_flight
             && let Some(ready) = self.route().and_then(|route| ready.get_mut(route))
@@ -391,15 +499,15 @@ impl AggregateQueue {
 /// The aggregates that can publish on one route. Entries may be stale, so [`Buffer::next`] checks each again.
 #[derive(Debug, Default)]
 struct ReadyList {
-    lanes: BTreeMap<i16, VecDeque<OrderingKey>>,
+    lanes: BTreeMap<i16, VecDeque<SequenceKey>>,
     /// The non-empty lanes, in round-robin order.
     rotation: VecDeque<i16>,
     /// Aggregates that failed during the current outage. They come after all others.
-    failed: VecDeque<OrderingKey>,
+    failed: VecDeque<SequenceKey>,
 }
 
 impl ReadyList {
-    fn push(&mut self, key: OrderingKey) {
+    fn push(&mut self, key: SequenceKey) {
         let keys = self.lanes.entry(key.lane).or_default();
         if keys.is_empty() {
             self.rotation.push_back(key.lane);
@@ -407,7 +515,7 @@ impl ReadyList {
         keys.push_back(key);
     }
 
-    fn pop(&mut self, may_publish: impl Fn(i16) -> bool) -> Option<OrderingKey> {
+    fn pop(&mut self, may_publish: impl Fn(i16) -> bool) -> Option<SequenceKey> {
         let Some(index) = self.rotation.iter().position(|lane| may_publish(*lane)) else {
             let index = self.failed.iter().position(|key| may_publish(key.lane))?;
             return self.failed.remove(index);
@@ -421,7 +529,7 @@ impl ReadyList {
     }
 
     /// Removes the first entry with the lowest rank, ignoring entries without one.
-    fn pop_min<R: Ord + Copy>(&mut self, rank: impl Fn(&OrderingKey) -> Option<R>) -> Option<OrderingKey> {
+    fn pop_min<R: Ord + Copy>(&mut self, rank: impl Fn(&SequenceKey) -> Option<R>) -> Option<SequenceKey> {
         let lists = self.lanes.values_mut().chain([&mut self.failed]).filter_map(|keys| {
             let (rank, index) = keys.iter().enumerate().filter_map(|(index, key)| Some((rank(key)?, index))).min()?;
             Some((rank, index, keys))
@@ -430,6 +538,13 @@ impl ReadyList {
         let key = keys.remove(index);
         self.rotation.retain(|lane| self.lanes.get(lane).is_some_and(|keys| !keys.is_empty()));
         key
+    }
+
+    fn retain(&mut self, keep: impl Fn(&SequenceKey) -> bool) {
+        for keys in self.lanes.values_mut().chain([&mut self.failed]) {
+            keys.retain(&keep);
+        }
+        self.rotation.retain(|lane| self.lanes.get(lane).is_some_and(|keys| !keys.is_empty()));
     }
 
     fn remove_lane(&mut self, lane: i16) {

@@ -17,7 +17,9 @@ pub(super) struct RelayConfig {
     pub(super) expected_lanes: Option<u16>,
     pub(super) lease: Duration,
     pub(super) publish_timeout: Duration,
+    pub(super) shutdown_timeout: Option<Duration>,
     pub(super) batch: usize,
+    pub(super) max_buffer_bytes: usize,
     pub(super) max_in_flight: usize,
     pub(super) poll_min: Duration,
     pub(super) poll_max: Duration,
@@ -41,7 +43,9 @@ impl Default for RelayConfig {
             expected_lanes: None,
             lease: Duration::from_secs(15),
             publish_timeout: Duration::from_secs(10),
+            shutdown_timeout: None,
             batch: 2_000,
+            max_buffer_bytes: 64 << 20,
             max_in_flight: 256,
             poll_min: Duration::from_millis(5),
             poll_max: Duration::from_millis(1_500),
@@ -63,6 +67,17 @@ impl RelayConfig {
     /// Returns the part of a lease in which publishes may start. The rest covers delays between the check and the call.
     pub(super) fn publish_window(&self) -> Duration {
         self.lease.saturating_sub(self.lease / 5)
+    }
+
+    /// Returns how long a shutdown waits for outstanding work. The rest of its timeout is for releasing the lanes.
+    pub(super) fn drain_timeout(&self) -> Duration {
+        let limit = self.publish_timeout + self.lease;
+        self.shutdown_timeout.map_or(limit, |timeout| limit.min(timeout.saturating_sub(timeout / 5)))
+    }
+
+    /// Returns the size at which one read is truncated. The `limits` module divides the rest of the budget.
+    pub(super) fn read_bytes(&self) -> usize {
+        self.max_buffer_bytes / 4
     }
 
     pub(super) fn validate(&self, client_timeout: Option<Duration>) -> Result<(), RelayError> {

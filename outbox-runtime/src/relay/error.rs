@@ -1,6 +1,6 @@
 //! The relay's error type.
 
-use crate::db::StoreError;
+use crate::{db::StoreError, event::DuplicateEventError};
 
 /// An error from starting or stopping a [`Relay`](crate::Relay).
 ///
@@ -11,6 +11,9 @@ pub enum RelayError {
     /// A setting is out of range or conflicts with another.
     #[error("invalid relay configuration: {0}")]
     InvalidConfig(String),
+    /// Two structs in the program emit the same event type and version.
+    #[error(transparent)]
+    DuplicateEvent(#[from] DuplicateEventError),
     /// The database is unreachable, or the outbox schema is missing or has another version.
     #[error("failed to start the relay")]
     Store(#[from] StoreError),

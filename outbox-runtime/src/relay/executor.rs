@@ -24,7 +24,8 @@ use crate::{
     store::outbox::{
         completion::{self, LeasedEvent},
         holds::{self, Head},
-        lanes::{Lanes, Lease},
+        lanes::{Lanes, Lease, RelayReport},
+        payloads::Page,
         pending::{self, PendingRow},
     },
     telemetry::{metrics, span},
@@ -87,8 +88,8 @@ impl Executor {
     async fn run(&self, operation: Operation, timeout: Duration) -> Input {
         let Self { db, relay_id, .. } = self;
         match operation {
-            Operation::Renew(leases) => Input::Renewed(
-                with_timeout(timeout, self.renew(&leases).boxed()).instrument(span::claim(relay_id)).await,
+            Operation::Renew(leases, report) => Input::Renewed(
+                with_timeout(timeout, self.renew(&leases, report).boxed()).instrument(span::claim(relay_id)).await,
             ),
             Operation::Claim { limit, except } => {
                 let claim = self.lanes.claim(limit, &except).boxed().instrument(span::claim(relay_id));
@@ -132,15 +133,15 @@ impl Executor {
                 let result = with_timeout(timeout, holds::sweep(db, relay_id, &leases).boxed()).await;
                 Input::Swept(leases, result)
             }
-            Operation::PollHolds { leases, limit, after } => {
-                let page = with_timeout(timeout, holds::due(db, &leases, limit, after).boxed()).await;
+            Operation::PollHolds { leases, limit, max_bytes, after } => {
+                let page = with_timeout(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
                 Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
             }
         }
     }
 
-    async fn renew(&self, leases: &[Lease]) -> Result<LeaseRenewal, StoreError> {
-        Ok(LeaseRenewal { live_relays: self.lanes.heartbeat().await?, owned: self.lanes.renew(leases).await? })
+    async fn renew(&self, leases: &[Lease], report: RelayReport) -> Result<LeaseRenewal, StoreError> {
+        Ok(LeaseRenewal { peers: self.lanes.heartbeat(report).await?, owned: self.lanes.renew(leases).await? })
     }
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {
@@ -159,13 +160,13 @@ impl Executor {
         Ok(())
     }
 
-    fn with_routes<T>(&self, items: Vec<T>, row: impl Fn(&T) -> Option<&PendingRow>) -> Vec<Routed<T>> {
+    fn with_routes<T>(&self, page: Page<T>, row: impl Fn(&T) -> Option<&PendingRow>) -> Page<Routed<T>> {
         let with_route = |item| {
-            let envelope = row(&item).and_then(|row| row.event.as_ref().ok());
+            let envelope = row(&item).filter(|row| !row.is_held).and_then(|row| row.event.as_ref().ok());
             let route = envelope.and_then(|envelope| catch_unwind(AssertUnwindSafe(|| (self.route)(envelope))).ok());
             (item, route)
         };
-        items.into_iter().map(with_route).collect()
+        Page { rows: page.rows.into_iter().map(with_route).collect(), is_truncated: page.is_truncated }
     }
 
     pub(super) fn report_quarantine(&self, event: &Quarantined) {

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::{Dialect, StoreError, pool::RelayPool},
-    event::Envelope,
+    event::{Envelope, check_emitted_events},
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     store::migrations::check_outbox,
     telemetry::Health,
@@ -38,8 +38,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Any number of relays can serve one outbox. They divide its lanes among themselves.
 ///
 /// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task: its lanes stay idle until
-/// their leases expire, and events in flight are published again. On MySQL and MariaDB, an aborted statement can also
-/// corrupt a pooled connection; see [`OutboxConnection`](crate::OutboxConnection).
+/// their leases expire, and events in flight are published again.
 ///
 /// ```
 /// use outbox_runtime::{LocalBus, Relay};
@@ -56,6 +55,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Relay {
     id: String,
     lease: Duration,
+    shutdown_timeout: Option<Duration>,
     shutdown: CancellationToken,
     status: watch::Receiver<RelayStatus>,
     task: Option<JoinHandle<Result<(), StoreError>>>,
@@ -96,8 +96,8 @@ impl Relay {
 
     /// Shuts down gracefully: waits for publishes in flight, stores their results and releases the lanes.
     ///
-    /// This takes at most the publish timeout plus 5 seconds, and up to three lease durations more if the database is
-    /// unresponsive. If the future is dropped after its first poll, the shutdown continues in the background.
+    /// Lanes with nothing in flight are released immediately. [`RelayBuilder::shutdown_timeout`] limits the wait for
+    /// the others. If the future is dropped after its first poll, the shutdown continues in the background.
     ///
     /// # Errors
     ///
@@ -106,6 +106,14 @@ impl Relay {
     #[doc(alias("graceful shutdown", "shutdown"))]
     pub async fn stop(mut self) -> Result<(), RelayError> {
         self.shutdown.cancel();
+        let result = timeout(self.shutdown_timeout.unwrap_or(Duration::MAX), self.join()).await;
+        result.unwrap_or_else(|_| {
+            tracing::warn!(relay = %self.id, "shutdown timed out; the relay finishes stopping in the background");
+            Ok(())
+        })
+    }
+
+    async fn join(&mut self) -> Result<(), RelayError> {
         let result = match self.task.take() {
             Some(task) => task.await.map_err(RelayError::Ended)?.map_err(RelayError::Closed),
             None => Ok(()),
@@ -175,11 +183,33 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
+    /// Sets the maximum duration of [`Relay::stop`].
+    ///
+    /// After four fifths of this time, the relay cancels the publishes in flight and releases their lanes. The next
+    /// owner publishes those events again. If the database does not respond in the remaining time, `stop` logs a
+    /// warning and returns `Ok`, and the lanes become free at the latest when their leases expire.
+    ///
+    /// By default, `stop` takes at most the publish timeout plus 5 seconds, and up to three lease durations more if
+    /// the database is unresponsive.
+    pub fn shutdown_timeout(mut self, timeout: Duration) -> Self {
+        self.config.shutdown_timeout = Some(timeout);
+        self
+    }
+
     /// Sets the target number of events per read. Defaults to 2,000; 0 is treated as 1.
     ///
-    /// The relay buffers about three times this number, plus 256 retries. Reduce it if payloads are large.
+    /// The relay buffers about three times this number, plus 256 retries, unless it reaches
+    /// [`max_buffer_bytes`](Self::max_buffer_bytes) first.
     pub fn batch(mut self, events: usize) -> Self {
         self.config.batch = events.max(1);
+        self
+    }
+
+    /// Sets the approximate memory limit for events that are being read, queued or published. Defaults to 64 MiB.
+    ///
+    /// An event that exceeds the limit is still published. Copies made for or by the publisher are not counted.
+    pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_buffer_bytes = bytes;
         self
     }
 
@@ -329,8 +359,9 @@ impl<P: Publisher> RelayBuilder<P> {
     pub async fn start(self) -> Result<Relay, RelayError> {
         let (publisher, mut config) = (Arc::new(self.publisher), self.config);
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
+        check_emitted_events()?;
         config.validate(publisher.client_timeout())?;
-        let RelayConfig { lease, publish_timeout, .. } = config;
+        let RelayConfig { lease, publish_timeout, shutdown_timeout, .. } = config;
         let id = config.relay_id.clone().unwrap_or_else(|| Uuid::now_v7().to_string());
 
         let RelayPool { db, in_use, closed: pool_closed } = RelayPool::new(&self.db);
@@ -367,7 +398,7 @@ impl<P: Publisher> RelayBuilder<P> {
             let _in_use = in_use;
             driver.run(&*publisher, publish_timeout, signals).await
         });
-        Ok(Relay { id, lease, shutdown, status, task: Some(task), cleanup, pool_closed })
+        Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }
 }
 

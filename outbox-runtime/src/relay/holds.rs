@@ -18,8 +18,9 @@ use crate::{
     backoff::FailureBackoff,
     store::outbox::{
         completion::LeasedEvent,
-        holds::{DueHold, Head, HoldState, OrderingKey},
+        holds::{DueHold, Head, HoldState, SequenceKey},
         lanes::Lease,
+        payloads::Page,
     },
 };
 
@@ -43,16 +44,18 @@ pub(super) struct Holds {
 
     writes: VecDeque<PendingHold>,
     /// The aggregates with a queued or running write.
-    unwritten: HashSet<OrderingKey>,
+    unwritten: HashSet<SequenceKey>,
     blocked: BTreeSet<LeasedEvent>,
     /// Halved after a failure, in case the transaction timed out.
     write_size: usize,
     consecutive_writes: u32,
 
     /// The heads in the buffer.
-    heads: HashMap<Uuid, OrderingKey>,
+    heads: HashMap<Uuid, SequenceKey>,
     unconfirmed: Vec<Head>,
-    releases: VecDeque<(Lease, OrderingKey)>,
+    releases: VecDeque<(Lease, SequenceKey)>,
+    /// The lane of the running release.
+    releasing: Option<i16>,
 
     unswept: BTreeSet<Lease>,
     sweep_size: usize,
@@ -61,13 +64,14 @@ pub(super) struct Holds {
 
     timers: BTreeSet<Instant>,
     poll_at: Instant,
+    poll_bytes: usize,
     poll_cursor: Option<(DateTime<Utc>, Uuid)>,
     /// Heads that the running poll may still report as pending.
     completed_since_poll: HashSet<Uuid>,
 }
 
 impl Holds {
-    pub(super) fn new(now: Instant) -> Self {
+    pub(super) fn new(poll_bytes: usize, now: Instant) -> Self {
         Self {
             is_in_flight: false,
             backoff: FailureBackoff::default(),
@@ -79,11 +83,13 @@ impl Holds {
             heads: HashMap::new(),
             unconfirmed: Vec::new(),
             releases: VecDeque::new(),
+            releasing: None,
             unswept: BTreeSet::new(),
             sweep_size: usize::MAX,
             swept_since_poll: false,
             timers: BTreeSet::new(),
             poll_at: now,
+            poll_bytes,
             poll_cursor: None,
             completed_since_poll: HashSet::new(),
         }
@@ -98,8 +104,13 @@ impl Holds {
         !self.is_in_flight && self.writes.is_empty() && self.unconfirmed.is_empty() && self.releases.is_empty()
     }
 
+    /// Returns whether the release of a hold in `lane` is queued or running.
+    pub(super) fn is_releasing(&self, lane: i16) -> bool {
+        self.releasing == Some(lane) || self.releases.iter().any(|(lease, _)| lease.lane == lane)
+    }
+
     /// Returns whether the aggregate has a hold that reads may not see yet.
-    pub(super) fn is_unwritten(&self, key: &OrderingKey) -> bool {
+    pub(super) fn is_unwritten(&self, key: &SequenceKey) -> bool {
         self.unwritten.contains(key)
     }
 
@@ -126,7 +137,7 @@ impl Holds {
         self.unconfirmed.push(head);
     }
 
-    pub(super) fn queue_release(&mut self, lease: Lease, key: OrderingKey) {
+    pub(super) fn queue_release(&mut self, lease: Lease, key: SequenceKey) {
         if !self.releases.iter().any(|(_, queued)| *queued == key) {
             self.releases.push_back((lease, key));
         }
@@ -136,7 +147,7 @@ impl Holds {
         self.poll_at = now;
     }
 
-    pub(super) fn track_head(&mut self, event_id: Uuid, key: OrderingKey) {
+    pub(super) fn track_head(&mut self, event_id: Uuid, key: SequenceKey) {
         self.heads.insert(event_id, key);
     }
 
@@ -200,6 +211,7 @@ impl Holds {
         }
         self.consecutive_writes = 0;
         if let Some((lease, key)) = release.and_then(|index| self.releases.remove(index)) {
+            self.releasing = Some(lease.lane);
             return Some(Operation::ReleaseHold(lease, key));
         }
 
@@ -210,7 +222,8 @@ impl Holds {
         self.timers = self.timers.split_off(&(now + Duration::from_nanos(1)));
         self.poll_at = now + POLL_INTERVAL;
         self.completed_since_poll.clear();
-        Some(Operation::PollHolds { leases: active.collect(), limit: MAX_BATCH, after: self.poll_cursor.take() })
+        let after = self.poll_cursor.take();
+        Some(Operation::PollHolds { leases: active.collect(), limit: MAX_BATCH, max_bytes: self.poll_bytes, after })
     }
 
     fn take_writes(&mut self) -> HoldWrite {
@@ -232,6 +245,7 @@ impl Holds {
     /// Ends the running operation, whatever its kind.
     pub(super) fn on_finished(&mut self, succeeded: bool, now: Instant) {
         self.is_in_flight = false;
+        self.releasing = None;
         if succeeded {
             self.write_size = (self.write_size + self.write_size / 8 + 1).min(MAX_BATCH);
             self.backoff.reset();
@@ -240,7 +254,7 @@ impl Holds {
         }
     }
 
-    pub(super) fn on_written(&mut self, key: &OrderingKey, due_at: Option<Instant>) {
+    pub(super) fn on_written(&mut self, key: &SequenceKey, due_at: Option<Instant>) {
         self.unwritten.remove(key);
         self.timers.extend(due_at);
         if self.timers.len() > MAX_TIMERS {
@@ -277,8 +291,8 @@ impl Holds {
     }
 
     /// Requests the next page if this one was full.
-    pub(super) fn on_polled(&mut self, page: &[Routed<DueHold>], now: Instant) {
-        if let Some((last, _)) = page.get(MAX_BATCH - 1) {
+    pub(super) fn on_polled(&mut self, page: &Page<Routed<DueHold>>, now: Instant) {
+        if let Some((last, _)) = page.rows.last().filter(|_| page.is_truncated || page.rows.len() >= MAX_BATCH) {
             self.poll_cursor = Some((last.retry_at, last.event_id));
             self.request_poll(now);
         }
@@ -291,7 +305,7 @@ mod tests {
 
     #[test]
     fn blocked_events_are_flagged_in_smaller_batches_after_a_failure() {
-        let mut holds = Holds::new(Instant::now());
+        let mut holds = Holds::new(usize::MAX, Instant::now());
         for id in 0..10_000 {
             holds.queue_blocked(LeasedEvent { lease: Lease { lane: 0, fence: 1 }, event_id: Uuid::from_u128(id) });
         }

@@ -1,4 +1,4 @@
-//! Tracks the lanes that a relay owns, and balances them between live relays.
+//! Tracks the lanes that a relay owns, and balances them between the relays that are not on standby.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     fault::{Mutation, is_mutated},
-    store::outbox::lanes::Lease,
+    store::outbox::lanes::{Lease, RelayReport},
 };
 
 #[derive(Debug)]
@@ -21,6 +21,8 @@ pub(super) struct Leases {
     owned: BTreeMap<i16, OwnedLane>,
     /// The number of lanes that this relay should own.
     share: usize,
+    /// Whether the last heartbeat reported the relay as on standby.
+    reported_standby: bool,
     phase: Phase,
     /// When the last operation was issued. The database starts a lease later than this, however slow the network is.
     requested_at: Instant,
@@ -53,6 +55,7 @@ impl Leases {
             publish_window: config.publish_window(),
             owned: BTreeMap::new(),
             share: 0,
+            reported_standby: false,
             phase: Phase::Idle,
             requested_at: now,
             renew_at: now,
@@ -99,8 +102,19 @@ impl Leases {
         (!self.is_in_flight()).then_some(self.renew_at)
     }
 
-    pub(super) fn next_renewal(&mut self, now: Instant) -> Option<Operation> {
-        (self.deadline()? <= now).then(|| self.start(Operation::Renew(self.all()), now))
+    /// Brings the next renewal forward to `at`.
+    pub(super) fn renew_by(&mut self, at: Instant) {
+        self.renew_at = self.renew_at.min(at);
+    }
+
+    /// A change of `is_standby` is reported immediately, because the shares of the other relays depend on it.
+    pub(super) fn is_renewal_due(&self, is_standby: bool, now: Instant) -> bool {
+        self.deadline().is_some_and(|at| at <= now || is_standby != self.reported_standby)
+    }
+
+    pub(super) fn start_renewal(&mut self, report: RelayReport, now: Instant) -> Operation {
+        self.reported_standby = report.is_standby;
+        self.start(Operation::Renew(self.all(), report), now)
     }
 
     /// Claims lanes up to the share, except those that are still `publishing` under a lost lease. Otherwise a failed
@@ -128,9 +142,9 @@ impl Leases {
     }
 
     /// Extends all leases and recomputes the share. Lost lanes must have been removed.
-    pub(super) fn on_renewed(&mut self, renewal: &LeaseRenewal, now: Instant) {
-        let relays = usize::try_from(renewal.live_relays).unwrap_or(usize::MAX).max(1);
-        self.share = usize::from(self.lane_count).div_ceil(relays);
+    pub(super) fn on_renewed(&mut self, renewal: &LeaseRenewal, is_standby: bool, now: Instant) {
+        let relays = usize::try_from(renewal.peers.active + 1).unwrap_or(usize::MAX).max(1);
+        self.share = if is_standby { 0 } else { usize::from(self.lane_count).div_ceil(relays) };
         for (index, owned) in self.owned.values_mut().enumerate() {
             owned.publish_until = self.requested_at + self.publish_window;
             owned.is_draining = index >= self.share;

@@ -1,4 +1,6 @@
 //! Backpressure. Pauses reads when the buffer is full and limits the space used by unavailable routes.
+//!
+//! Half of the byte budget is for available routes, a quarter for unavailable ones and a quarter for the next read.
 
 use std::sync::Arc;
 
@@ -13,6 +15,7 @@ pub(super) const PROBE_SEARCH_READS: u32 = 32;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) batch: usize,
+    pub(super) bytes: usize,
     pub(super) routes: usize,
 }
 
@@ -26,6 +29,16 @@ impl Limits {
         self.batch + lanes.min(self.batch / 8) + unavailable
     }
 
+    /// Returns the size of the events of available routes above which reads pause.
+    pub(super) fn byte_watermark(self) -> usize {
+        self.bytes / 2
+    }
+
+    /// Returns the size of the events that may wait for one unavailable route.
+    pub(super) fn unavailable_bytes(self) -> usize {
+        self.bytes / 4 / self.routes
+    }
+
     /// Returns how many aggregates to buffer for an unavailable route. This grows with the number that have failed, so
     /// that probes eventually reach the aggregates after them.
     pub(super) fn probe_candidates(self, failing_aggregates: usize) -> usize {
@@ -34,7 +47,7 @@ impl Limits {
 
     /// Several unavailable routes share about half a batch.
     fn max_heads(self) -> usize {
-        let Self { batch, routes } = self;
+        let Self { batch, routes, .. } = self;
         if routes > 1 { (batch / (2 * routes) + 1).max((batch / 4 + 1).min(128)) } else { batch }
     }
 

@@ -19,6 +19,7 @@ mod scanner;
 mod sequence_cache;
 #[cfg(test)]
 mod simulation;
+mod standby;
 mod state;
 mod status;
 mod types;

@@ -1,9 +1,10 @@
 //! Decides when to read the pending queue, and which part of it.
 //!
 //! A *pass* moves a cursor through a lane in one or more scans, so that each scan skips the dead and buffered rows
-//! before it. Positions are not commit order: a transaction can commit a row below the cursor, while that row's
-//! successor appears above it. An event above the cursor is therefore only admitted if this pass admitted its
-//! predecessor, or a later query shows that the predecessor is not pending. The next pass finds whatever was skipped.
+//! before it. Positions imply no order: a transaction can commit a row below the cursor, and a database can hand out
+//! positions from per-connection caches. Unless one snapshot covers the whole lane, an event is therefore only admitted
+//! if its predecessor was admitted, or a later query shows that the predecessor is not pending. A prefetch or the next
+//! pass finds whatever was skipped.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ use crate::{
     event::EventContext,
     fault::{Mutation, is_mutated},
     store::outbox::{
-        holds::OrderingKey,
+        holds::SequenceKey,
+        payloads::Page,
         pending::{LARGE_BACKLOG, LaneRange, PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
     },
 };
@@ -50,11 +52,13 @@ pub(super) struct Scanner {
     /// Incremented when a lane's events are evicted. A running read has excluded them, so its rows would leave gaps.
     generations: HashMap<i16, u64>,
     /// The same for single aggregates, until the next read starts.
-    invalidated: HashSet<OrderingKey>,
+    invalidated: HashSet<SequenceKey>,
 
     batch: usize,
-    /// The target number of rows per read. Halved after a failure, in case the read timed out.
+    /// The target number of rows per read. Halved after a failure, in case the read timed out, and reduced while
+    /// `read_bytes` truncates scans.
     read_size: usize,
+    read_bytes: usize,
     /// The number of lanes that had rows in the last scan.
     busy_lanes: usize,
     /// Whether the last pass took a single scan.
@@ -76,13 +80,14 @@ impl Scanner {
             invalidated: HashSet::new(),
             batch: config.batch,
             read_size: config.batch,
+            read_bytes: config.read_bytes(),
             busy_lanes: usize::MAX,
             is_queue_short: false,
         }
     }
 
     /// See [`scan`](crate::store::outbox::pending::scan) for the differences between databases.
-    pub(super) fn has_consistent_snapshots(&self) -> bool {
+    fn has_consistent_snapshots(&self) -> bool {
         self.dialect != Dialect::MySql
     }
 
@@ -115,7 +120,7 @@ impl Scanner {
         self.generations.get(&lane).copied().unwrap_or(0)
     }
 
-    pub(super) fn is_invalidated(&self, key: &OrderingKey) -> bool {
+    pub(super) fn is_invalidated(&self, key: &SequenceKey) -> bool {
         self.invalidated.contains(key)
     }
 
@@ -145,7 +150,7 @@ impl Scanner {
     }
 
     /// Discards the aggregate's rows in a running read.
-    pub(super) fn invalidate(&mut self, key: OrderingKey) {
+    pub(super) fn invalidate(&mut self, key: SequenceKey) {
         self.invalidated.insert(key);
     }
 
@@ -158,11 +163,12 @@ impl Scanner {
         }
     }
 
-    pub(super) fn start_prefetch(&mut self, key: OrderingKey, mut query: PrefetchQuery) -> Prefetch {
+    pub(super) fn start_prefetch(&mut self, key: SequenceKey, mut query: PrefetchQuery) -> Prefetch {
         self.start_read();
         self.consecutive_prefetches = self.consecutive_prefetches.saturating_add(1);
         query.has_large_backlog = self.has_large_backlog();
         query.limit = query.limit.min(self.read_size);
+        query.max_bytes = self.read_bytes;
         Prefetch { generation: self.generation(key.lane), key, query }
     }
 
@@ -190,8 +196,9 @@ impl Scanner {
             known.filter(|(_, lane)| self.has_shared_cursor() || meets_known(*lane)).map(|(id, _)| id).collect();
         let is_short = self.is_queue_short && !self.has_shared_cursor() && lanes.iter().all(|range| range.after == 0);
         let limit = self.read_size.saturating_mul(2).min(if is_short { SHORT_SCAN_ROWS } else { usize::MAX });
+        let has_large_backlog = self.has_large_backlog();
         Scan {
-            query: ScanQuery { lanes, exclude, limit, is_short, has_large_backlog: self.has_large_backlog() },
+            query: ScanQuery { lanes, exclude, limit, max_bytes: self.read_bytes, is_short, has_large_backlog },
             generations,
             rows_per_lane,
             started_at: now,
@@ -209,25 +216,44 @@ impl Scanner {
         self.read_size.div_ceil(self.busy_lanes.clamp(1, lanes)).max(minimum)
     }
 
-    /// Returns the scanned events whose predecessor could be pending without having been read.
-    pub(super) fn predecessor_checks(&self, scan: &Scan, rows: &[Routed<PendingRow>]) -> Vec<PredecessorCheck> {
-        let is_partial = |range: &&LaneRange| range.after > 0 || !self.has_consistent_snapshots();
-        let lanes: HashSet<_> = scan.query.lanes.iter().filter(is_partial).map(|range| range.lane).collect();
+    /// Returns the lanes in which `page` may lack a pending predecessor of one of its events.
+    fn incomplete_lanes(&self, scan: &Scan, page: &Page<Routed<PendingRow>>) -> HashSet<i16> {
+        let mut lanes = HashSet::new();
+        let mut counts = HashMap::<i16, usize>::new();
+        let has_lane_limit = !scan.query.is_short && !self.has_shared_cursor();
+        for (row, _) in &page.rows {
+            let count = counts.entry(row.lane).or_default();
+            *count += 1;
+            // A corrupt row could be the predecessor of any other.
+            if row.event.is_err() || (has_lane_limit && *count >= scan.rows_per_lane) {
+                lanes.insert(row.lane);
+            }
+        }
+        let affects_all = has_hit_limit(scan, page) || !self.has_consistent_snapshots();
+        lanes.extend(scan.query.lanes.iter().filter(|range| affects_all || range.after > 0).map(|range| range.lane));
+        lanes
+    }
+
+    /// Returns the scanned events whose predecessor could be pending without having been read. The rows must be in
+    /// [sequence order](sort_sequences).
+    pub(super) fn predecessor_checks(&self, scan: &Scan, page: &Page<Routed<PendingRow>>) -> Vec<PredecessorCheck> {
+        let lanes = self.incomplete_lanes(scan, page);
         let mut last_scanned = HashMap::new();
         let mut checks = Vec::new();
-        for (row, _) in rows.iter().filter(|(row, _)| lanes.contains(&row.lane)) {
+        for (row, _) in page.rows.iter().filter(|(row, _)| !row.is_held && lanes.contains(&row.lane)) {
             let Ok(envelope) = &row.event else { continue };
             let event = &envelope.context;
             let predecessor = event.aggregate_sequence - 1;
-            let previous = last_scanned.insert((&event.aggregate_type, &event.aggregate_id), event.aggregate_sequence);
+            let key = event.ordering_key();
+            let previous = last_scanned.insert((key.name, key.id), event.aggregate_sequence);
             let was_admitted =
                 || self.passes.get(&row.lane).is_some_and(|pass| self.admitted.has_predecessor(pass.id, event));
             if predecessor > 0 && !previous.map_or_else(was_admitted, |previous| previous == predecessor) {
                 checks.push(PredecessorCheck {
                     event_id: row.event_id,
                     lane: row.lane,
-                    sequence_name: row.sequence_name.as_ref().unwrap_or(&event.aggregate_type).clone(),
-                    aggregate_id: event.aggregate_id.clone(),
+                    sequence_name: key.name.to_owned(),
+                    sequence_id: key.id.to_owned(),
                     predecessor,
                 });
             }
@@ -235,9 +261,13 @@ impl Scanner {
         checks
     }
 
-    /// Advances the cursors past `rows`, and removes the rows of lanes that were reset during the scan.
-    pub(super) fn advance(&mut self, scan: &Scan, rows: &mut Vec<Routed<PendingRow>>, now: Instant) -> ScanProgress {
-        let hit_limit = rows.len() >= scan.query.limit;
+    /// Advances the cursors past `page`, and removes the rows of lanes that were reset during the scan.
+    pub(super) fn advance(&mut self, scan: &Scan, page: &mut Page<Routed<PendingRow>>, now: Instant) -> ScanProgress {
+        let hit_limit = has_hit_limit(scan, page);
+        if page.is_truncated {
+            self.read_size = (self.read_size / 2).max(page.rows.len() * 2).clamp(1, self.read_size);
+        }
+        let rows = &mut page.rows;
         let mut found = HashMap::<i16, (usize, i64)>::new();
         for (row, _) in &*rows {
             let (count, position) = found.entry(row.lane).or_default();
@@ -332,6 +362,24 @@ impl Scanner {
         self.schedule.due = self.backoff.delay(now);
         self.read_size = (self.read_size / 2).max(1);
         self.is_queue_short = false;
+    }
+}
+
+fn has_hit_limit(scan: &Scan, page: &Page<Routed<PendingRow>>) -> bool {
+    page.is_truncated || page.rows.len() >= scan.query.limit
+}
+
+/// Puts the rows of each sequence in order. Usually they already are, and then the oldest rows stay first.
+pub(super) fn sort_sequences(rows: &mut [Routed<PendingRow>]) {
+    let is_sorted = {
+        let mut last = HashMap::with_capacity(rows.len());
+        rows.iter().filter_map(|(row, _)| row.event.as_ref().ok()).all(|event| {
+            let (key, sequence) = (event.context.ordering_key(), event.context.aggregate_sequence);
+            last.insert((key.name, key.id), sequence) < Some(sequence)
+        })
+    };
+    if !is_sorted {
+        rows.sort_by_key(|(row, _)| row.event.as_ref().map_or(0, |event| event.context.aggregate_sequence));
     }
 }
 
@@ -438,22 +486,29 @@ mod tests {
 
     #[test]
     fn sequence_gap_is_checked_unless_one_snapshot_covers_the_lane() {
-        let rows = [1, 2, 4].map(|position| {
-            let context = order(7, position);
+        let row = |(position, sequence)| {
+            let context = order(7, sequence);
             let event_id = context.event_id;
             let event = Ok(Envelope { context, event_type: "paid".into(), schema_version: 1, payload: ().into() });
-            (PendingRow { lane: 3, position, event_id, event, sequence_name: None, is_held: false, delay: None }, None)
-        });
-        let checked = |dialect, cursor| {
+            (PendingRow { lane: 3, position, event_id, event, is_held: false, delay: None, omitted_bytes: None }, None)
+        };
+        let checked = |dialect, cursor, batch, is_truncated| {
             let now = Instant::now();
-            let mut scanner = Scanner::new(&RelayConfig::default(), dialect, now);
+            let mut scanner = Scanner::new(&RelayConfig { batch, ..RelayConfig::default() }, dialect, now);
             scanner.passes.insert(3, Pass { cursor, ..Pass::default() });
             let scan = scanner.start_scan(&[(3, 0)], std::iter::empty(), now);
-            scanner.predecessor_checks(&scan, &rows).iter().map(|check| check.predecessor).collect::<Vec<_>>()
+            let mut page = Page { rows: Vec::from([(11, 4), (12, 2), (13, 1)].map(row)), is_truncated };
+            sort_sequences(&mut page.rows);
+            scanner.predecessor_checks(&scan, &page).iter().map(|check| check.predecessor).collect::<Vec<_>>()
         };
-        assert_eq!(checked(Dialect::Postgres, 0).len(), 0);
-        for (dialect, cursor) in [(Dialect::MySql, 0), (Dialect::MySql, 9), (Dialect::Postgres, 9)] {
-            assert_eq!(checked(dialect, cursor), [3]);
+        for dialect in [Dialect::Postgres, Dialect::Sqlite] {
+            assert_eq!(checked(dialect, 0, 100, false).len(), 0);
+            for (cursor, batch, is_truncated) in [(9, 100, false), (0, 1, false), (0, 100, true)] {
+                assert_eq!(checked(dialect, cursor, batch, is_truncated), [3]);
+            }
+        }
+        for cursor in [0, 9] {
+            assert_eq!(checked(Dialect::MySql, cursor, 100, false), [3]);
         }
     }
 }

@@ -53,7 +53,8 @@ impl LastSequenceCache {
     }
 
     fn hash(&self, pass: u64, event: &EventContext) -> u64 {
-        self.hasher.hash_one((pass, &event.aggregate_type, &event.aggregate_id))
+        let key = event.ordering_key();
+        self.hasher.hash_one((pass, key.name, key.id))
     }
 }
 
@@ -71,8 +72,7 @@ pub(super) mod tests {
             aggregate_type: "order".into(),
             aggregate_id: id.to_string(),
             aggregate_sequence,
-            occurred_at: chrono::DateTime::UNIX_EPOCH,
-            headers: crate::event::Headers::new(),
+            ..EventContext::default()
         }
     }
 

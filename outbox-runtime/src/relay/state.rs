@@ -24,7 +24,8 @@ use super::{
     leases::Leases,
     limits::{Limits, PROBE_SEARCH_READS, Quota, RESERVED_HEADS, RouteCapacity},
     poison::HoldDecision,
-    scanner::{ScanProgress, Scanner},
+    scanner::{ScanProgress, Scanner, sort_sequences},
+    standby::{MAX_PERIOD, Role, RouteHealth, Standby},
     status::{Quarantined, RelayStatus},
     types::{
         Batch, BufferedEvent, Command, Confirmation, HoldInfo, HoldWrite, Input, LeaseRenewal, Operation, PendingHold,
@@ -36,8 +37,9 @@ use crate::{
     fault::{Mutation, is_mutated},
     store::outbox::{
         completion::LeasedEvent,
-        holds::{DueHold, Head, HoldState, NewHold, OrderingKey, ReleaseProgress, WriteResult},
-        lanes::Lease,
+        holds::{DueHold, Head, HoldState, NewHold, ReleaseProgress, SequenceKey, WriteResult},
+        lanes::{Lease, RelayReport},
+        payloads::Page,
         pending::PendingRow,
     },
     telemetry::{self, metrics},
@@ -51,6 +53,7 @@ pub(super) struct RelayState {
     limits: Limits,
 
     leases: Leases,
+    standby: Standby,
     scanner: Scanner,
     buffer: Buffer,
     /// Indexed by route.
@@ -63,9 +66,13 @@ pub(super) struct RelayState {
     next_route: usize,
     /// The remaining reads that may run while every circuit is open.
     probe_search_reads: u32,
+    /// Whether events were evicted because of their size since a route last recovered.
+    has_trimmed: bool,
     /// When a graceful shutdown stops waiting for outstanding work.
     shutdown_deadline: Option<Instant>,
     fatal_error: Option<StoreError>,
+    /// The latest error that opened a circuit or kept it open.
+    outage_error: Option<Arc<str>>,
 
     /// The counters and flags that cannot be derived from the components.
     status: RelayStatus,
@@ -85,18 +92,21 @@ impl RelayState {
         let Topology { dialect, lanes, routes, max_batch_size } = topology;
         Self {
             id,
-            limits: Limits { batch: config.batch, routes },
+            limits: Limits { batch: config.batch, bytes: config.max_buffer_bytes, routes },
             leases: Leases::new(&config, lanes, now),
+            standby: Standby::new(config.lease),
             scanner: Scanner::new(&config, dialect, now),
             buffer: Buffer::new(config.batch / 4, routes, max_batch_size),
             breakers: (0..routes).map(|_| Breaker::default()).collect(),
             completions: Completions::new(config.batch),
-            holds: Holds::new(now),
+            holds: Holds::new(config.read_bytes(), now),
             commands: VecDeque::new(),
             next_route: 0,
             probe_search_reads: 0,
+            has_trimmed: false,
             shutdown_deadline: None,
             fatal_error: None,
+            outage_error: None,
             status: RelayStatus { running: true, routes, ..RelayStatus::default() },
             logged_corrupt: HashSet::new(),
             config,
@@ -138,7 +148,7 @@ impl RelayState {
             Input::Appended => self.scanner.expect_commit(now),
             Input::Repaired => self.holds.request_poll(now),
             Input::Shutdown => {
-                self.shutdown_deadline = Some(now + self.config.publish_timeout + self.config.lease);
+                self.shutdown_deadline = Some(now + self.config.drain_timeout());
                 self.evict_lanes(self.leases.all().iter().map(|lease| lease.lane), now);
             }
             Input::Published(batch, acknowledged, result) => self.on_published(batch, acknowledged, result, now),
@@ -188,24 +198,25 @@ impl RelayState {
 
     /// Returns the leases to release once a graceful shutdown has finished or timed out, or an unrecoverable error.
     ///
-    /// Shutdown also waits for reads, because cancelling a MySQL statement can corrupt its connection.
+    /// Shutdown also waits for reads, because a cancelled statement keeps its connection until it finishes.
     pub(super) fn poll_exit(&mut self, now: Instant) -> Option<Result<Vec<Lease>, StoreError>> {
         if let Some(error) = self.fatal_error.take() {
             return Some(Err(error));
         }
         let deadline = self.shutdown_deadline?;
-        let is_busy = self.publishes_in_flight() > 0 || self.leases.is_in_flight() || self.scanner.is_in_flight();
-        (now >= deadline || (!is_busy && self.is_flushed())).then(|| Ok(self.leases.all()))
+        (now >= deadline || (self.is_idle() && !self.leases.is_in_flight())).then(|| Ok(self.leases.all()))
     }
 
     pub(super) fn status(&self, now: Instant) -> RelayStatus {
+        let standby = self.standby.is_on_standby();
         let backoffs = [self.scanner.backoff(), self.completions.backoff(), self.holds.backoff()];
         RelayStatus {
             lanes: self.leases.len(),
             in_memory: self.buffered_events(),
             failing: backoffs.iter().any(|backoff| backoff.is_retrying(self.config.lease, now)),
             paused_routes: self.open_circuits(),
-            caught_up: self.status.caught_up && self.buffered_events() == 0 && self.is_flushed(),
+            standby,
+            caught_up: self.status.caught_up && !standby && self.buffered_events() == 0 && self.is_flushed(),
             stopping: self.is_stopping(),
             ..self.status.clone()
         }
@@ -213,6 +224,11 @@ impl RelayState {
 
     pub(super) fn buffered_events(&self) -> usize {
         self.buffer.len()
+    }
+
+    #[cfg(test)]
+    pub(super) fn buffered_bytes(&self) -> usize {
+        (0..self.breakers.len()).map(|route| self.buffer.bytes(route)).sum()
     }
 
     fn next_operation(&mut self, now: Instant) -> Option<Operation> {
@@ -227,6 +243,10 @@ impl RelayState {
 
     fn is_stopping(&self) -> bool {
         self.shutdown_deadline.is_some()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.publishes_in_flight() == 0 && !self.scanner.is_in_flight() && self.is_flushed()
     }
 
     fn is_flushed(&self) -> bool {
@@ -272,14 +292,68 @@ impl RelayState {
         self.is_stopping() || self.leases.draining().next().is_some()
     }
 
+    /// Returns whether the relay leaves all lanes to others.
+    fn is_standby(&self) -> bool {
+        self.is_stopping() || self.standby.is_on_standby()
+    }
+
     fn next_lease_operation(&mut self, now: Instant) -> Option<Operation> {
-        if self.is_stopping() {
-            return self.leases.next_renewal(now);
+        let is_stopping = self.is_stopping();
+        if is_stopping && self.is_idle() {
+            // The relay is about to exit, which releases the remaining lanes.
+            return None;
         }
-        self.leases
-            .next_claim(self.buffer.lanes_in_flight(), now)
-            .or_else(|| self.leases.next_renewal(now))
-            .or_else(|| self.leases.next_release(|lane| self.buffer.lane_len(lane) == 0, now))
+        if !is_stopping && let Some(claim) = self.leases.next_claim(self.buffer.lanes_in_flight(), now) {
+            return Some(claim);
+        }
+        if self.leases.is_renewal_due(self.is_standby(), now) {
+            let report = self.report(now);
+            return Some(self.leases.start_renewal(report, now));
+        }
+        // After a shutdown, there may be no next owner to finish releasing a hold.
+        let is_drained = |lane| self.buffer.lane_len(lane) == 0 && !(is_stopping && self.holds.is_releasing(lane));
+        self.leases.next_release(is_drained, now)
+    }
+
+    fn route_health(&self, now: Instant) -> RouteHealth {
+        let mut health = RouteHealth::default();
+        for (route, breaker) in self.breakers.iter().enumerate() {
+            let Some(failed_at) = breaker.failed_at() else { continue };
+            // After a failure, the waiting events may briefly be out of the buffer.
+            let is_stalled = now < failed_at + self.config.lease / 3
+                || breaker.in_flight() > 0
+                || self.buffer.waiting_for(route).next().is_some();
+            health.unavailable += i64::from(is_stalled || now < failed_at + self.config.lease * MAX_PERIOD);
+            health.stalled += i64::from(is_stalled);
+            health.persistent += i64::from(is_stalled && breaker.is_persistent(&self.config, now));
+        }
+        health
+    }
+
+    fn report(&self, now: Instant) -> RelayReport {
+        let (health, status) = (self.route_health(now), self.status(now));
+        let error = if health.stalled > 0 || status.standby {
+            self.outage_error.as_deref()
+        } else {
+            status.last_error.as_deref().filter(|_| status.failing)
+        };
+        let error = error.map(str::to_owned);
+        RelayReport { is_standby: self.is_standby(), unavailable_routes: health.unavailable, error }
+    }
+
+    fn update_role(&mut self, best_peer: Option<i64>, now: Instant) {
+        let (previous, health) = (self.standby.role(), self.route_health(now));
+        self.standby.on_renewed(health, best_peer, now);
+        match (previous, self.standby.role()) {
+            // The other relay may only have been the first to notice the end of an outage.
+            (Role::Active, Role::Suspect) => self.breakers.iter_mut().for_each(Breaker::probe_early),
+            (Role::Suspect, Role::Standby { until, .. }) => {
+                let (error, retry_in) = (self.outage_error.as_deref(), until - now);
+                tracing::warn!(relay = %self.id, error, ?retry_in, "cannot publish; leaving lanes to other relays");
+            }
+            (Role::Standby { .. }, Role::Active) => tracing::info!(relay = %self.id, "standby ended; claiming lanes"),
+            _ => {}
+        }
     }
 
     fn on_renewed(&mut self, result: Result<LeaseRenewal, StoreError>, now: Instant) {
@@ -292,9 +366,14 @@ impl RelayState {
         }
         // A relay without lanes has only recovered once a claim succeeds.
         self.status.database_unavailable &= self.leases.len() == 0;
-        self.status.live_relays = renewal.live_relays;
+        self.status.live_relays = renewal.peers.live.cast_unsigned() + 1;
+        self.update_role(renewal.peers.min_unavailable_routes, now);
         let was_draining: Vec<_> = self.leases.draining().collect();
-        self.leases.on_renewed(&renewal, now);
+        let is_standby = self.is_standby();
+        self.leases.on_renewed(&renewal, is_standby, now);
+        if self.standby.role() == Role::Suspect {
+            self.leases.renew_by(now + self.config.lease / 6);
+        }
         if was_draining.iter().any(|lease| self.leases.is_active(lease.lane)) {
             self.expect_events(now);
         }
@@ -347,6 +426,9 @@ impl RelayState {
         self.buffer.remove_lane(lane);
         self.completions.remove_lane(lane);
         self.holds.remove_lane(lane);
+        for breaker in &mut self.breakers {
+            breaker.remove_lane(lane);
+        }
     }
 
     /// Drops the queued events of `lanes` from memory. They remain pending in the database.
@@ -387,9 +469,21 @@ impl RelayState {
         !self.is_stopping()
             && self.leases.active().next().is_some()
             && self.buffer.len().saturating_sub(acknowledged) <= self.high_watermark()
+            && self.available_bytes() <= self.limits.byte_watermark()
             && (self.open_circuits() < self.breakers.len()
                 || self.probe_search_reads > 0
-                || self.buffer.len() < self.breakers.iter().map(|breaker| self.probe_candidates(breaker)).sum())
+                || self.buffer.len() < self.wanted_probe_candidates())
+    }
+
+    /// Returns the size of the buffered events whose routes are available.
+    fn available_bytes(&self) -> usize {
+        let available = self.breakers.iter().enumerate().filter(|(_, breaker)| !breaker.is_open());
+        available.map(|(route, _)| self.buffer.bytes(route)).sum()
+    }
+
+    /// Returns how many events to buffer while every circuit is open. Further large events would only be evicted.
+    fn wanted_probe_candidates(&self) -> usize {
+        if self.has_trimmed { 1 } else { self.breakers.iter().map(|breaker| self.probe_candidates(breaker)).sum() }
     }
 
     fn may_read(&self) -> bool {
@@ -421,44 +515,49 @@ impl RelayState {
         self.report_database_error("read pending events", error);
     }
 
-    fn on_scanned(&mut self, scan: Scan, rows: Vec<Routed<PendingRow>>, now: Instant) {
-        let checks = self.scanner.predecessor_checks(&scan, &rows);
+    fn on_scanned(&mut self, scan: Scan, mut page: Page<Routed<PendingRow>>, now: Instant) {
+        sort_sequences(&mut page.rows);
+        let checks = self.scanner.predecessor_checks(&scan, &page);
         // Shutdown resets every lane, so none of the rows will be admitted.
         if checks.is_empty() || self.is_stopping() || is_mutated(Mutation::NoPredecessorCheck) {
-            self.admit_scan(&scan, rows, Vec::new(), now);
+            self.admit_scan(&scan, page, Vec::new(), now);
         } else {
-            self.commands.push_back(Command::Database(Operation::CheckPredecessors(scan, rows, checks)));
+            self.commands.push_back(Command::Database(Operation::CheckPredecessors(scan, page, checks)));
         }
     }
 
     fn admit_scan(
         &mut self,
         scan: &Scan,
-        mut rows: Vec<Routed<PendingRow>>,
-        mut pending_predecessors: Vec<(Uuid, Uuid)>,
+        mut page: Page<Routed<PendingRow>>,
+        pending_predecessors: Vec<(Uuid, Uuid)>,
         now: Instant,
     ) {
-        if !self.scanner.has_consistent_snapshots() {
-            // Every scan is checked, so a later pass would find the same predecessor while it is buffered.
-            pending_predecessors.retain(|(_, predecessor)| !self.buffer.contains(predecessor));
-        }
-        let progress = self.scanner.advance(scan, &mut rows, now);
+        // A predecessor that left the buffer during the read was completed, or has a hold that blocks the event.
+        let out_of_order: HashSet<_> = pending_predecessors
+            .into_iter()
+            .filter(|(_, predecessor)| !self.buffer.is_duplicate(predecessor))
+            .map(|(event_id, _)| event_id)
+            .collect();
+        let progress = self.scanner.advance(scan, &mut page, now);
         if progress != ScanProgress::Partial {
             self.probe_search_reads = 0;
         }
         self.buffer.reset_lane_overflows();
-        let admission = self.admit(rows, &pending_predecessors.iter().map(|(event_id, _)| *event_id).collect(), now);
+        let admission = self.admit(page.rows, &out_of_order, now);
         self.scanner.finish_scan(progress, admission.admitted, now);
         if !self.is_stopping() {
             self.status.caught_up = admission.deferred == 0 && self.scanner.has_seen_everything();
         }
     }
 
-    fn on_prefetched(&mut self, prefetch: &Prefetch, mut rows: Vec<Routed<PendingRow>>, now: Instant) {
+    fn on_prefetched(&mut self, prefetch: &Prefetch, page: Page<Routed<PendingRow>>, now: Instant) {
         let Prefetch { query, key, generation } = prefetch;
         if self.scanner.generation(key.lane) != *generation || !self.is_active(key.lane) {
             return self.scanner.finish_prefetch(key.lane, 0);
         }
+        let Page { mut rows, is_truncated } = page;
+        let limit = if is_truncated { rows.len() } else { query.limit };
         // Only an unbroken continuation of the queue is safe without predecessor checks.
         let consecutive = rows.iter().zip(query.after + 1..).take_while(|((row, _), sequence)| {
             !row.is_held && row.event.as_ref().is_ok_and(|event| event.context.aggregate_sequence == *sequence)
@@ -466,7 +565,7 @@ impl RelayState {
         rows.truncate(consecutive.count());
         let admitted = self.admit(rows, &HashSet::new(), now).admitted;
         self.scanner.finish_prefetch(key.lane, admitted);
-        if admitted == query.limit {
+        if admitted == limit {
             self.buffer.expect_more(key);
         } else {
             self.scanner.rescan(key.lane, now);
@@ -478,7 +577,7 @@ impl RelayState {
         let mut capacities = self.route_capacities();
         let mut admission = Admission::default();
         let mut deferred = HashSet::new();
-        for (PendingRow { lane, event_id, event, sequence_name, is_held, delay, .. }, route) in rows {
+        for (PendingRow { lane, event_id, event, is_held, delay, .. }, route) in rows {
             if self.buffer.is_duplicate(&event_id) {
                 continue;
             }
@@ -486,16 +585,17 @@ impl RelayState {
                 Ok(envelope) => envelope,
                 Err(corrupt) => {
                     self.report_corrupt_event(event_id, &corrupt.problem);
-                    let aggregate = sequence_name.or(corrupt.aggregate_type).zip(corrupt.aggregate_id);
-                    deferred.extend(aggregate.map(|(name, id)| OrderingKey::new(lane, &name, &id)));
                     admission.deferred += 1;
                     continue;
                 }
             };
-            let name = sequence_name.as_ref().unwrap_or(&envelope.context.aggregate_type);
-            let key = OrderingKey::new(lane, name, &envelope.context.aggregate_id);
+            let key = SequenceKey::of(lane, &envelope.context);
             let event = BufferedEvent { envelope, route, available_at: delay.map(|delay| now + delay), hold: None };
-            let is_blocked = out_of_order.contains(&event_id)
+            let is_out_of_order = out_of_order.contains(&event_id);
+            if is_out_of_order && !self.is_unavailable(event.route()) {
+                self.buffer.record_gap(&key);
+            }
+            let is_blocked = is_out_of_order
                 || deferred.contains(&key)
                 || self.holds.is_unwritten(&key)
                 || self.scanner.is_invalidated(&key);
@@ -511,14 +611,39 @@ impl RelayState {
                 admission.deferred += 1;
             }
         }
-        admission
+        let evicted = self.trim_unavailable_routes();
+        Admission { admitted: admission.admitted.saturating_sub(evicted), deferred: admission.deferred + evicted }
+    }
+
+    fn is_unavailable(&self, route: usize) -> bool {
+        self.breakers.get(route).is_some_and(Breaker::is_open)
+    }
+
+    /// Limits each unavailable route to its share of the byte budget. Returns the number of evicted events.
+    ///
+    /// Events are admitted first and trimmed afterwards, so that better probe candidates replace those that failed.
+    fn trim_unavailable_routes(&mut self) -> usize {
+        let before = self.buffer.len();
+        for (route, breaker) in self.breakers.iter().enumerate().filter(|(_, breaker)| breaker.is_open()) {
+            for (key, last) in self.buffer.trim(route, self.limits.unavailable_bytes(), |key| breaker.probe_rank(key)) {
+                self.scanner.on_evicted(key.lane, &last.envelope.context);
+                self.scanner.on_unavailable_row(key.lane);
+                self.scanner.invalidate(key);
+            }
+        }
+        let evicted = before - self.buffer.len();
+        if evicted > 0 {
+            self.has_trimmed = true;
+            self.holds.retain_heads(|event_id| self.buffer.contains(event_id));
+        }
+        evicted
     }
 
     /// Reserves space for an event in its queue and on its route, or records why there is none.
     fn try_make_space(
         &mut self,
         capacities: &mut [RouteCapacity],
-        key: &OrderingKey,
+        key: &SequenceKey,
         route: usize,
         is_blocked: bool,
     ) -> bool {
@@ -542,7 +667,7 @@ impl RelayState {
         has_space
     }
 
-    fn try_reserve(&self, capacities: &mut [RouteCapacity], key: &OrderingKey, route: usize, is_head: bool) -> bool {
+    fn try_reserve(&self, capacities: &mut [RouteCapacity], key: &SequenceKey, route: usize, is_head: bool) -> bool {
         let is_failing_type = self.breakers.get(route).is_some_and(|breaker| breaker.is_failing_type(key));
         capacities.get_mut(route).is_none_or(|capacity| capacity.try_reserve(&key.name, is_failing_type, is_head))
     }
@@ -603,7 +728,7 @@ impl RelayState {
             if !breaker.permits_publish(now) || !self.limits.has_publish_slot(breaker.in_flight(), free_slots) {
                 return None;
             }
-            let probe_rank = breaker.is_open().then_some(|key: &OrderingKey| breaker.probe_rank(key));
+            let probe_rank = breaker.is_open().then_some(|key: &SequenceKey| breaker.probe_rank(key));
             match self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref(), now)? {
                 Next::Scheduled(key) => {
                     let events = Vec::from(self.buffer.take_queue(&key));
@@ -638,6 +763,10 @@ impl RelayState {
         if has_recovered {
             tracing::info!(relay = %self.id, route, "broker is available again");
             self.buffer.on_route_recovered(route);
+            if std::mem::take(&mut self.has_trimmed) {
+                self.holds.request_poll(now);
+            }
+            self.standby.on_route_recovered();
             for lease in self.leases.active() {
                 self.scanner.rescan(lease.lane, now);
             }
@@ -659,11 +788,17 @@ impl RelayState {
                 }
             }
         }
+        let is_stuck = self.open_circuits() > 0
+            && self.buffer.queue_info(&key).route.is_some_and(|next| self.is_unavailable(next));
         self.buffer.finish_batch(key, Vec::new());
+        if is_stuck {
+            self.trim_unavailable_routes();
+        }
     }
 
-    fn acknowledge(&mut self, key: &OrderingKey, lease: Lease, events: &[BufferedEvent], now: Instant) {
+    fn acknowledge(&mut self, key: &SequenceKey, lease: Lease, events: &[BufferedEvent], now: Instant) {
         for event in events {
+            self.buffer.release_bytes(event.id());
             if event.hold.is_some_and(|hold| hold.version.is_some()) {
                 self.holds.queue_confirmation(event.to_head(key, lease));
             } else {
@@ -674,7 +809,7 @@ impl RelayState {
 
     fn on_outage(
         &mut self,
-        key: OrderingKey,
+        key: SequenceKey,
         route: usize,
         failed: Vec<BufferedEvent>,
         outage: Outage,
@@ -687,9 +822,19 @@ impl RelayState {
             PublishError::Unavailable { .. } => "the broker is unavailable",
         };
         let error = self.record_error(reason, error);
+        self.outage_error.clone_from(&self.status.last_error);
         if outage != Outage::AlreadyKnown {
             tracing::warn!(relay = %self.id, route, reason, error, "publishing paused; retrying with backoff");
             self.probe_search_reads = PROBE_SEARCH_READS;
+        }
+        if self.is_active(key.lane)
+            && let Some(head) = failed.first()
+            && self.breakers.get_mut(route).is_some_and(|breaker| breaker.record_suspect(&self.config, &key, now))
+        {
+            let event_id = head.id();
+            tracing::warn!(relay = %self.id, %event_id, error, "publish keeps failing; storing the event's error");
+            self.hold(&key, &failed, HoldDecision::retry(head.attempts(), Duration::ZERO), Some(error));
+            return self.buffer.finish_batch(key, Vec::new());
         }
         self.buffer.finish_batch(key.clone(), failed);
         if !self.is_active(key.lane) {
@@ -704,9 +849,10 @@ impl RelayState {
             self.evict_lanes(self.buffer.waiting_for(route).map(|(key, _)| key.lane).collect::<BTreeSet<_>>(), now);
             self.scanner.wake(now);
         }
+        self.trim_unavailable_routes();
     }
 
-    fn on_rejected(&mut self, key: &OrderingKey, failed: &[BufferedEvent], error: &PublishError) {
+    fn on_rejected(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError) {
         let Some(head) = failed.first() else { return };
         let (event_id, attempt) = (head.id(), head.attempts().saturating_add(1));
         let text = self.record_error(&format!("event {event_id} was rejected"), error);
@@ -717,7 +863,7 @@ impl RelayState {
         self.hold(key, failed, decision, Some(text));
     }
 
-    fn on_isolated(&mut self, key: &OrderingKey, failed: &[BufferedEvent], error: &PublishError, delay: Duration) {
+    fn on_isolated(&mut self, key: &SequenceKey, failed: &[BufferedEvent], error: &PublishError, delay: Duration) {
         let Some(head) = failed.first() else { return };
         let event_id = head.id();
         let error = self.record_error(&format!("event {event_id} keeps failing while other events succeed"), error);
@@ -771,14 +917,17 @@ impl RelayState {
     }
 
     /// Moves `events` and the rest of their queue into a hold whose head is the first of them.
-    fn hold(&mut self, key: &OrderingKey, events: &[BufferedEvent], decision: HoldDecision, error: Option<String>) {
+    fn hold(&mut self, key: &SequenceKey, events: &[BufferedEvent], decision: HoldDecision, error: Option<String>) {
         let (Some(head), Some(lease)) = (events.first(), self.leases.get(key.lane)) else { return };
         let queued = self.buffer.take_queue(key);
         self.scanner.on_evicted(key.lane, &queued.back().or(events.last()).unwrap_or(head).envelope.context);
         let HoldDecision { state, attempts, retry_after, skip_marker } = decision;
         let quarantined = (state == HoldState::Quarantined)
             .then(|| Quarantined::new(&head.envelope, attempts, error.clone().unwrap_or_default()));
-        let events = events.iter().chain(&queued).map(BufferedEvent::id).collect();
+        let events: Vec<_> = events.iter().chain(&queued).map(BufferedEvent::id).collect();
+        for event_id in &events {
+            self.buffer.release_bytes(*event_id);
+        }
         let (head, sequence) = (head.to_head(key, lease), head.sequence());
         let hold = NewHold { head, sequence, state, attempts, retry_after, error, skip_marker, events };
         self.holds.queue_write(PendingHold { hold, quarantined, is_isolated: false });
@@ -816,12 +965,12 @@ impl RelayState {
         }
     }
 
-    fn on_holds_polled(&mut self, leases: &[Lease], result: Result<Vec<Routed<DueHold>>, StoreError>, now: Instant) {
+    fn on_holds_polled(&mut self, leases: &[Lease], result: Result<Page<Routed<DueHold>>, StoreError>, now: Instant) {
         let Some(page) = self.check_hold_result("read due holds", result, now) else { return };
         self.probe_search_reads = self.probe_search_reads.saturating_sub(1);
         self.holds.on_polled(&page, now);
         let mut capacities = self.route_capacities();
-        for (due, route) in page {
+        for (due, route) in page.rows {
             let Some(&lease) = leases.iter().find(|lease| lease.lane == due.key.lane && self.is_active(lease.lane))
             else {
                 continue;
@@ -846,6 +995,7 @@ impl RelayState {
                 }
             }
         }
+        self.trim_unavailable_routes();
     }
 
     fn on_heads_confirmed(&mut self, heads: Vec<(Head, Confirmation)>, result: Result<(), StoreError>, now: Instant) {
@@ -866,7 +1016,7 @@ impl RelayState {
     fn on_hold_released(
         &mut self,
         lease: Option<Lease>,
-        key: OrderingKey,
+        key: SequenceKey,
         result: Result<ReleaseProgress, StoreError>,
         now: Instant,
     ) {
@@ -906,7 +1056,7 @@ impl RelayState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::Dialect;
+    use crate::{db::Dialect, store::outbox::lanes::Peers};
 
     #[test]
     fn hold_operations_wait_for_the_retry_of_a_failed_renewal() {
@@ -922,7 +1072,7 @@ mod tests {
                 .iter()
                 .any(|command| matches!(command, Command::Database(Operation::Sweep(_) | Operation::PollHolds { .. })))
         };
-        let renewed = || Input::Renewed(Ok(LeaseRenewal { live_relays: 1, owned: vec![0] }));
+        let renewed = || Input::Renewed(Ok(LeaseRenewal { peers: Peers::default(), owned: vec![0] }));
         let (lease, timeout) = (Lease { lane: 0, fence: 1 }, || StoreError::TimedOut(Duration::ZERO));
         starts_hold_operation(0, renewed());
         assert!(starts_hold_operation(1, Input::Claimed(Ok(vec![lease]))));

@@ -29,6 +29,9 @@ pub struct RelayStatus {
     pub routes: usize,
     /// The number of routes whose circuit breaker is open because the broker is unavailable.
     pub paused_routes: usize,
+    /// Whether the relay leaves its lanes to relays that can reach more routes. It claims lanes again after 4 to 32
+    /// lease durations, or as soon as those relays fail too.
+    pub standby: bool,
     /// The number of rejected publish attempts.
     pub rejected: u64,
     /// The number of times that the relay quarantined an event.
@@ -50,8 +53,8 @@ pub struct RelayStatus {
 impl RelayStatus {
     /// Returns the result for liveness and readiness probes.
     ///
-    /// A running relay is live. It is not ready during shutdown, while database operations fail, or while events are
-    /// waiting and every route is unavailable.
+    /// A running relay is live. It is not ready during shutdown, while database operations fail, while it is on
+    /// [`standby`](Self::standby), or while events are waiting and every route is unavailable.
     pub fn health(&self) -> Health {
         let error = self.last_error.as_deref();
         if !self.running {
@@ -62,6 +65,8 @@ impl RelayStatus {
             Health::not_ready("the database is unavailable", error)
         } else if self.failing {
             Health::not_ready("database operations are failing", error)
+        } else if self.standby {
+            Health::not_ready("the relay has left its lanes to others", error)
         } else if self.paused_routes > 0 && self.paused_routes == self.routes && self.in_memory > 0 {
             Health::not_ready("the broker is unavailable", error)
         } else {

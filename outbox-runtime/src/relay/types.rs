@@ -12,8 +12,9 @@ use crate::{
     event::Envelope,
     store::outbox::{
         completion::LeasedEvent,
-        holds::{DueHold, Head, NewHold, OrderingKey, ReleaseProgress, WriteResult},
-        lanes::Lease,
+        holds::{DueHold, Head, NewHold, ReleaseProgress, SequenceKey, WriteResult},
+        lanes::{Lease, Peers, RelayReport},
+        payloads::Page,
         pending::{PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
     },
     transport::PublishError,
@@ -34,7 +35,7 @@ pub(super) enum Command {
 #[derive(Debug)]
 pub(super) enum Operation {
     /// Records a heartbeat and extends the leases.
-    Renew(Vec<Lease>),
+    Renew(Vec<Lease>, RelayReport),
     Claim {
         limit: usize,
         except: Vec<i16>,
@@ -42,7 +43,7 @@ pub(super) enum Operation {
     ReleaseLanes(Vec<Lease>),
 
     Scan(Scan),
-    CheckPredecessors(Scan, Vec<Routed<PendingRow>>, Vec<PredecessorCheck>),
+    CheckPredecessors(Scan, Page<Routed<PendingRow>>, Vec<PredecessorCheck>),
     Prefetch(Prefetch),
 
     Complete {
@@ -52,11 +53,12 @@ pub(super) enum Operation {
 
     ConfirmHeads(Vec<Head>),
     WriteHolds(HoldWrite),
-    ReleaseHold(Lease, OrderingKey),
+    ReleaseHold(Lease, SequenceKey),
     Sweep(Vec<Lease>),
     PollHolds {
         leases: Vec<Lease>,
         limit: usize,
+        max_bytes: usize,
         after: Option<(DateTime<Utc>, Uuid)>,
     },
 }
@@ -79,10 +81,10 @@ pub(super) enum Input {
     Claimed(Result<Vec<Lease>, StoreError>),
     LanesReleased(Vec<Lease>, Result<(), StoreError>),
 
-    Scanned(Scan, Result<Vec<Routed<PendingRow>>, StoreError>),
+    Scanned(Scan, Result<Page<Routed<PendingRow>>, StoreError>),
     /// Contains the `(event, predecessor)` pairs whose predecessor is pending.
-    PredecessorsChecked(Scan, Vec<Routed<PendingRow>>, Result<Vec<(Uuid, Uuid)>, StoreError>),
-    Prefetched(Prefetch, Result<Vec<Routed<PendingRow>>, StoreError>),
+    PredecessorsChecked(Scan, Page<Routed<PendingRow>>, Result<Vec<(Uuid, Uuid)>, StoreError>),
+    Prefetched(Prefetch, Result<Page<Routed<PendingRow>>, StoreError>),
 
     /// Contains the lanes that were still owned.
     Completed(Vec<LeasedEvent>, Result<Vec<i16>, StoreError>),
@@ -90,17 +92,18 @@ pub(super) enum Input {
     HeadsConfirmed(Vec<(Head, Confirmation)>, Result<(), StoreError>),
     HoldsWritten(HoldWrite, Result<WriteResult, StoreError>),
     /// The lease is `None` once it is known to be stale.
-    HoldReleased(Option<Lease>, OrderingKey, Result<ReleaseProgress, StoreError>),
+    HoldReleased(Option<Lease>, SequenceKey, Result<ReleaseProgress, StoreError>),
     Swept(Vec<Lease>, Result<u64, StoreError>),
-    HoldsPolled(Vec<Lease>, Result<Vec<Routed<DueHold>>, StoreError>),
+    HoldsPolled(Vec<Lease>, Result<Page<Routed<DueHold>>, StoreError>),
 }
 
-/// A row and the publisher's route for its event. The route is `None` if routing panicked or there is no event.
+/// A row and the publisher's route for its event. The route is `None` if routing panicked or the row has no event to
+/// publish.
 pub(super) type Routed<T> = (T, Option<usize>);
 
 #[derive(Debug)]
 pub(super) struct LeaseRenewal {
-    pub(super) live_relays: u64,
+    pub(super) peers: Peers,
     /// The lanes whose leases were extended.
     pub(super) owned: Vec<i16>,
 }
@@ -138,7 +141,7 @@ impl BufferedEvent {
         self.hold.is_none() && self.route.is_some()
     }
 
-    pub(super) fn to_head(&self, key: &OrderingKey, lease: Lease) -> Head {
+    pub(super) fn to_head(&self, key: &SequenceKey, lease: Lease) -> Head {
         Head { key: key.clone(), lease, event_id: self.id(), version: self.hold.and_then(|hold| hold.version) }
     }
 }
@@ -153,7 +156,7 @@ pub(super) struct HoldInfo {
 /// Events of one aggregate that take the same route, in sequence order.
 #[derive(Debug)]
 pub(super) struct Batch {
-    pub(super) key: OrderingKey,
+    pub(super) key: SequenceKey,
     pub(super) lease: Lease,
     pub(super) route: usize,
     pub(super) events: Vec<BufferedEvent>,
@@ -175,7 +178,7 @@ pub(super) struct Scan {
 #[derive(Debug)]
 pub(super) struct Prefetch {
     pub(super) query: PrefetchQuery,
-    pub(super) key: OrderingKey,
+    pub(super) key: SequenceKey,
     pub(super) generation: u64,
 }
 

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     consumer::{Consumer, HandlerError, Handlers},
     db::Tx,
-    store::outbox::replays::ReplaySpec,
+    store::outbox::replays::{self, ReplaySpec},
     transport::Publisher,
 };
 
@@ -71,7 +71,7 @@ impl<P: Publisher> Replay<P> {
     /// Sets the initial and maximum delay between publish attempts. Defaults to 100 ms and 30 seconds.
     ///
     /// An unavailable publisher is retried indefinitely. An event counts as [rejected](Self::on_rejected) after eight
-    /// retryable rejections.
+    /// retryable rejections. A longer [`retry_after`](crate::PublishError::retry_after) is respected, up to one hour.
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.config.initial_backoff = initial;
         self.config.max_backoff = max;
@@ -231,6 +231,14 @@ impl<T: Target> Replay<T> {
         self
     }
 
+    /// Limits the estimated memory, in bytes, of each page of events that is read from the log. Defaults to 16 MiB.
+    ///
+    /// The limit is approximate. A page has at least one event, so an event of any size is replayed.
+    pub fn max_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.config.max_buffer_bytes = bytes;
+        self
+    }
+
     /// Sets the lease duration. Another process can resume the replay once the lease has not been renewed this long.
     ///
     /// Must exceed twice the publish timeout, or two seconds if the target is a consumer. Defaults to one minute and
@@ -272,14 +280,14 @@ impl<T: Target> Replay<T> {
         if config.lease <= config.publish_timeout.saturating_mul(2) {
             return Err(ReplayError::LeaseTooShort);
         }
-        let requested_at = Instant::now();
-        let checkpoint = if let Some(selection) = selection {
+        let (requested_at, checkpoint) = if let Some(selection) = selection {
             if let Some(filter) = target.unsupported_filter(&selection) {
                 return Err(ReplayError::PartialRebuild(filter));
             }
-            start::create(&db, id, ReplaySpec { target: target.name(), ..selection.0 }, &config).await?
+            let spec = replays::resolve(&db, ReplaySpec { target: target.name(), ..selection.0 }).await?;
+            (Instant::now(), start::create(&db, id, spec, &config).await?)
         } else {
-            start::resume(&db, id, target.name(), &config).await?
+            (Instant::now(), start::resume(&db, id, target.name(), &config).await?)
         };
         let lease = ReplayLease::new(db.clone(), checkpoint, requested_at, &config, on_progress, shutdown);
         Runner::new(db, target, config, lease).run().await

@@ -41,6 +41,7 @@ pub(super) struct ReplayConfig {
     /// The unfinished rebuild that this one replaces.
     pub(super) replaces: Option<Uuid>,
     pub(super) events_per_second: Option<u32>,
+    pub(super) max_buffer_bytes: usize,
     pub(super) lease: Duration,
     pub(super) publish_timeout: Duration,
     pub(super) initial_backoff: Duration,
@@ -55,6 +56,7 @@ impl Default for ReplayConfig {
             on_rejected: OnBadEvent::default(),
             replaces: None,
             events_per_second: None,
+            max_buffer_bytes: 16 * 1024 * 1024,
             lease: Duration::from_mins(1),
             publish_timeout: Duration::from_secs(10),
             initial_backoff: Duration::from_millis(100),

@@ -29,14 +29,14 @@ pub enum ReplayError {
     LeaseTooShort,
     /// A selected event has been deleted from the log.
     #[error(
-        "history gap: sequence {expected} of {aggregate_type} {aggregate_id} is missing from the log (next available: \
+        "history gap: sequence {expected} of {sequence_name} {sequence_id} is missing from the log (next available: \
          {}); restore the events or use `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
     )]
     HistoryGap {
-        /// The type of the aggregate.
-        aggregate_type: String,
-        /// The ID of the aggregate.
-        aggregate_id: String,
+        /// The name in the event's [`OrderingKey`](crate::OrderingKey): the aggregate's original name.
+        sequence_name: String,
+        /// The ID in the event's ordering key.
+        sequence_id: String,
         /// The missing sequence number.
         expected: i64,
         /// The sequence number found instead, if any.
@@ -87,6 +87,16 @@ pub enum ReplayError {
         /// The omitted aggregate type.
         aggregate_type: String,
     },
+    /// The consumer has processed events that are not from this outbox, so a rebuild could lose part of its state.
+    /// Nothing was changed.
+    #[error(
+        "cannot rebuild: the consumer has processed events of another producer, `{producer_id}`; redeliver each \
+         producer's log to a new consumer instead"
+    )]
+    OtherProducer {
+        /// The ID of the other producer. Empty if its events did not come from an outbox.
+        producer_id: String,
+    },
     /// Another rebuild of the consumer has not finished.
     #[error("rebuild {0} of this consumer is unfinished; resume it or replace it with `Replay::replaces`")]
     RebuildInProgress(Uuid),
@@ -106,8 +116,8 @@ pub enum ReplayError {
 
 impl ReplayError {
     pub(super) fn history_gap(missing: LogPosition, found: Option<i64>) -> Self {
-        let LogPosition { aggregate_type, aggregate_id, sequence: expected } = missing;
-        Self::HistoryGap { aggregate_type, aggregate_id, expected, found }
+        let LogPosition { sequence_name, sequence_id, sequence: expected } = missing;
+        Self::HistoryGap { sequence_name, sequence_id, expected, found }
     }
 }
 

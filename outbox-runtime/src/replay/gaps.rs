@@ -5,24 +5,21 @@ use sea_orm::DatabaseConnection;
 use super::{config::Gaps, error::ReplayError};
 use crate::store::outbox::replays::{self, HistoryGap, LogPosition, ReplaySpec};
 
-/// Checks that the log has the event that follows `cursor`, and the first selected event of every later aggregate.
+/// Checks that the log has the event that follows `cursor`, and the first selected event of every later sequence.
 pub(super) async fn check_history(
     db: &DatabaseConnection,
     spec: &ReplaySpec,
     policy: Gaps,
     cursor: &LogPosition,
 ) -> Result<(), ReplayError> {
-    // A time range need not include the start of an aggregate.
-    if policy == Gaps::Accept || spec.recorded_from.is_some() {
-        return Ok(());
+    if policy == Gaps::Reject
+        && let Some(expected) = expected_start(spec)
+        && let Some(gap) = replays::find_history_gap(db, spec, cursor).await?
+    {
+        let HistoryGap { sequence_name, sequence_id, first_found: found } = gap;
+        return Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found });
     }
-    let after = (cursor.sequence > 0).then_some(cursor);
-    if let Some(gap) = replays::find_history_gap(db, spec, after).await? {
-        let HistoryGap { aggregate_type, aggregate_id, first_found: found } = gap;
-        let expected = spec.first_sequence.unwrap_or(1);
-        return Err(ReplayError::HistoryGap { aggregate_type, aggregate_id, expected, found });
-    }
-    // The cursor is at `i64::MAX` if its aggregate was deferred.
+    // The cursor is at `i64::MAX` if its sequence was deferred.
     if (1..i64::MAX).contains(&cursor.sequence) {
         let next = LogPosition { sequence: cursor.sequence + 1, ..cursor.clone() };
         check_not_deleted(db, spec, policy, &next).await?;
@@ -44,9 +41,14 @@ pub(super) async fn check_not_deleted(
     Ok(())
 }
 
-/// Returns whether a skipped sequence number is an error. Filters by event type or time skip numbers by design.
+/// Returns the first selected number of every sequence, or `None` if it depends on a start time.
+pub(super) fn expected_start(spec: &ReplaySpec) -> Option<i64> {
+    spec.recorded_from.is_none().then_some(spec.first_sequence.unwrap_or(1))
+}
+
+/// Returns whether a skipped sequence number is an error. A filter by event type skips numbers by design.
 fn must_be_contiguous(spec: &ReplaySpec, policy: Gaps) -> bool {
-    policy == Gaps::Reject && spec.event_type.is_none() && spec.recorded_from.is_none() && spec.recorded_until.is_none()
+    policy == Gaps::Reject && spec.event_type.is_none()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,10 @@
 use std::{pin::pin, time::Duration};
 
 use sea_orm::DatabaseConnection;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::{
+    task::coop::consume_budget,
+    time::{Instant, sleep_until, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -107,6 +110,8 @@ impl ReplayLease {
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return Err(Interrupt::Stopped),
+                // A timer rounds even an elapsed deadline up to the next millisecond, which would limit the event rate.
+                () = consume_budget(), if deadline <= Instant::now() => {}
                 () = sleep_until(deadline.min(renew_at)) => {}
             }
             let now = Instant::now();
@@ -131,5 +136,21 @@ impl ReplayLease {
             rejected: unsigned(self.checkpoint.rejected),
             pass: unsigned(self.checkpoint.pass),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn elapsed_deadline_does_not_wait_for_a_timer() {
+        let (db, config, shutdown) = (DatabaseConnection::default(), ReplayConfig::default(), CancellationToken::new());
+        let mut lease = ReplayLease::new(db, Checkpoint::default(), Instant::now(), &config, None, shutdown.clone());
+        assert!(matches!(lease.wait_until(Instant::now()).now_or_never(), Some(Ok(()))));
+        shutdown.cancel();
+        assert!(matches!(lease.wait_until(Instant::now()).now_or_never(), Some(Err(Interrupt::Stopped))));
     }
 }

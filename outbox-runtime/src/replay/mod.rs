@@ -26,8 +26,8 @@
 //! been published, so a relay must be running. It does not wait for an event that is quarantined, is scheduled, or has
 //! been failing for five minutes while others succeed. [`Outcome::held`] lists the affected aggregates.
 //!
-//! Progress is saved after each page of 200 events. [`Replay::resume`] continues an interrupted replay and may send up
-//! to one page again.
+//! Progress is saved after each page of up to 200 events. [`Replay::resume`] continues an interrupted replay and may
+//! send one page again.
 
 mod builder;
 mod config;

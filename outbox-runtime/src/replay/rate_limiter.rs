@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Spaces events evenly. Unused capacity does not accumulate, so a stall is not followed by a burst.
+/// Timers fire a millisecond or two late. Without catching up, no rate could exceed one event per timer tick.
+const MAX_CATCH_UP: Duration = Duration::from_millis(5);
+
+/// Spaces events evenly. Unused capacity expires after [`MAX_CATCH_UP`], so a stall is not followed by a burst.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     interval: Duration,
@@ -19,9 +22,23 @@ impl RateLimiter {
     }
 
     /// Reserves a slot for one event and returns the earliest time to send it.
-    pub(super) fn reserve(&mut self) -> Instant {
-        let slot = self.next_slot.max(Instant::now());
+    pub(super) fn reserve(&mut self, now: Instant) -> Instant {
+        let slot = self.next_slot.max(now.checked_sub(MAX_CATCH_UP).unwrap_or(now));
         self.next_slot = slot + self.interval;
         slot
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn catches_up_after_a_late_timer_but_not_after_a_stall() {
+        for (delay_ms, due) in [(2, 21), (1_000, 51)] {
+            let mut limiter = RateLimiter::new(Some(10_000));
+            let now = limiter.next_slot + Duration::from_millis(delay_ms);
+            assert_eq!((0..1_000).filter(|_| limiter.reserve(now) <= now).count(), due);
+        }
     }
 }

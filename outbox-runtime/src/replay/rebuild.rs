@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumeError, Consumer, DeliveryOrigin, Halt, HandlerError, Handlers, ReplayConsumer,
-        ReplayOutcome, StopOn,
+        ClearError, Cleared, ConsumeError, Consumer, Coverage, DeliveryOrigin, Halt, HandlerError, Handlers,
+        ReplayConsumer, ReplayOutcome, StopOn,
     },
     db::Tx,
     event::Envelope,
@@ -88,7 +88,7 @@ where
     fn unsupported_filter(&self, selection: &Selection) -> Option<&'static str> {
         let selection = &selection.0;
         let filters = [
-            (selection.aggregate_id.is_some(), "aggregate"),
+            (selection.sequence_id.is_some(), "aggregate"),
             (selection.first_sequence.is_some() || selection.last_sequence.is_some(), "sequences"),
             (selection.event_type.is_some(), "event_type"),
             (selection.recorded_from.is_some() || selection.recorded_until.is_some(), "recorded"),
@@ -99,7 +99,7 @@ where
     async fn begin(&self, run: RunInfo<'_>) -> Result<bool, Interrupt> {
         let consumer = validated(&self.consumer)?;
         consumer.initialize().await?;
-        let RunInfo { id, selection, has_progress, replaces } = run;
+        let RunInfo { id, producer_id, selection, has_progress, replaces } = run;
         if has_progress && consumer.active_rebuild().await? != Some(id) {
             // The rebuild has finished without saving that fact, or has been replaced. Clearing the state again would
             // lose the events before its checkpoint.
@@ -109,13 +109,14 @@ where
                 Err(ReplayError::TakenOver(id).into())
             };
         }
-        let aggregate_type = selection.0.aggregate_type.as_deref();
-        let error = match consumer.clear(id, replaces, aggregate_type, &self.reset).await {
+        let coverage = Coverage { producer_id, sequence_name: selection.0.sequence_name.as_deref() };
+        let error = match consumer.clear(id, replaces, coverage, &self.reset).await {
             Ok(cleared) => return Ok(cleared == Cleared::InProgress),
             Err(ClearError::Halt(halt)) => return Err(halt.into()),
             Err(ClearError::LockedBy(other)) => ReplayError::RebuildInProgress(other),
             Err(ClearError::Superseded) => ReplayError::TakenOver(id),
             Err(ClearError::NotCovered(aggregate_type)) => ReplayError::NotCovered { aggregate_type },
+            Err(ClearError::OtherProducer(producer_id)) => ReplayError::OtherProducer { producer_id },
             Err(ClearError::Reset(error)) => ReplayError::Reset(error.into_inner()),
         };
         Err(error.into())

@@ -1,7 +1,7 @@
 //! Runs a replay in two phases.
 //!
-//! The initial scan reads the selection page by page and defers each aggregate at its first pending event. Later
-//! passes revisit the deferred aggregates until each is complete or held.
+//! The initial scan reads the selection page by page and defers each sequence at its first pending event. Later
+//! passes revisit the deferred sequences until each is complete or held.
 
 use std::time::Duration;
 
@@ -20,18 +20,22 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    store::outbox::replays::{self, DeferralChange, LogPosition, Predecessor, ReadScope, ReplayState},
+    store::outbox::{
+        producer,
+        replays::{self, Checkpoint, DeferralChange, LogPosition, LogRow, ReadScope, ReplayState},
+    },
 };
 
 const PAGE_SIZE: u16 = 200;
 
-/// The state of a deferred aggregate after a pass.
-enum AggregateState {
+/// The state of a deferred sequence after a pass.
+enum SequenceState {
     Complete,
     /// The next event is waiting for the relay.
     Pending,
-    /// The event at this position may never be published, so the replay does not wait for it.
-    Held(LogPosition),
+    /// The next event may never be published, so the replay does not wait for it. Contains an entry of
+    /// [`Outcome::held`].
+    Held((String, String, i64)),
 }
 
 pub(super) struct Runner<T> {
@@ -40,7 +44,7 @@ pub(super) struct Runner<T> {
     config: ReplayConfig,
     lease: ReplayLease,
     sender: EventSender,
-    /// The aggregates found to be held in the latest pass.
+    /// The sequences found to be held in the latest pass.
     held: Vec<(String, String, i64)>,
 }
 
@@ -71,7 +75,8 @@ impl<T: Target> Runner<T> {
         let checkpoint = self.lease.checkpoint();
         let (id, has_progress) = (checkpoint.id, checkpoint.sent > 0 || checkpoint.pass > 0);
         let selection = Selection(checkpoint.spec.clone());
-        let run = RunInfo { id, selection: &selection, has_progress, replaces: self.config.replaces };
+        let producer_id = &producer::id(&self.db).await?;
+        let run = RunInfo { id, producer_id, selection: &selection, has_progress, replaces: self.config.replaces };
         if !self.lease.renew_during(self.target.begin(run)).await? {
             // An earlier run completed but failed to store its final state.
             return Ok(());
@@ -94,40 +99,31 @@ impl<T: Target> Runner<T> {
         self.lease.save(ReplayState::Running).await
     }
 
-    /// Sends the events of every selected aggregate up to its first pending event.
+    /// Sends the events of every selected sequence up to its first pending event.
     async fn scan_log(&mut self) -> Result<(), Interrupt> {
-        let aggregate_types = replays::aggregate_types(&self.db).await?;
         let spec = &self.lease.checkpoint().spec;
-        let (first_sequence, selects_all_types) = (spec.first_sequence.unwrap_or(1), spec.aggregate_type.is_none());
+        let first_sequence = gaps::expected_start(spec);
         let mut detector = GapDetector::new(spec, self.config.gaps);
         'pages: loop {
             let checkpoint = self.lease.checkpoint();
-            let rows =
-                replays::read(&self.db, checkpoint, &checkpoint.cursor, ReadScope::All, PAGE_SIZE.into()).await?;
-            let is_last_page = rows.len() < usize::from(PAGE_SIZE);
+            let (rows, is_last_page) =
+                read_page(&self.db, checkpoint, &checkpoint.cursor, ReadScope::All, &self.config).await?;
             for row in rows {
                 let position = row.position.clone();
                 let cursor = &self.lease.checkpoint().cursor;
-                let mut must_defer = row.is_pending;
-                if cursor.is_same_aggregate(&position) && cursor.sequence > 0 {
-                    if cursor.sequence == i64::MAX {
-                        // The aggregate was deferred earlier in this page.
-                        continue;
-                    }
-                    if detector.check(cursor.sequence + 1, &position)? == SequenceCheck::Reread {
-                        continue 'pages;
-                    }
-                } else if position.sequence > first_sequence {
-                    let predecessor = replays::find_predecessor(&self.db, &position, &aggregate_types).await?;
-                    if let Predecessor::Renamed { sorts_later } = predecessor {
-                        // The events stored under the aggregate's former type must be sent first.
-                        must_defer |= sorts_later && selects_all_types;
-                    } else if detector.check(first_sequence, &position)? == SequenceCheck::Reread {
-                        continue 'pages;
-                    }
+                let expected = if !cursor.is_same_sequence(&position) {
+                    first_sequence.unwrap_or(position.sequence)
+                } else if cursor.sequence == i64::MAX {
+                    // The sequence was deferred earlier in this page.
+                    continue;
+                } else {
+                    cursor.sequence + 1
+                };
+                if detector.check(expected, &position)? == SequenceCheck::Reread {
+                    continue 'pages;
                 }
-                if must_defer {
-                    // Move past the whole aggregate. Its later events may no longer be pending when the next page is
+                if row.is_pending {
+                    // Move past the whole sequence. Its later events may no longer be pending when the next page is
                     // read, and would then overtake this one.
                     let checkpoint = self.lease.checkpoint_mut();
                     checkpoint.cursor = LogPosition { sequence: i64::MAX, ..position.clone() };
@@ -144,7 +140,7 @@ impl<T: Target> Runner<T> {
         }
     }
 
-    /// Revisits the deferred aggregates until each is complete or held.
+    /// Revisits the deferred sequences until each is complete or held.
     async fn drain_deferred(&mut self) -> Result<(), Interrupt> {
         let id = self.lease.checkpoint().id;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
@@ -156,12 +152,12 @@ impl<T: Target> Runner<T> {
                 let Some(last) = deferred.last() else { break };
                 after = last.clone();
                 for position in deferred {
-                    match self.resume_aggregate(position).await? {
-                        AggregateState::Complete => {}
-                        AggregateState::Pending => has_pending = true,
-                        AggregateState::Held(at) => self.held.push((at.aggregate_type, at.aggregate_id, at.sequence)),
+                    match self.resume_sequence(position).await? {
+                        SequenceState::Complete => {}
+                        SequenceState::Pending => has_pending = true,
+                        SequenceState::Held(event) => self.held.push(event),
                     }
-                    // There may be thousands of deferred aggregates. If this one made no progress, only check for a
+                    // There may be thousands of deferred sequences. If this one made no progress, only check for a
                     // stop request and renew the lease if necessary.
                     if self.lease.checkpoint().deferrals.is_empty() {
                         self.lease.wait_until(Instant::now()).await?;
@@ -178,15 +174,15 @@ impl<T: Target> Runner<T> {
         }
     }
 
-    /// Sends a deferred aggregate's events from `next` up to its first pending event. The caller must save the
+    /// Sends a deferred sequence's events from `next` up to its first pending event. The caller must save the
     /// progress of the final page.
-    async fn resume_aggregate(&mut self, mut next: LogPosition) -> Result<AggregateState, Interrupt> {
+    async fn resume_sequence(&mut self, mut next: LogPosition) -> Result<SequenceState, Interrupt> {
         let mut detector = GapDetector::new(&self.lease.checkpoint().spec, self.config.gaps);
         'pages: loop {
             let checkpoint = self.lease.checkpoint();
             let after = LogPosition { sequence: next.sequence - 1, ..next.clone() };
-            let rows = replays::read(&self.db, checkpoint, &after, ReadScope::Aggregate, PAGE_SIZE.into()).await?;
-            let is_last_page = rows.len() < usize::from(PAGE_SIZE);
+            let (rows, is_last_page) =
+                read_page(&self.db, checkpoint, &after, ReadScope::Sequence, &self.config).await?;
             if rows.is_empty() {
                 gaps::check_not_deleted(&self.db, &checkpoint.spec, self.config.gaps, &next).await?;
             }
@@ -195,7 +191,8 @@ impl<T: Target> Runner<T> {
                     continue 'pages;
                 }
                 if row.is_pending {
-                    return Ok(if row.is_held { AggregateState::Held(row.position) } else { AggregateState::Pending });
+                    let event = (row.aggregate_type, row.aggregate_id, row.position.sequence);
+                    return Ok(if row.is_held { SequenceState::Held(event) } else { SequenceState::Pending });
                 }
                 next = LogPosition { sequence: row.position.sequence + 1, ..row.position.clone() };
                 self.sender.send(&self.target, &mut self.lease, row).await?;
@@ -204,9 +201,22 @@ impl<T: Target> Runner<T> {
             }
             if is_last_page {
                 self.lease.checkpoint_mut().deferrals = vec![DeferralChange::Remove(next)];
-                return Ok(AggregateState::Complete);
+                return Ok(SequenceState::Complete);
             }
             self.lease.save(ReplayState::Running).await?;
         }
     }
+}
+
+/// Returns the page that follows `after`, and whether it is the last one.
+async fn read_page(
+    db: &DatabaseConnection,
+    checkpoint: &Checkpoint,
+    after: &LogPosition,
+    scope: ReadScope,
+    config: &ReplayConfig,
+) -> Result<(Vec<LogRow>, bool), ReplayError> {
+    let page = replays::read(db, checkpoint, after, scope, PAGE_SIZE, config.max_buffer_bytes).await?;
+    let is_last = !page.is_truncated && page.rows.len() < usize::from(PAGE_SIZE);
+    Ok((page.rows, is_last))
 }

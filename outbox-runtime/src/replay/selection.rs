@@ -27,14 +27,15 @@ impl Selection {
 
     /// Selects the events of one aggregate type.
     ///
-    /// Events recorded before the aggregate was renamed keep the former type and do not match the new one.
+    /// If the aggregate was renamed, any of its names selects the events from both before and after the rename. A name
+    /// other than the original is recognized only while the log contains an event with that name.
     pub fn of(aggregate_type: impl Into<String>) -> Self {
         Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }
 
-    /// Filters by aggregate ID.
+    /// Selects one aggregate's sequence, by the ID in its [`OrderingKey`](crate::OrderingKey).
     pub fn aggregate(mut self, id: impl Into<String>) -> Self {
-        self.0.aggregate_id = Some(id.into());
+        self.0.sequence_id = Some(id.into());
         self
     }
 
@@ -58,11 +59,20 @@ impl Selection {
         self
     }
 
+    /// Keeps the events recorded before `until`, by the database clock.
+    ///
+    /// Unlike with [`recorded`](Self::recorded), events deleted from the start of a sequence are [gaps](super::Gaps).
+    pub fn recorded_before(mut self, until: DateTime<Utc>) -> Self {
+        self.0.recorded_until = Some(until);
+        self
+    }
+
     /// Counts the selected events currently in the log. The count is exact, so it can be slow on a large log.
     ///
     /// # Errors
     /// Returns [`StoreError`] if the query fails.
     pub async fn count(&self, db: &DatabaseConnection) -> Result<u64, StoreError> {
-        replays::count_events(db, &self.0).await
+        let spec = replays::resolve(db, self.0.clone()).await?;
+        replays::count_events(db, &spec).await
     }
 }

@@ -75,7 +75,7 @@ impl EventSender {
             publish_timeout: self.config.publish_timeout,
         };
         let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);
-        let mut send_at = self.rate_limiter.reserve();
+        let mut send_at = self.rate_limiter.reserve(Instant::now());
         let mut rejections = 0;
         loop {
             lease.wait_until(send_at).await?;
@@ -97,17 +97,16 @@ impl EventSender {
                     }
                     break;
                 }
-                Receipt::Unavailable => {
+                Receipt::Unavailable(retry_after) => {
                     tracing::debug!(replay = %id, "replay target unavailable; retrying");
-                    send_at = Instant::now() + backoff.next();
+                    send_at = retry_at(&mut backoff, retry_after);
                 }
                 Receipt::RejectedRetryable(error, retry_after) => {
                     rejections += 1;
                     if rejections == MAX_REJECTIONS {
                         return self.on_rejected(lease, report, error);
                     }
-                    let requested = retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
-                    send_at = Instant::now() + backoff.next().max(requested);
+                    send_at = retry_at(&mut backoff, retry_after);
                 }
                 Receipt::Rejected(error) => return self.on_rejected(lease, report, error),
                 Receipt::Failed(source) => {
@@ -119,9 +118,10 @@ impl EventSender {
                     break;
                 }
                 Receipt::Gap(expected) => {
-                    let ReportedEvent { aggregate_type, aggregate_id, aggregate_sequence, .. } = report;
-                    let found = Some(aggregate_sequence);
-                    return Err(ReplayError::HistoryGap { aggregate_type, aggregate_id, expected, found }.into());
+                    let key = event.context.ordering_key();
+                    let (sequence_name, sequence_id) = (key.name.to_owned(), key.id.to_owned());
+                    let found = Some(report.aggregate_sequence);
+                    return Err(ReplayError::HistoryGap { sequence_name, sequence_id, expected, found }.into());
                 }
             }
         }
@@ -174,14 +174,19 @@ impl EventSender {
     }
 }
 
+/// Returns the time of the next attempt, which respects both the backoff and the delay that the publisher requested.
+fn retry_at(backoff: &mut Backoff, retry_after: Option<Duration>) -> Instant {
+    Instant::now() + backoff.next().max(retry_after.unwrap_or_default().min(MAX_RETRY_AFTER))
+}
+
 /// Splits a row into its envelope and a report that has no problem filled in yet.
 ///
 /// A corrupt row fails regardless of the policy, because there is no envelope to send.
 fn split_row(row: LogRow) -> Result<(Envelope, ReportedEvent), ReplayError> {
     let mut report = ReportedEvent {
         event_id: row.event_id,
-        aggregate_type: row.position.aggregate_type,
-        aggregate_id: row.position.aggregate_id,
+        aggregate_type: row.aggregate_type,
+        aggregate_id: row.aggregate_id,
         aggregate_sequence: row.position.sequence,
         event_type: row.event_type,
         schema_version: row.schema_version,

@@ -77,7 +77,7 @@ async fn claim_replaced(
         Err(ClaimError::NotFound) => (ReplaySpec::default(), None),
         Err(ClaimError::Running) => return Err(ReplayError::AlreadyRunning(id)),
     };
-    let error = if spec.aggregate_type.is_some() && spec.aggregate_type != old_spec.aggregate_type {
+    let error = if spec.sequence_name.is_some() && spec.sequence_name != old_spec.sequence_name {
         ReplayError::NotCovered { aggregate_type: old_spec.aggregate_type.unwrap_or_else(|| "every type".to_owned()) }
     } else if let Some(stored) = old_spec.target
         && spec.target.as_ref() != Some(&stored)

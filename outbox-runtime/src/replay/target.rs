@@ -21,6 +21,8 @@ impl<T: Receive> Target for T {}
 #[derive(Clone, Copy, Debug)]
 pub struct RunInfo<'r> {
     pub(super) id: Uuid,
+    /// The ID of the outbox whose log is replayed.
+    pub(super) producer_id: &'r str,
     pub(super) selection: &'r Selection,
     /// Whether an earlier run has sent events or finished the initial scan.
     pub(super) has_progress: bool,
@@ -48,8 +50,8 @@ pub enum Receipt {
     Accepted,
     /// The consumer parked the event because of this error.
     Parked(String),
-    /// The publisher is unavailable. Retried indefinitely.
-    Unavailable,
+    /// The publisher is unavailable, and may have requested a delay. Retried indefinitely.
+    Unavailable(Option<Duration>),
     /// A temporary rejection, with the delay that the publisher requested. Retried a limited number of times.
     RejectedRetryable(PublishError, Option<Duration>),
     /// A permanent rejection.
@@ -108,7 +110,7 @@ impl<P: Publisher> Receive for P {
         let (_, result) = publish_with_timeout(options.publish_timeout, publish).await;
         Ok(match result {
             Ok(()) => Receipt::Accepted,
-            Err(PublishError::Unavailable { .. }) => Receipt::Unavailable,
+            Err(PublishError::Unavailable { retry_after, .. }) => Receipt::Unavailable(retry_after),
             Err(error @ PublishError::Rejected { retryable: true, retry_after, .. }) => {
                 Receipt::RejectedRetryable(error, retry_after)
             }

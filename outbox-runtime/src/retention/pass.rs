@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{archive::SharedSink, config::CleanupConfig, error::CleanupError, status::CleanupReport};
 use crate::{
-    db::StoreError,
+    db::{PoolQuota, StoreError},
     fault::{FaultPoint, reach},
     store::cleanup::{
         archive::{self, ArchivedEvent},
@@ -41,8 +41,7 @@ pub(super) enum Outcome {
 
 /// Deletes the expired rows of `target`, calling `on_progress` after each batch. Does not release the lease.
 ///
-/// `shutdown` interrupts pauses and the archive sink but never a statement, because a cancelled statement can
-/// desynchronize a MySQL connection. Dropping the future loses no data.
+/// `shutdown` interrupts pauses and the archive sink but never a statement. Dropping the future loses no data.
 pub(super) async fn run(
     lease: &CleanupLease<'_>,
     target: &Target,
@@ -54,7 +53,15 @@ pub(super) async fn run(
     let mut progress = Progress::default();
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
+    let quota = matches!(target, Target::Inbox).then(|| PoolQuota::of(lease.db()));
     while !shutdown.is_cancelled() {
+        let connection = match &quota {
+            Some(quota) => tokio::select! {
+                permit = quota.acquire() => Some(permit),
+                () = shutdown.cancelled() => break,
+            },
+            None => None,
+        };
         if renewed_at.elapsed() >= lease.renewal_interval() {
             renew(lease).await?;
             renewed_at = Instant::now();
@@ -88,6 +95,7 @@ pub(super) async fn run(
                 Target::Inbox => inbox::delete(lease, retention_ms, &ids).await?,
             }
         };
+        drop(connection);
         progress.report.deleted += deleted;
         progress.report.kept += batch.scanned.saturating_sub(deleted);
         on_progress(&progress);

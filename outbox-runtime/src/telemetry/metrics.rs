@@ -94,6 +94,9 @@ define_metrics! {
     CONSUMER_GAPS: Counter("outbox_consumer_overdue_gaps_total", ["consumer"]),
         "Sequence gaps that were not filled before the timeout.";
 
+    CONSUMER_JOINED: Counter("outbox_consumer_mid_stream_joins_total", ["consumer"]),
+        "Aggregates that the consumer joined after their first event.";
+
     CONSUMER_CONFLICTS: Counter("outbox_consumer_sequence_conflicts_total", ["consumer"]),
         "Events at or below the consumer's position that are not in its inbox.";
 

@@ -9,7 +9,5 @@ mod timeout;
 pub use error::{PublishError, SourceError};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
-#[cfg(feature = "_broker")]
-pub(crate) use router::with_original_type;
 pub use source::{AckFuture, Acknowledge, Incoming, Source};
 pub(crate) use timeout::publish_with_timeout;

@@ -6,15 +6,14 @@ use super::{
     error::PublishError,
     publisher::{BoxPublisher, Publisher},
 };
-use crate::event::{Envelope, SKIPPED_EVENT};
+use crate::event::{Envelope, OrderingKey, SKIPPED_EVENT};
 
 type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 
 /// A publisher that forwards each event to the first route whose predicate matches, or to a fallback.
 ///
-/// Predicates should depend only on the event's aggregate or type, so that a retry takes the same route. Events of an
-/// aggregate are published in order even across routes. An unavailable route blocks only the aggregates whose next
-/// event uses it.
+/// Routes are checked in the order they were added. Predicates must be deterministic, so that a retry takes the same
+/// route. An unavailable route blocks only the aggregates whose next event uses it.
 ///
 /// Each event takes exactly one route. Use the broker for fan-out.
 ///
@@ -22,8 +21,8 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 /// use outbox_runtime::{LocalBus, LocalBusError, Router};
 ///
 /// let orders = LocalBus::new(["billing"])?;
-/// let audit = LocalBus::new(["archive"])?;
-/// let router = Router::new(orders).when(|event| event.event_type.starts_with("audit."), audit);
+/// let customers = LocalBus::new(["crm"])?;
+/// let router = Router::new(orders).when(|key| key.name == "customer", customers);
 /// # let _ = router;
 /// # Ok::<(), LocalBusError>(())
 /// ```
@@ -39,11 +38,25 @@ impl Router {
         Self { routes: vec![(None, fallback.boxed())] }
     }
 
-    /// Adds a route for events that match `predicate`. Routes are checked in the order they were added.
+    /// Adds a route for the events whose ordering key matches `predicate`.
+    ///
+    /// All events of an aggregate take the same route, even after the aggregate is renamed.
+    pub fn when(
+        self,
+        predicate: impl Fn(OrderingKey<'_>) -> bool + Send + Sync + 'static,
+        publisher: impl Publisher,
+    ) -> Self {
+        self.split_unordered(move |event| predicate(event.context.ordering_key()), publisher)
+    }
+
+    /// Adds a route for individual events, which splits an aggregate's sequence between routes.
+    ///
+    /// Consumers on every affected route, including the fallback, receive sequences with permanent gaps. They must use
+    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore). The relay still publishes the events in order.
     ///
     /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
     /// with the original type, aggregate and headers, but not the original payload.
-    pub fn when(
+    pub fn split_unordered(
         mut self,
         predicate: impl Fn(&Envelope) -> bool + Send + Sync + 'static,
         publisher: impl Publisher,
@@ -72,7 +85,7 @@ impl Router {
 /// Restores the original event type on a skip marker, for routing. Returns other events unchanged.
 ///
 /// The marker must reach the consumers of the skipped event, because they are waiting for its sequence number.
-pub(crate) fn with_original_type(event: &Envelope) -> Cow<'_, Envelope> {
+fn with_original_type(event: &Envelope) -> Cow<'_, Envelope> {
     if event.event_type != SKIPPED_EVENT {
         return Cow::Borrowed(event);
     }
@@ -104,11 +117,14 @@ impl Publisher for Router {
     }
 
     fn routes(&self) -> usize {
-        self.routes.len()
+        self.publishers().map(|publisher| publisher.routes().max(1)).sum()
     }
 
     fn route(&self, event: &Envelope) -> usize {
-        self.route_index(event)
+        // A publisher can have several routes of its own.
+        let index = self.route_index(event);
+        let first: usize = self.publishers().take(index).map(|publisher| publisher.routes().max(1)).sum();
+        first + self.publishers().nth(index).map_or(0, |publisher| publisher.route(event))
     }
 
     fn client_timeout(&self) -> Option<Duration> {

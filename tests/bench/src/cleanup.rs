@@ -89,7 +89,7 @@ pub(crate) async fn run(arguments: &CleanupArguments) -> Result<()> {
     let remaining = db
         .query_one_raw(Statement::from_string(
             db.get_database_backend(),
-            "SELECT count(*) AS n FROM outbox_events WHERE aggregate_type = 'published'",
+            "SELECT count(*) AS n FROM outbox_events WHERE sequence_name = 'published'",
         ))
         .await?;
     let remaining: i64 = remaining.map_or(Ok(0), |row| row.try_get("", "n"))?;

@@ -137,25 +137,31 @@ impl BenchDatabase {
     pub(crate) async fn fill_log(&self, events: u32, aggregates: u32) -> Result<()> {
         let sql = match self.kind {
             DatabaseKind::Postgres => format!(
-                "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+                "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                   event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                    schema_version, payload, headers, occurred_at) \
-                 SELECT ('00000000-0000-7000-8000-' || lpad(n::text, 12, '0'))::uuid, 'order', \
+                 SELECT (SELECT producer_id FROM outbox_meta), 'order', lpad((n % {aggregates})::text, 36, '0'), \
+                   ('00000000-0000-7000-8000-' || lpad(n::text, 12, '0'))::uuid, 'order', \
                    lpad((n % {aggregates})::text, 36, '0'), n / {aggregates} + 1, 'bench.raised', 1, \
                    jsonb_build_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', now() \
                  FROM generate_series(0, {events} - 1) AS n"
             ),
             DatabaseKind::Sqlite => format!(
                 "WITH RECURSIVE s (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n + 1 < {events}) \
-                 INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+                 INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                   event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                    schema_version, payload, headers, occurred_at) \
-                 SELECT printf('00000000-0000-7000-8000-%012d', n), 'order', printf('%036d', n % {aggregates}), \
+                 SELECT (SELECT producer_id FROM outbox_meta), 'order', printf('%036d', n % {aggregates}), \
+                   printf('00000000-0000-7000-8000-%012d', n), 'order', printf('%036d', n % {aggregates}), \
                    n / {aggregates} + 1, 'bench.raised', 1, \
                    json_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', 0 FROM s"
             ),
             DatabaseKind::MariaDb => format!(
-                "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+                "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                   event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                    schema_version, payload, headers, occurred_at) \
-                 SELECT concat('00000000-0000-7000-8000-', lpad(seq, 12, '0')), 'order', \
+                 SELECT (SELECT producer_id FROM outbox_meta), 'order', lpad(seq % {aggregates}, 36, '0'), \
+                   concat('00000000-0000-7000-8000-', lpad(seq, 12, '0')), 'order', \
                    lpad(seq % {aggregates}, 36, '0'), seq DIV {aggregates} + 1, 'bench.raised', 1, \
                    json_object('by', seq, 'note', 'a payload of an ordinary size'), '{{}}', UTC_TIMESTAMP(6) \
                  FROM seq_0_to_{events} WHERE seq < {events}"
@@ -219,9 +225,11 @@ impl BenchDatabase {
     /// Inserts already published events, five per aggregate. PostgreSQL only.
     pub(crate) async fn fill_published(&self, events: u32) -> Result<()> {
         let sql = format!(
-            "INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+            "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+               event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                schema_version, payload, headers, occurred_at) \
-             SELECT gen_random_uuid(), 'published', (n / 5)::text, n % 5 + 1, 'bench.raised', 1, \
+             SELECT (SELECT producer_id FROM outbox_meta), 'published', (n / 5)::text, \
+               gen_random_uuid(), 'published', (n / 5)::text, n % 5 + 1, 'bench.raised', 1, \
                jsonb_build_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', now() \
              FROM generate_series(0, {events} - 1) AS n"
         );
@@ -235,16 +243,18 @@ impl BenchDatabase {
                        payload, headers, occurred_at, recorded_at";
         let sql = match self.kind {
             DatabaseKind::Postgres => format!(
-                "INSERT INTO outbox_events ({columns}) \
-                 SELECT gen_random_uuid(), 'published', (n / 5)::text, n % 5 + 1, 'bench.raised', 1, \
+                "INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, {columns}) \
+                 SELECT (SELECT producer_id FROM outbox_meta), 'published', (n / 5)::text, \
+                   gen_random_uuid(), 'published', (n / 5)::text, n % 5 + 1, 'bench.raised', 1, \
                    jsonb_build_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', now(), \
                    now() - interval '2 days' - n * interval '1 microsecond' \
                  FROM generate_series(0, {events} - 1) AS n"
             ),
             DatabaseKind::Sqlite => format!(
                 "WITH RECURSIVE s (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n + 1 < {events}) \
-                 INSERT INTO outbox_events ({columns}) \
-                 SELECT printf('%08x-0000-7000-8000-%012d', n * 7919 % 4294967296, n), 'published', n / 5, n % 5 + 1, \
+                 INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, {columns}) \
+                 SELECT (SELECT producer_id FROM outbox_meta), 'published', n / 5, \
+                   printf('%08x-0000-7000-8000-%012d', n * 7919 % 4294967296, n), 'published', n / 5, n % 5 + 1, \
                    'bench.raised', 1, json_object('by', n, 'note', 'a payload of an ordinary size'), '{{}}', 0, n \
                  FROM s"
             ),
@@ -261,16 +271,18 @@ impl BenchDatabase {
     pub(crate) async fn fill_holds(&self, aggregates: u32, blocked: u32) -> Result<()> {
         let sql = format!(
             "WITH log AS ( \
-               INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+               INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                 event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                  schema_version, payload, headers, occurred_at) \
-               SELECT gen_random_uuid(), 'held', a::text, s, 'bench.raised', 1, '{{}}', '{{}}', now() \
+               SELECT (SELECT producer_id FROM outbox_meta), 'held', a::text, \
+                 gen_random_uuid(), 'held', a::text, s, 'bench.raised', 1, '{{}}', '{{}}', now() \
                FROM generate_series(1, {aggregates}) AS a, generate_series(1, {blocked} + 1) AS s \
                RETURNING event_id, aggregate_type, aggregate_id, aggregate_sequence \
              ), queue AS ( \
                INSERT INTO outbox_pending (lane, event_id, held) \
                SELECT aggregate_id::int % 64, event_id, true FROM log ORDER BY aggregate_id, aggregate_sequence \
              ) \
-             INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, \
+             INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, \
                attempt_count, last_error) \
              SELECT aggregate_type, aggregate_id, aggregate_id::int % 64, event_id, 1, 'quarantined', 8, 'poison' \
              FROM log WHERE aggregate_sequence = 1"
@@ -281,11 +293,13 @@ impl BenchDatabase {
 
     /// Inserts one pending event for a new aggregate. PostgreSQL only.
     pub(crate) const EMIT: &str = "WITH log AS ( \
-          INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+          INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+            event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
             schema_version, payload, headers, occurred_at) \
-          VALUES (gen_random_uuid(), 'order', gen_random_uuid()::text, 1, 'bench.raised', 1, \
-            '{\"note\": \"a payload of an ordinary size\"}', '{}', clock_timestamp()) \
-          RETURNING event_id, aggregate_id \
+          SELECT (SELECT producer_id FROM outbox_meta), 'order', id, \
+            gen_random_uuid(), 'order', id, 1, 'bench.raised', 1, \
+            '{\"note\": \"a payload of an ordinary size\"}', '{}', clock_timestamp() \
+          FROM (SELECT gen_random_uuid()::text AS id) ids RETURNING event_id, aggregate_id \
         ) \
         INSERT INTO outbox_pending (lane, event_id) SELECT abs(hashtext(aggregate_id)) % 64, event_id FROM log";
 
@@ -293,11 +307,14 @@ impl BenchDatabase {
     pub(crate) async fn add_backlog(&self, events: u32) -> Result<()> {
         let sql = format!(
             "WITH log AS ( \
-               INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
+               INSERT INTO outbox_events (producer_id, sequence_name, sequence_id, \
+                 event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, \
                  schema_version, payload, headers, occurred_at) \
-               SELECT gen_random_uuid(), 'order', gen_random_uuid()::text, 1, 'bench.raised', 1, \
+               SELECT (SELECT producer_id FROM outbox_meta), 'order', id, \
+                 gen_random_uuid(), 'order', id, 1, 'bench.raised', 1, \
                  '{{\"note\": \"a payload of an ordinary size\"}}', '{{}}', clock_timestamp() \
-               FROM generate_series(1, {events}) RETURNING event_id, aggregate_id \
+               FROM (SELECT gen_random_uuid()::text AS id FROM generate_series(1, {events})) ids \
+               RETURNING event_id, aggregate_id \
              ) \
              INSERT INTO outbox_pending (lane, event_id) SELECT abs(hashtext(aggregate_id)) % 64, event_id FROM log"
         );

@@ -1,6 +1,6 @@
-//! The report header: hardware, versions and settings.
+//! The report header (hardware, versions and settings) and measurements of resident memory.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 
 use crate::database::DatabaseKind;
 
@@ -27,6 +27,20 @@ pub(crate) async fn describe(kind: Option<DatabaseKind>, settings: &str, json_ou
     if !json_output {
         println!();
     }
+    Ok(())
+}
+
+/// Runs a subcommand that ends with [`print_peak_memory`] in a child process, and returns its result.
+pub(crate) async fn child_peak_memory(arguments: &[&str]) -> Result<f64> {
+    let output = tokio::process::Command::new(std::env::current_exe()?).args(arguments).output().await?;
+    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout)?.trim().parse().context("child process did not print a number")
+}
+
+/// Prints the peak resident memory of this process in kB.
+pub(crate) fn print_peak_memory() -> Result<()> {
+    let peak = proc_field("/proc/self/status", "VmHWM").context("measuring resident memory requires Linux")?;
+    println!("{}", peak.trim_end_matches("kB").trim());
     Ok(())
 }
 

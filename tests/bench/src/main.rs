@@ -13,6 +13,7 @@ mod evolution;
 mod growth;
 mod latency;
 mod machine;
+mod memory;
 mod order;
 mod overhead;
 mod producer;
@@ -59,6 +60,11 @@ enum Suite {
     Sample(sample::SampleArguments),
     /// Measures idle CPU use and the delay caused by slow or scheduled events.
     Overhead(overhead::OverheadArguments),
+    /// Measures the peak memory use of a relay, a replay and a consumer with a backlog of large events.
+    Memory(memory::MemoryArguments),
+    /// Child process of `memory`. Prints its peak memory use in kB.
+    #[command(hide = true)]
+    MemoryChild { role: memory::Role, url: String, events: u32 },
     /// Runs a steady load while killing relays, to detect lost events, duplicates and resource leaks.
     Soak(soak::SoakArguments),
     #[command(hide = true)]
@@ -96,8 +102,11 @@ impl Suite {
             Self::Evolution(arguments) => (None, arguments.options.json),
             Self::Sample(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Overhead(arguments) => (postgres, arguments.options.json),
+            Self::Memory(arguments) => (postgres, arguments.options.json),
             Self::Soak(_) => (postgres, false),
-            Self::SoakChild(_) | Self::LatencyChild { .. } | Self::Drain { .. } => return None,
+            Self::SoakChild(_) | Self::LatencyChild { .. } | Self::MemoryChild { .. } | Self::Drain { .. } => {
+                return None;
+            }
         })
     }
 }
@@ -122,6 +131,8 @@ async fn main() -> anyhow::Result<()> {
         Suite::Evolution(arguments) => Box::pin(evolution::run(&arguments)).await,
         Suite::Sample(arguments) => Box::pin(sample::run(&arguments)).await,
         Suite::Overhead(arguments) => Box::pin(overhead::run(&arguments)).await,
+        Suite::Memory(arguments) => Box::pin(memory::run(&arguments)).await,
+        Suite::MemoryChild { role, url, events } => Box::pin(memory::run_child(role, &url, events)).await,
         Suite::Soak(arguments) => Box::pin(soak::run(&arguments)).await,
         Suite::SoakChild(arguments) => Box::pin(soak::run_child(&arguments)).await,
         Suite::LatencyChild { url } => Box::pin(latency::relay(&url)).await,

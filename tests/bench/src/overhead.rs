@@ -85,7 +85,8 @@ async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
         "INSERT INTO outbox_pending (lane, event_id, available_at) \
          SELECT 0, event_id, CASE WHEN n >= {blocked} / 2 AND n < {blocked} THEN now() + interval '1 hour' END \
          FROM outbox_events, CAST(aggregate_id AS bigint) n ORDER BY n; \
-         UPDATE outbox_events SET aggregate_id = 'slow', aggregate_sequence = aggregate_id::bigint + 1 \
+         UPDATE outbox_events SET aggregate_id = 'slow', sequence_id = 'slow', \
+           aggregate_sequence = aggregate_id::bigint + 1 \
          WHERE aggregate_id::bigint < {blocked} / 2; \
          ANALYZE outbox_events, outbox_pending"
     );

@@ -13,6 +13,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #(
             #[automatically_derived]
             impl #krate::EventOf<#root> for #events {}
+            #krate::__private::inventory::submit!(#krate::__private::EmittedEvent::of::<#events>());
         )*
         #set
     }

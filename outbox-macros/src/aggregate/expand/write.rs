@@ -19,13 +19,13 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         async fn __write(
             row: Self::Row,
             write: #krate::__private::Write,
-            tx: &#krate::__private::DatabaseTransaction,
+            tx: #krate::__private::ConnectionRef<'_>,
         ) -> ::core::result::Result<(Self::Row, Self::Model), #krate::__private::WriteError> {
             #write
         }
         async fn __delete(
             row: Self::Row,
-            tx: &#krate::__private::DatabaseTransaction,
+            tx: #krate::__private::ConnectionRef<'_>,
         ) -> ::core::result::Result<u64, #krate::__private::WriteError> {
             #delete
         }

@@ -9,7 +9,7 @@ use super::{
     types::{Action, Audit, Reason, RepairFilter, StuckEvent},
 };
 use crate::{
-    event::{Envelope, EventContext, SKIPPED_EVENT},
+    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT},
     store::{
         inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
@@ -170,21 +170,28 @@ fn stored_envelope(row: &ParkedRow) -> Result<&Envelope, RepairError> {
 fn skip_marker(row: &ParkedRow, reason: &str) -> Envelope {
     let (event_type, version, context) = match &row.envelope {
         Ok(envelope) => (envelope.event_type.as_str(), envelope.schema_version, envelope.context.clone()),
-        Err(_) => (
-            "",
-            0,
-            EventContext {
-                event_id: row.event_id,
-                aggregate_type: row.aggregate_type.clone(),
-                aggregate_id: row.aggregate_id.clone(),
-                aggregate_sequence: row.aggregate_sequence,
-                occurred_at: row.since,
-                ..EventContext::default()
-            },
-        ),
+        Err(_) => ("", 0, context_from_columns(row)),
     };
     let payload = json!({ "event_type": event_type, "schema_version": version, "reason": reason });
     Envelope { context, event_type: SKIPPED_EVENT.to_owned(), schema_version: SKIP_MARKER_VERSION, payload }
+}
+
+/// Recovers the context of an event whose envelope is corrupt.
+fn context_from_columns(row: &ParkedRow) -> EventContext {
+    let mut context = EventContext {
+        event_id: row.event_id,
+        aggregate_type: row.aggregate_type.clone(),
+        aggregate_id: row.aggregate_id.clone(),
+        aggregate_sequence: row.aggregate_sequence,
+        occurred_at: row.since,
+        ..EventContext::default()
+    };
+    if let Some(key) = OrderingKey::parse(&row.ordering_key) {
+        key.producer_id.clone_into(&mut context.producer_id);
+        context.sequence_name = (key.name != row.aggregate_type).then(|| key.name.to_owned());
+        context.sequence_id = (key.id != row.aggregate_id).then(|| key.id.to_owned());
+    }
+    context
 }
 
 fn stuck_event(row: ParkedRow) -> StuckEvent {

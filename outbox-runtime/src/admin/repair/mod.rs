@@ -128,6 +128,8 @@ pub async fn count_quarantined(
     if target == Target::Outbox && filter.aggregate_type.is_none() && filter.event_type.is_none() {
         return Ok(backlog::measure(db).await?.quarantined);
     }
+    let name = if target == Target::Outbox { outbox::sequence_name(db, filter).await? } else { None };
+    let filter = RepairFilter { aggregate_type: name.as_deref().or(filter.aggregate_type), ..*filter };
     let (mut after, mut count) = (None, 0);
     loop {
         let page = list(db, target, after, COUNT_PAGE_SIZE).await?;

@@ -10,7 +10,10 @@ use super::{
 };
 use crate::{
     notify::signal,
-    store::outbox::repair::{self, QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+    store::outbox::{
+        names,
+        repair::{self, QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+    },
 };
 
 pub(super) async fn list(
@@ -42,8 +45,18 @@ pub(super) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<(),
     Ok(())
 }
 
+/// Returns the name under which the filter's aggregate type is held.
+pub(super) async fn sequence_name(
+    db: &DatabaseConnection,
+    filter: &RepairFilter<'_>,
+) -> Result<Option<String>, RepairError> {
+    let Some(name) = filter.aggregate_type else { return Ok(None) };
+    Ok(Some(names::resolve(db, name, None).await?))
+}
+
 pub(super) async fn retry_all(db: &DatabaseConnection, filter: &RepairFilter<'_>) -> Result<u64, RepairError> {
-    let count = repair::retry_all(db, filter.aggregate_type, filter.event_type).await?;
+    let name = sequence_name(db, filter).await?;
+    let count = repair::retry_all(db, name.as_deref(), filter.event_type).await?;
     signal::repaired();
     Ok(count)
 }
@@ -94,7 +107,7 @@ fn stuck_event(row: QuarantinedRow) -> StuckEvent {
     let (event_type, version, payload) = row.event.unwrap_or_default();
     StuckEvent {
         event_id: row.event_id,
-        aggregate_type: row.aggregate_type,
+        aggregate_type: row.sequence_name,
         aggregate_id: row.aggregate_id,
         aggregate_sequence: row.aggregate_sequence,
         event_type,

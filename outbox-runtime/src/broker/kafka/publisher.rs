@@ -15,7 +15,7 @@ use rdkafka::{
 
 use crate::{
     broker::{destination::Destination, error::BrokerError},
-    event::{CloudEvents, Envelope},
+    event::{CloudEvents, Envelope, OrderingKey},
     transport::{PublishError, Publisher},
 };
 
@@ -39,7 +39,7 @@ const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
 /// fn publisher() -> Result<KafkaPublisher, BrokerError> {
 ///     let mut kafka = ClientConfig::new();
 ///     kafka.set("bootstrap.servers", "127.0.0.1:9092"); // add TLS and SASL settings here
-///     Ok(KafkaPublisher::new(kafka)?.topic(|event| format!("shop.{}", event.context.aggregate_type)))
+///     Ok(KafkaPublisher::new(kafka)?.topic(|key| format!("shop.{}", key.name)))
 /// }
 /// assert!(publisher().is_ok()); // does not wait for a connection
 /// ```
@@ -103,11 +103,9 @@ impl KafkaPublisher {
         })
     }
 
-    /// Sets a function that selects the topic for each event. Defaults to `outbox` for all events.
-    ///
-    /// The result should depend only on the aggregate, because order is not preserved across topics.
-    pub fn topic(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.topic = Destination::per_event(name);
+    /// Sets a function that selects the topic by ordering key. Defaults to `outbox` for all events.
+    pub fn topic(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.topic = Destination::per_key(name);
         self
     }
 
@@ -158,7 +156,8 @@ impl Publisher for KafkaPublisher {
             message.attributes.iter().fold(OwnedHeaders::new().insert(content_type), |headers, (name, value)| {
                 headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
             });
-        let record = FutureRecord::to(&topic).key(&event.context.aggregate_id).payload(&message.body).headers(headers);
+        let record =
+            FutureRecord::to(&topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
         let producer = self.lock_producer().clone();
         let error = match producer.client.send_result(record) {
             Ok(report) => match report.await {

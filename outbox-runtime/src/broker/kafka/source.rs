@@ -24,8 +24,8 @@ use crate::{
 /// per second by default and never pass an unacknowledged event. After a crash, delivery resumes from the committed
 /// offset.
 ///
-/// An instance that stops reading for longer than `max.poll.interval.ms` (default: one minute), for example during a
-/// database outage, leaves the group and rejoins when it resumes.
+/// An instance that stops reading for longer than `max.poll.interval.ms` (default: one minute, or `session.timeout.ms`
+/// if that is longer), for example during a database outage, leaves the group and rejoins when it resumes.
 ///
 /// Create the topics first, because the client is slow to discover a topic that was missing at startup. Adding
 /// partitions moves aggregates between partitions, so stop the relay and let all groups catch up before doing so.
@@ -89,10 +89,18 @@ impl KafkaSource {
             let reason = "events would be skipped on partitions without a committed offset; use `earliest`";
             return Err(BrokerError::InvalidConfig { name: "auto.offset.reset", value, reason });
         }
-        // Shorten `max.poll.interval.ms`, because a rebalance waits that long for a member that has stopped polling.
-        for (name, value) in
-            [("auto.offset.reset", "earliest"), ("auto.commit.interval.ms", "1000"), ("max.poll.interval.ms", "60000")]
-        {
+        // librdkafka requires the poll interval to be at least the session timeout.
+        let session_timeout = config.get("session.timeout.ms").and_then(|millis| millis.trim().parse::<u32>().ok());
+        let max_poll_interval = session_timeout.unwrap_or_default().max(60_000).to_string();
+        for (name, value) in [
+            ("auto.offset.reset", "earliest"),
+            ("auto.commit.interval.ms", "1000"),
+            // A rebalance waits this long for a member that has stopped polling.
+            ("max.poll.interval.ms", max_poll_interval.as_str()),
+            // Limits the prefetch buffer and the size of a fetch. A smaller buffer must be refilled sooner.
+            ("queued.max.messages.kbytes", "16384"),
+            ("fetch.queue.backoff.ms", "100"),
+        ] {
             if config.get(name).is_none() {
                 config.set(name, value);
             }

@@ -1,7 +1,9 @@
 //! The NATS JetStream adapter.
 
+mod connection;
 mod publisher;
 mod source;
 
+pub use connection::connect_nats;
 pub use publisher::NatsPublisher;
 pub use source::NatsSource;

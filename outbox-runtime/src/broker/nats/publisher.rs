@@ -15,7 +15,7 @@ use async_nats::{
 
 use crate::{
     broker::{destination::Destination, partition::partition_of, percent},
-    event::{CloudEvents, Envelope},
+    event::{CloudEvents, Envelope, OrderingKey},
     transport::{PublishError, Publisher},
 };
 
@@ -38,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// use outbox_runtime::{BoxError, NatsPublisher, async_nats};
 ///
 /// async fn publisher() -> Result<NatsPublisher, BoxError> {
-///     let client = async_nats::connect("127.0.0.1:4222").await?; // or `ConnectOptions`, for TLS and credentials
+///     let client = async_nats::connect("127.0.0.1:4222").await?; // or `connect_nats`, for TLS and credentials
 ///     let stream = async_nats::jetstream::stream::Config {
 ///         name: "outbox".into(),
 ///         subjects: vec!["outbox.*".into()],
@@ -64,11 +64,9 @@ impl NatsPublisher {
         Self { client, context, subject: Destination::default(), format: CloudEvents::default() }
     }
 
-    /// Sets a function that selects the subject prefix for each event. Defaults to `outbox` for all events.
-    ///
-    /// The result should depend only on the aggregate, because order is not preserved across subjects.
-    pub fn subject(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.subject = Destination::per_event(name);
+    /// Sets a function that selects the subject prefix by ordering key. Defaults to `outbox` for all events.
+    pub fn subject(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.subject = Destination::per_key(name);
         self
     }
 
@@ -92,7 +90,7 @@ impl Publisher for NatsPublisher {
             let name: HeaderName = format!("ce-{name}").parse().map_err(PublishError::rejected)?;
             headers.insert(name, &*percent::encode(value));
         }
-        let subject = format!("{}.{}", self.subject.resolve(event), partition_of(&event.context.aggregate_id));
+        let subject = format!("{}.{}", self.subject.resolve(event), partition_of(event.context.ordering_key().id));
         let message =
             PublishMessage::build().payload(message.body.into()).headers(headers).message_id(event.deduplication_id());
         let ack =

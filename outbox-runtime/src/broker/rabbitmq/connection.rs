@@ -4,10 +4,16 @@ use std::{fmt, io, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use lapin::{
-    Connection, ConnectionProperties, ErrorKind,
+    Connection, ConnectionProperties, DefaultConnectionBuilder, ErrorKind,
     protocol::{AMQPErrorKind, AMQPSoftError},
+    tcp::{OwnedIdentity, OwnedTLSConfig},
 };
 use tokio::time::timeout;
+
+use crate::broker::{
+    error::BrokerError,
+    tls::{TlsConfig, require_scheme},
+};
 
 /// Without a timeout, `lapin` would wait indefinitely for an unresponsive server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -41,8 +47,24 @@ impl RabbitConnector {
         })
     }
 
-    /// Creates a connector that calls `connect` for each connection. Use this for `lapin` options such as client
-    /// certificates, other authentication mechanisms or a connection name.
+    /// Creates a connector for an `amqps://` URI that uses a private certificate authority or a client certificate.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::TlsFile`] if a file is unreadable or not in PEM format, and [`BrokerError::Client`] if
+    /// the URI does not use TLS.
+    pub fn with_tls(uri: impl Into<String>, tls: &TlsConfig) -> Result<Self, BrokerError> {
+        let uri = uri.into();
+        require_scheme(&uri, "amqps")?;
+        let identity = tls.read_identity()?.map(|(pem, key)| OwnedIdentity::PKCS8 { pem: pem.into(), key: key.into() });
+        let config = OwnedTLSConfig { identity, cert_chain: tls.read_ca()? };
+        Ok(Self::from_fn(move || {
+            let (uri, config) = (uri.clone(), config.clone());
+            async move { DefaultConnectionBuilder::new()?.with_uri_str(uri).with_tls_config(config).connect().await }
+        }))
+    }
+
+    /// Creates a connector that calls `connect` for each connection. Use this for `lapin` options such as other
+    /// authentication mechanisms or a connection name.
     pub fn from_fn<C>(connect: impl Fn() -> C + Send + Sync + 'static) -> Self
     where
         C: Future<Output = lapin::Result<Connection>> + Send + 'static,

@@ -17,7 +17,7 @@ use lapin::{
 use super::connection::{RabbitConnector, is_precondition_failed};
 use crate::{
     broker::{destination::Destination, partition::partition_of},
-    event::{BoxError, CloudEventMessage, CloudEvents, Envelope},
+    event::{BoxError, CloudEventMessage, CloudEvents, Envelope, OrderingKey},
     transport::{PublishError, Publisher},
 };
 
@@ -114,12 +114,11 @@ impl RabbitPublisher {
         Self { connector, exchange, format, max_message_size: DEFAULT_MAX_MESSAGE_SIZE, pool }
     }
 
-    /// Sets a function that selects the exchange for each event. Defaults to `outbox` for all events.
+    /// Sets a function that selects the exchange by ordering key. Defaults to `outbox` for all events.
     ///
-    /// Each exchange is declared as durable and direct, and its name is limited to 255 bytes. The result should depend
-    /// only on the aggregate, because order is not preserved across exchanges.
-    pub fn exchange(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.exchange = Destination::per_event(name);
+    /// Each exchange is declared as durable and direct, and its name is limited to 255 bytes.
+    pub fn exchange(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.exchange = Destination::per_key(name);
         self
     }
 
@@ -201,7 +200,7 @@ impl Publisher for RabbitPublisher {
         let frame_max = usize::try_from(pool.connection.configuration().frame_max()).unwrap_or_default();
         let properties = self.properties(event, &message, frame_max).map_err(PublishError::rejected)?;
         let exchange = &ShortString::try_new(self.exchange.resolve(event)).map_err(PublishError::unavailable)?;
-        let routing_key = ShortString::truncated(partition_of(&event.context.aggregate_id).to_string());
+        let routing_key = ShortString::truncated(partition_of(event.context.ordering_key().id).to_string());
         let mut guard = PublishGuard { pool: &pool, is_finished: false };
         let publish = async {
             let channel = pool.channel().await.map_err(PublishError::unavailable)?;

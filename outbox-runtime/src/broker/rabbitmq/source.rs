@@ -19,7 +19,9 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
 use crate::{
-    broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, resumable::ResumableFuture},
+    broker::{
+        decode, destination::DEFAULT_DESTINATION, error::BrokerError, partition::PARTITIONS, resumable::ResumableFuture,
+    },
     event::Envelope,
     transport::{Incoming, Source, SourceError},
 };
@@ -78,7 +80,9 @@ impl fmt::Debug for Subscription {
 }
 
 impl RabbitSource {
-    /// Creates a source for `group`, whose name must not exceed 252 bytes. Connects on the first read.
+    /// Creates a source for `group`. Connects on the first read.
+    ///
+    /// Reading fails with a fatal error if the group name exceeds 252 bytes or the exchange name exceeds 255.
     pub fn new(connector: RabbitConnector, group: impl Into<String>) -> Self {
         let (group, exchange) = (group.into(), DEFAULT_DESTINATION.into());
         let config = SubscriptionConfig { connector, group, exchange, prefetch: 8, quorum_queues: false };
@@ -110,6 +114,19 @@ const DURABLE: QueueDeclareOptions =
     QueueDeclareOptions { passive: false, durable: true, exclusive: false, auto_delete: false, nowait: false };
 
 impl SubscriptionConfig {
+    /// Rejects names that AMQP cannot represent. Truncating them would make partitions or groups share a queue.
+    fn check_names(&self) -> Result<(), BrokerError> {
+        if ShortString::try_new(format!("{}.{}", self.group, PARTITIONS - 1)).is_err() {
+            let reason = "its queue names would be too long for RabbitMQ; use at most 252 bytes";
+            return Err(BrokerError::InvalidConfig { name: "group", value: self.group.clone(), reason });
+        }
+        if ShortString::try_new(&*self.exchange).is_err() {
+            let reason = "the name is too long for RabbitMQ; use at most 255 bytes";
+            return Err(BrokerError::InvalidConfig { name: "exchange", value: self.exchange.clone(), reason });
+        }
+        Ok(())
+    }
+
     fn queue_name(&self, partition: u16) -> ShortString {
         ShortString::truncated(format!("{}.{partition}", self.group))
     }
@@ -129,10 +146,10 @@ impl SubscriptionConfig {
         let mut unlimited = arguments.clone();
         unlimited.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
         // Use a separate channel, because a failed declaration closes it.
-        let channel = connection.create_channel().await?;
+        let channel = with_timeout(connection.create_channel()).await?;
         match with_timeout(channel.queue_declare(self.queue_name(0), DURABLE, unlimited.clone())).await {
             Ok(_) => {
-                channel.close(200, "queue declared".into()).await?;
+                with_timeout(channel.close(200, "queue declared".into())).await?;
                 Ok(unlimited)
             }
             Err(error) if is_precondition_failed(&error) => {
@@ -150,11 +167,12 @@ impl SubscriptionConfig {
     async fn subscribe(self) -> lapin::Result<Subscription> {
         let mut subscription =
             Subscription { connection: self.connector.connect().await?, deliveries: SelectAll::new() };
-        let channel = subscription.connection.create_channel().await?;
-        channel.basic_qos(self.prefetch, BasicQosOptions::default()).await?;
+        let channel = with_timeout(subscription.connection.create_channel()).await?;
+        with_timeout(channel.basic_qos(self.prefetch, BasicQosOptions::default())).await?;
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
-        channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()).await?;
+        with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
+            .await?;
         let arguments = self.queue_arguments(&subscription.connection).await?;
         for partition in 0..PARTITIONS {
             let name = self.queue_name(partition);
@@ -179,6 +197,7 @@ impl Source for RabbitSource {
         let subscription = if let Some(subscription) = &mut self.subscription {
             subscription
         } else {
+            self.config.check_names().map_err(SourceError::fatal)?;
             let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
             self.subscription.insert(subscription.map_err(SourceError::unavailable)?)
         };

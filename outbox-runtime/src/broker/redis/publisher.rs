@@ -14,7 +14,7 @@ use redis::{
 use super::keys::stream_key;
 use crate::{
     broker::{destination::Destination, error::BrokerError, partition::partition_of},
-    event::{BoxError, CloudEvents, Envelope},
+    event::{BoxError, CloudEvents, Envelope, OrderingKey},
     transport::{PublishError, Publisher},
 };
 
@@ -62,6 +62,8 @@ impl RedisPublisher {
     /// # Errors
     /// Returns [`BrokerError::Client`] if the client's configuration is invalid.
     pub fn new(client: Client) -> Result<Self, BrokerError> {
+        #[cfg(feature = "redis-tls")]
+        crate::broker::tls::ensure_crypto_provider();
         let connection = Arc::new(Mutex::new(VersionedConnection { generation: 0, connection: connect(&client)? }));
         let (stream, format) = (Destination::default(), CloudEvents::default());
         Ok(Self {
@@ -93,12 +95,10 @@ impl RedisPublisher {
         PublishError::unavailable(error)
     }
 
-    /// Sets a function that selects the stream name for each event, without braces or partition. Defaults to `outbox`
+    /// Sets a function that selects the stream name by ordering key, without braces or partition. Defaults to `outbox`
     /// for all events.
-    ///
-    /// The result should depend only on the aggregate, because order is not preserved across streams.
-    pub fn stream(mut self, name: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
-        self.stream = Destination::per_event(name);
+    pub fn stream(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.stream = Destination::per_key(name);
         self
     }
 
@@ -158,7 +158,7 @@ impl Publisher for RedisPublisher {
             return Err(PublishError::rejected(reason));
         }
         let mut xadd = redis::cmd("XADD");
-        xadd.arg(stream_key(&self.stream.resolve(event), partition_of(&event.context.aggregate_id)));
+        xadd.arg(stream_key(&self.stream.resolve(event), partition_of(event.context.ordering_key().id)));
         if let Some(max_len) = self.max_len {
             xadd.arg("MAXLEN").arg("~").arg(max_len);
         }

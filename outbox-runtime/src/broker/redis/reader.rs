@@ -13,6 +13,8 @@ use crate::broker::partition::PARTITIONS;
 
 /// Maximum number of entries fetched per stream in one read.
 const READ_COUNT: usize = 16;
+/// Size of the fetched entries at which a read leaves the remaining streams to the next one.
+const READ_BYTES: usize = 4 * 1024 * 1024;
 /// Timeout for connecting and for non-blocking commands.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -70,6 +72,8 @@ pub(super) struct Reader {
     /// A separate connection for blocking commands, which would otherwise delay acknowledgements and heartbeats.
     blocking_connection: MultiplexedConnection,
     streams: BTreeMap<String, OwnedStream>,
+    /// The stream after which the next read starts, so that large entries cannot starve later streams.
+    last_read: String,
     rebalance_at: Instant,
     /// Aborts the heartbeat task when the reader is dropped.
     _heartbeat: JoinSet<()>,
@@ -90,7 +94,17 @@ impl Reader {
         let mut heartbeat = JoinSet::new();
         heartbeat.spawn(send_heartbeats(connection.clone(), keys.members(), member.clone(), lease));
         let (streams, rebalance_at) = (BTreeMap::new(), Instant::now());
-        Ok(Self { keys, member, lease, connection, blocking_connection, streams, rebalance_at, _heartbeat: heartbeat })
+        Ok(Self {
+            keys,
+            member,
+            lease,
+            connection,
+            blocking_connection,
+            streams,
+            last_read: String::new(),
+            rebalance_at,
+            _heartbeat: heartbeat,
+        })
     }
 
     pub(super) fn connection(&self) -> MultiplexedConnection {
@@ -146,8 +160,9 @@ impl Reader {
         }
         let script = Script::new(include_str!("read.lua"));
         let mut invocation = script.prepare_invoke();
-        invocation.key(self.keys.owners()).arg(&self.member).arg(&self.keys.group).arg(READ_COUNT);
-        for (name, stream) in &self.streams {
+        invocation.key(self.keys.owners()).arg(&self.member).arg(&self.keys.group).arg(READ_COUNT).arg(READ_BYTES);
+        let start = self.streams.keys().take_while(|name| **name <= self.last_read).count();
+        for (name, stream) in self.streams.iter().cycle().skip(start).take(self.streams.len()) {
             invocation.key(name).arg(stream.partition).arg(stream.pending_cursor.as_deref().unwrap_or(">"));
         }
         let (batches, last_delivered): ReadReply = invocation.invoke_async(&mut self.connection).await?;
@@ -167,6 +182,7 @@ impl Reader {
                 }
             }
             entries.extend(batch.into_iter().map(|(id, fields)| Entry { stream: name.clone(), id, fields }));
+            self.last_read = name;
         }
         Ok(entries)
     }

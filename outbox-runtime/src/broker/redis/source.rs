@@ -50,6 +50,8 @@ pub struct RedisSource {
 impl RedisSource {
     /// Creates a source that reads `{outbox}:0` to `{outbox}:31` as `group`. Connects on the first read.
     pub fn new(client: Client, group: impl Into<String>) -> Self {
+        #[cfg(feature = "redis-tls")]
+        crate::broker::tls::ensure_crypto_provider();
         Self {
             client,
             keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: group.into() },

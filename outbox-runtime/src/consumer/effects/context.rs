@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
 use uuid::Uuid;
 
 use super::error::{CallError, EffectError};
@@ -14,7 +17,7 @@ use crate::{
     consumer::{
         instance::Instance,
         retry::{rejection_backoff, try_with_retry},
-        types::{AttemptError, aggregate_of},
+        types::{AttemptError, key_of},
     },
     db::{StoreError, is_invalid_data},
     event::RawEvent,
@@ -45,6 +48,16 @@ pub(super) struct Claim {
     pub(super) is_in_doubt: bool,
 }
 
+/// Pauses the handler timeout until it is dropped.
+#[must_use]
+pub(super) struct StepGuard<'a>(&'a watch::Sender<usize>);
+
+impl Drop for StepGuard<'_> {
+    fn drop(&mut self) {
+        self.0.send_modify(|steps| *steps -= 1);
+    }
+}
+
 /// The state shared by all steps during one attempt of an event.
 #[derive(derive_more::Debug)]
 pub struct EffectContext {
@@ -54,6 +67,7 @@ pub struct EffectContext {
     event: Arc<RawEvent>,
     journal: EffectJournal,
     used_names: Mutex<HashSet<(i32, String)>>,
+    running_steps: watch::Sender<usize>,
     /// The cause of the first [`EffectError::Interrupted`].
     interruption: Mutex<Option<AttemptError>>,
 }
@@ -61,7 +75,31 @@ pub struct EffectContext {
 impl EffectContext {
     pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<RawEvent>) -> Self {
         let journal = instance.store.effects(event.context.event_id);
-        Self { instance, event, journal, used_names: Mutex::default(), interruption: Mutex::default() }
+        let running_steps = watch::Sender::new(0);
+        Self { instance, event, journal, used_names: Mutex::default(), running_steps, interruption: Mutex::default() }
+    }
+
+    /// Completes when the time spent outside steps reaches the handler timeout.
+    ///
+    /// A step has its own timeout. Cancelling it while it records a success would repeat the call.
+    pub(in crate::consumer) async fn expired(&self) {
+        let mut steps = self.running_steps.subscribe();
+        let mut remaining = self.instance.config.handler_timeout;
+        loop {
+            // Waiting cannot fail, because `self` owns the sender.
+            drop(steps.wait_for(|steps| *steps == 0).await);
+            let resumed_at = Instant::now();
+            drop(time::timeout(remaining, steps.wait_for(|steps| *steps > 0)).await);
+            remaining = remaining.saturating_sub(resumed_at.elapsed());
+            if remaining.is_zero() && *steps.borrow() == 0 {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn step_guard(&self) -> StepGuard<'_> {
+        self.running_steps.send_modify(|steps| *steps += 1);
+        StepGuard(&self.running_steps)
     }
 
     pub(in crate::consumer) fn take_interruption(&self) -> Option<AttemptError> {
@@ -142,7 +180,7 @@ impl EffectContext {
                 response = Err(format!("rejected by the database: {}", chain(&error)));
                 continue;
             }
-            self.instance.status.record_write_error(aggregate_of(&self.event), &error);
+            self.instance.status.record_write_error(&key_of(&self.event), &error);
             self.instance.sleep(delays.next()).await.map_err(|halt| self.interrupt(step, AttemptError::Halt(halt)))?;
         }
     }

@@ -91,6 +91,7 @@ impl Effects {
         T: Serialize + DeserializeOwned,
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
+        let _step = self.context.step_guard();
         match self.context.start(self.part, step, self.timeout, Overlap::Allow).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call(self.key(step))).await,
@@ -123,6 +124,7 @@ impl Effects {
         S: AsyncFnOnce(Uuid) -> Result<Option<T>, CallError>,
         C: AsyncFnOnce(Uuid) -> Result<T, CallError>,
     {
+        let _step = self.context.step_guard();
         let claim = match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => return decode_response(step, &stored),
             StepStart::Claimed(claim) => claim,
@@ -155,6 +157,7 @@ impl Effects {
         T: Serialize + DeserializeOwned,
         C: AsyncFnOnce() -> Result<T, CallError>,
     {
+        let _step = self.context.step_guard();
         match self.context.start(self.part, step, self.timeout, Overlap::Forbid).await? {
             StepStart::AlreadySucceeded(stored) => decode_response(step, &stored),
             StepStart::Claimed(claim) => self.execute(step, &claim, call()).await,

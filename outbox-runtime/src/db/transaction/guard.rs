@@ -1,22 +1,16 @@
 //! Begins and ends transactions without returning a connection to the pool while one is open.
 
-use std::{
-    ops::Deref,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
-use futures_util::{FutureExt as _, future::BoxFuture};
 use sea_orm::{
     ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
     QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _,
 };
-use tokio::runtime::Handle;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
-use super::sqlite;
-use crate::db::{error::TxError, pooler};
+use super::{spawn_on_drop::SpawnOnDrop, sqlite};
+use crate::db::{error::TxError, pool::must_finish_statements, pooler};
 
 /// Returns options for `READ COMMITTED`, so that statements see everything committed before a lock was acquired.
 ///
@@ -48,37 +42,86 @@ pub(crate) async fn begin(
     let db = db.clone();
     let future = async move {
         if !pooler::is_behind_pooler(&db) {
-            return db.begin_with_options(options).await.map(TransactionGuard::new);
+            return db.begin_with_options(options).await.map(|tx| TransactionGuard::new(&db, tx));
         }
         let preamble = pooler::transaction_preamble(options.isolation_level.take(), options.access_mode.take());
         let tx = db.begin_with_options(options).await?;
         tx.execute_unprepared(&preamble).await?;
-        Ok(TransactionGuard::new(tx))
+        Ok(TransactionGuard::new(&db, tx))
     };
     SpawnOnDrop::new(future).await.map_err(TxError::Begin)
 }
 
 /// A transaction or savepoint that is rolled back on drop.
+///
+/// If the pool [requires it](must_finish_statements), a cancelled statement finishes in a background task. Later
+/// statements and the rollback wait for that task.
 #[derive(Debug)]
 pub(crate) struct TransactionGuard {
-    /// The guarded transaction. A savepoint is owned exclusively; a top-level transaction is shared with `top_level`.
+    /// The guarded transaction or savepoint.
     tx: Arc<DatabaseTransaction>,
     /// Declared after `tx`, so that it holds the last reference when dropped.
     top_level: Arc<TopLevel>,
 }
 
 impl TransactionGuard {
-    fn new(tx: DatabaseTransaction) -> Self {
+    fn new(db: &DatabaseConnection, tx: DatabaseTransaction) -> Self {
         let tx = Arc::new(tx);
-        Self { top_level: Arc::new(TopLevel(Some(Arc::clone(&tx)))), tx }
+        let top_level = TopLevel {
+            tx: Some(Arc::clone(&tx)),
+            connection: must_finish_statements(db).then(Arc::default),
+            savepoints: Mutex::default(),
+        };
+        Self { tx, top_level: Arc::new(top_level) }
     }
 
-    /// Wraps a savepoint that was created in this transaction.
-    pub(super) fn wrap_savepoint(&self, savepoint: DatabaseTransaction) -> Self {
-        Self { tx: Arc::new(savepoint), top_level: Arc::clone(&self.top_level) }
+    /// Returns the underlying transaction if its statements can be cancelled without this guard.
+    pub(crate) fn unguarded(&self) -> Option<&DatabaseTransaction> {
+        self.top_level.connection.is_none().then_some(&*self.tx)
+    }
+
+    /// Creates a savepoint. If this fails or is cancelled, the driver may roll back enclosing levels.
+    pub(super) async fn savepoint(&self, options: TransactionOptions) -> Result<Self, DbErr> {
+        let top_level = Arc::clone(&self.top_level);
+        self.run(move |parent| async move {
+            let tx = Arc::new(parent.begin_with_options(options).await?);
+            if top_level.connection.is_some() {
+                top_level.savepoints().push(Arc::clone(&tx));
+            }
+            Ok::<_, DbErr>(Self { tx, top_level })
+        })
+        .await
     }
 
     pub(crate) async fn commit(self) -> Result<(), DbErr> {
+        let lock = self.lock_to_end().await;
+        finish_holding(lock, Box::pin(self.commit_locked())).await
+    }
+
+    /// Rolls back. The rollback of a top-level transaction is deferred until its last savepoint is dropped.
+    pub(crate) async fn rollback(self) -> Result<(), DbErr> {
+        let lock = self.lock_to_end().await;
+        finish_holding(lock, Box::pin(self.rollback_locked())).await
+    }
+
+    async fn run<T, F>(&self, statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send) -> T
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        // The lock is dropped last, so that its next holder can take ownership of the transaction.
+        let held = self.top_level.lock().await.map(|lock| (Arc::clone(&self.top_level), lock));
+        finish_holding(held, statement(Arc::clone(&self.tx))).await
+    }
+
+    /// Locks the connection and, for a savepoint, makes this guard its only owner.
+    async fn lock_to_end(&self) -> Option<OwnedMutexGuard<()>> {
+        let lock = self.top_level.lock().await?;
+        self.top_level.savepoints().retain(|savepoint| !Arc::ptr_eq(savepoint, &self.tx));
+        Some(lock)
+    }
+
+    async fn commit_locked(self) -> Result<(), DbErr> {
         let Self { tx, top_level } = self;
         if let Some(savepoint) = Arc::into_inner(tx) {
             return savepoint.commit().await;
@@ -92,8 +135,7 @@ impl TransactionGuard {
         SpawnOnDrop::new(sqlite::commit(tx)).await
     }
 
-    /// Rolls back. The rollback of a top-level transaction is deferred until its last savepoint is dropped.
-    pub(crate) async fn rollback(self) -> Result<(), DbErr> {
+    async fn rollback_locked(self) -> Result<(), DbErr> {
         let Self { tx, top_level } = self;
         if let Some(savepoint) = Arc::into_inner(tx) {
             return savepoint.rollback().await;
@@ -115,11 +157,20 @@ impl TransactionGuard {
     }
 }
 
-impl Deref for TransactionGuard {
-    type Target = DatabaseTransaction;
-    fn deref(&self) -> &DatabaseTransaction {
-        &self.tx
-    }
+/// Awaits `operation`. If there is a `lock`, the operation survives cancellation and holds the lock until it finishes.
+async fn finish_holding<L, T, F>(lock: Option<L>, operation: F) -> T
+where
+    L: Send + 'static,
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let Some(lock) = lock else { return operation.await };
+    SpawnOnDrop::new(async move {
+        let output = operation.await;
+        drop(lock);
+        output
+    })
+    .await
 }
 
 #[async_trait]
@@ -128,74 +179,56 @@ impl ConnectionTrait for TransactionGuard {
         self.tx.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        self.tx.execute_raw(statement).await
+        self.run(|tx| async move { tx.execute_raw(statement).await }).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-        self.tx.execute_unprepared(sql).await
+        let sql = sql.to_owned();
+        self.run(|tx| async move { tx.execute_unprepared(&sql).await }).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        self.tx.query_one_raw(statement).await
+        self.run(|tx| async move { tx.query_one_raw(statement).await }).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        self.tx.query_all_raw(statement).await
+        self.run(|tx| async move { tx.query_all_raw(statement).await }).await
     }
     fn support_returning(&self) -> bool {
         self.tx.support_returning()
     }
 }
 
-/// Keeps a top-level transaction open until all savepoints that share its connection are dropped.
+/// Keeps a top-level transaction open until all savepoints and statements that share its connection are dropped.
 #[derive(Debug)]
-struct TopLevel(Option<Arc<DatabaseTransaction>>);
+struct TopLevel {
+    tx: Option<Arc<DatabaseTransaction>>,
+    /// Locked while a statement runs. `None` if cancelled statements need not finish.
+    connection: Option<Arc<AsyncMutex<()>>>,
+    /// Keeps dropped savepoints until `connection` is free, because SeaORM panics if one is dropped during a statement.
+    savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
+}
 
 impl TopLevel {
+    /// Waits for the previous statement, then queues the rollback of any savepoint whose guard was dropped.
+    async fn lock(&self) -> Option<OwnedMutexGuard<()>> {
+        let lock = Arc::clone(self.connection.as_ref()?).lock_owned().await;
+        self.savepoints().retain(|savepoint| Arc::strong_count(savepoint) > 1);
+        Some(lock)
+    }
+
+    fn savepoints(&self) -> MutexGuard<'_, Vec<Arc<DatabaseTransaction>>> {
+        self.savepoints.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn into_transaction(mut self) -> Result<DatabaseTransaction, DbErr> {
-        self.0.take().and_then(Arc::into_inner).ok_or_else(|| DbErr::Custom("the transaction is still in use".into()))
+        self.tx.take().and_then(Arc::into_inner).ok_or_else(|| DbErr::Custom("the transaction is still in use".into()))
     }
 }
 
 impl Drop for TopLevel {
     fn drop(&mut self) {
-        if let Some(tx) = self.0.take().and_then(Arc::into_inner)
+        if let Some(tx) = self.tx.take().and_then(Arc::into_inner)
             && tx.get_database_backend() == DbBackend::Sqlite
         {
             sqlite::start_rollback(tx);
-        }
-    }
-}
-
-/// A future that continues in a new task if it is dropped before completion.
-///
-/// Spawning it up front would add two task switches to every transaction.
-struct SpawnOnDrop<T: Send + 'static> {
-    future: Option<BoxFuture<'static, T>>,
-    runtime: Option<Handle>,
-}
-
-impl<T: Send + 'static> SpawnOnDrop<T> {
-    fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
-        Self { future: Some(future.boxed()), runtime: Handle::try_current().ok() }
-    }
-}
-
-impl<T: Send + 'static> Future for SpawnOnDrop<T> {
-    type Output = T;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
-        // Take the future out, so that `drop` does not spawn it after a panic.
-        let Some(mut future) = self.future.take() else { return Poll::Pending };
-        let polled = future.as_mut().poll(context);
-        if polled.is_pending() {
-            self.future = Some(future);
-        }
-        polled
-    }
-}
-
-impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
-    fn drop(&mut self) {
-        if let (Some(future), Some(runtime)) = (self.future.take(), &self.runtime) {
-            runtime.spawn(future);
         }
     }
 }

@@ -5,9 +5,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend};
+use sea_orm::{ConnectionTrait as _, DbBackend};
 
-use super::sqlite;
+use super::{connection::ConnectionRef, sqlite};
 
 /// A statement without side effects. It fails on a broken connection and in an aborted PostgreSQL transaction.
 pub(crate) const PROBE: &str = "SELECT 1";
@@ -15,11 +15,11 @@ pub(crate) const PROBE: &str = "SELECT 1";
 /// Returns whether the database has rolled back `tx`.
 ///
 /// On SQLite this also opens an empty replacement transaction for sqlx to end, so a second call returns `false`.
-pub(crate) async fn detect_rollback(tx: &DatabaseTransaction) -> bool {
+pub(super) async fn detect_rollback(tx: ConnectionRef<'_>) -> bool {
     match tx.get_database_backend() {
         // This fails inside a transaction, whereas `BEGIN` would commit it.
         DbBackend::MySql => tx.execute_unprepared("SET TRANSACTION READ WRITE").await.is_ok(),
-        DbBackend::Sqlite => sqlite::reopen_if_rolled_back(tx).await,
+        DbBackend::Sqlite => sqlite::reopen_if_rolled_back(&tx).await,
         _ => false,
     }
 }
@@ -48,6 +48,12 @@ impl Liveness {
         CancelGuard(Some(&self.cancelled))
     }
 
+    /// Returns a guard for creating or releasing a savepoint. If that is cancelled, the driver can roll back writes
+    /// that were made before the savepoint, so the transaction counts as lost.
+    pub(super) fn lose_on_cancel(&self) -> CancelGuard<'_> {
+        CancelGuard(Some(&self.lost))
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         self.lost.load(Ordering::Acquire)
     }
@@ -57,7 +63,7 @@ impl Liveness {
     }
 
     /// Queries whether the transaction is still open. Call this after a failed statement.
-    pub(crate) async fn refresh(&self, tx: &DatabaseTransaction) {
+    pub(crate) async fn refresh(&self, tx: ConnectionRef<'_>) {
         // The transaction counts as lost while the query runs, and stays lost if the query is cancelled.
         if !self.lost.swap(true, Ordering::AcqRel) {
             self.lost.store(detect_rollback(tx).await, Ordering::Release);
@@ -65,20 +71,23 @@ impl Liveness {
     }
 
     /// Resynchronizes with the database if a statement was cancelled since the last call. Returns whether one was.
-    pub(crate) async fn recover_from_cancellation(&self, tx: &DatabaseTransaction) -> bool {
+    pub(crate) async fn recover_from_cancellation(&self, tx: ConnectionRef<'_>) -> bool {
         if !self.cancelled.swap(false, Ordering::AcqRel) {
             return false;
         }
         let backend = tx.get_database_backend();
-        if backend == DbBackend::MySql {
+        if backend == DbBackend::MySql && tx.is_unguarded() {
             // From now on, sqlx may match responses to the wrong statements.
             self.mark_lost();
             return true;
         }
         // On PostgreSQL only the next statement can receive the wrong response, so discard one result.
-        drop(self.track(tx.execute_unprepared(PROBE)).await);
-        if backend == DbBackend::Sqlite {
-            self.refresh(tx).await;
+        let probe_failed = self.track(tx.execute_unprepared(PROBE)).await.is_err();
+        match backend {
+            DbBackend::Postgres => {}
+            // The connection is broken, or a dropped savepoint no longer existed.
+            DbBackend::MySql if probe_failed => self.mark_lost(),
+            _ => self.refresh(tx).await,
         }
         true
     }

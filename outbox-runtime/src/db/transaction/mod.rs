@@ -1,6 +1,9 @@
 //! Transactions that stay consistent after failures and cancellation.
 
+pub(super) mod atomic;
+pub(super) mod connection;
 pub(super) mod guard;
 pub(super) mod liveness;
+mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;

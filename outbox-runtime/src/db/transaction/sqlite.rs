@@ -8,7 +8,7 @@
 //! This module ends transactions with plain SQL, then lets sqlx end empty ones until its depth is zero.
 
 use futures_util::FutureExt as _;
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbErr, TransactionTrait as _};
+use sea_orm::{ConnectionTrait, DatabaseTransaction, DbErr, TransactionTrait as _};
 use tokio::runtime::Handle;
 
 /// sqlx names each savepoint by appending the current depth to this prefix.
@@ -53,7 +53,7 @@ pub(super) fn start_rollback(tx: DatabaseTransaction) {
 }
 
 /// Returns whether SQLite has rolled back `tx`. If so, opens an empty transaction and savepoints for sqlx to end.
-pub(super) async fn reopen_if_rolled_back(tx: &DatabaseTransaction) -> bool {
+pub(super) async fn reopen_if_rolled_back(tx: &impl ConnectionTrait) -> bool {
     // `BEGIN` fails inside a transaction.
     if tx.execute_unprepared("BEGIN").await.is_err() {
         return false;

@@ -10,15 +10,16 @@ use std::{
 
 use async_trait::async_trait;
 use sea_orm::{
-    AccessMode, ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
-    QueryResult, Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
+    AccessMode, ConnectionTrait, DatabaseConnection, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult,
+    Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
 
 use super::{
+    connection::ConnectionRef,
     guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
 };
-use crate::db::{classify::is_transient, error::TxError};
+use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_read_only};
 
 /// An open transaction, passed to [`transact`](crate::transact) closures and consumer handlers.
 ///
@@ -27,6 +28,12 @@ use crate::db::{classify::is_transient, error::TxError};
 ///
 /// Use a `Tx` sequentially, not from several tasks or with `join!`. Its statements share one connection, and any
 /// statement issued while a savepoint is being created fails.
+///
+/// # Cancel safety
+///
+/// Any operation on a `Tx` can be cancelled. The database may still execute a cancelled statement, and the next
+/// statement or the rollback waits for it. Cancelling a `save`, or the creation or release of a savepoint, prevents the
+/// commit.
 ///
 /// # Savepoints
 ///
@@ -53,6 +60,7 @@ use crate::db::{classify::is_transient, error::TxError};
 #[doc(alias("transaction", "savepoint"))]
 pub struct Tx {
     inner: TransactionGuard,
+    pool: DatabaseConnection,
     liveness: Arc<Liveness>,
     state: Arc<State>,
     scope: Scope,
@@ -130,7 +138,14 @@ impl Tx {
     /// Begins a top-level transaction. End it with [`Tx::finish`] or [`Tx::abort`].
     pub(crate) async fn open(db: &DatabaseConnection, options: TransactionOptions) -> Result<Self, TxError> {
         let inner = begin(db, options).await?;
-        Ok(Self { inner, liveness: Arc::default(), state: Arc::default(), scope: Scope::default(), link: None })
+        Ok(Self {
+            inner,
+            pool: db.clone(),
+            liveness: Arc::default(),
+            state: Arc::default(),
+            scope: Scope::default(),
+            link: None,
+        })
     }
 
     /// Commits and runs the commit callback. Rolls back instead if [`Tx::check_committable`] fails.
@@ -212,6 +227,7 @@ impl Tx {
     /// Records a failed statement.
     pub(crate) fn record_error(&self, error: &DbErr) {
         self.mark_failed();
+        reconnect_if_read_only(&self.pool, error);
         if is_transient(self.inner.get_database_backend(), error) {
             self.mark_transient();
         }
@@ -231,7 +247,7 @@ impl Tx {
     }
 
     /// Returns the underlying transaction, or an error if it may have ended. Statements on it are not tracked.
-    pub(crate) async fn raw(&self) -> Result<&DatabaseTransaction, DbErr> {
+    pub(crate) async fn raw(&self) -> Result<ConnectionRef<'_>, DbErr> {
         self.recover_from_cancellation().await;
         if self.is_lost() {
             return Err(DbErr::Custom(
@@ -240,7 +256,7 @@ impl Tx {
                     .into(),
             ));
         }
-        Ok(&self.inner)
+        Ok(ConnectionRef::transaction(&self.inner))
     }
 
     fn is_lost(&self) -> bool {
@@ -252,13 +268,13 @@ impl Tx {
         let result = self.liveness.track(statement).await;
         if let Err(error) = &result {
             self.record_error(error);
-            self.liveness.refresh(&self.inner).await;
+            self.liveness.refresh(ConnectionRef::transaction(&self.inner)).await;
         }
         result
     }
 
     async fn recover_from_cancellation(&self) {
-        let cancelled = self.liveness.recover_from_cancellation(&self.inner).await;
+        let cancelled = self.liveness.recover_from_cancellation(ConnectionRef::transaction(&self.inner)).await;
         if cancelled && self.inner.get_database_backend() == DbBackend::Postgres {
             // The cancelled statement may have aborted the transaction. Make `check_committable` probe it.
             self.mark_failed();
@@ -280,7 +296,10 @@ impl Tx {
         }
         // If `begin` fails or is cancelled, the driver rolls back one level too many.
         self.state.broken.store(true, Ordering::Release);
-        let savepoint = match inner.begin_with_options(options).await {
+        let cancel_guard = self.liveness.lose_on_cancel();
+        let created = self.inner.savepoint(options).await;
+        cancel_guard.disarm();
+        let savepoint = match created {
             Ok(savepoint) => savepoint,
             Err(error) => {
                 self.record_error(&error);
@@ -296,7 +315,8 @@ impl Tx {
         let state = Arc::<State>::default();
         let link = ParentLink { parent: Arc::clone(&self.state), child: Arc::clone(&state) };
         Ok(Self {
-            inner: self.inner.wrap_savepoint(savepoint),
+            inner: savepoint,
+            pool: self.pool.clone(),
             liveness: Arc::clone(&self.liveness),
             state,
             scope: Scope::default(),
@@ -333,7 +353,7 @@ impl TransactionSession for Tx {
     async fn commit(self) -> Result<(), DbErr> {
         self.recover_from_cancellation().await;
         let broken = self.is_lost() || self.has_open_savepoint();
-        let Self { inner, state, link, .. } = self;
+        let Self { inner, liveness, state, link, .. } = self;
         let Some(ParentLink { parent, .. }) = &link else {
             return Err(DbErr::Custom("only `transact` can commit the top-level transaction".into()));
         };
@@ -344,13 +364,14 @@ impl TransactionSession for Tx {
                     .into(),
             ));
         }
-        // Update the parent first, because the savepoint may be released even if this future is cancelled.
         parent.failed.fetch_or(state.failed.load(Ordering::Acquire), Ordering::AcqRel);
         parent.unfinished_saves.fetch_add(state.unfinished_saves.load(Ordering::Acquire), Ordering::AcqRel);
         if let Some(callback) = state.on_commit.get() {
             let _ = parent.on_commit.set(*callback);
         }
+        let cancel_guard = liveness.lose_on_cancel();
         let result = inner.commit().await;
+        cancel_guard.disarm();
         if result.is_err() {
             parent.failed.store(true, Ordering::Release);
         }

@@ -14,8 +14,9 @@ use crate::{
     },
     store::outbox::{
         completion::LeasedEvent,
-        holds::{DueHold, Head, HoldState, OrderingKey, ReleaseProgress, WriteResult},
-        lanes::Lease,
+        holds::{DueHold, Head, HoldState, ReleaseProgress, SequenceKey, WriteResult},
+        lanes::{Lease, Peers, RelayReport},
+        payloads::Page,
         pending::{LaneRange, PendingRow, PredecessorCheck, PrefetchQuery, ScanQuery},
     },
 };
@@ -36,6 +37,7 @@ pub(super) enum Loss {
 pub(super) struct Event {
     aggregate: usize,
     sequence: i64,
+    position: i64,
     available_at: DateTime<Utc>,
     committed_at: Option<DateTime<Utc>>,
     is_pending: bool,
@@ -70,11 +72,11 @@ struct Lane {
 pub(super) struct Database {
     topology: Topology,
     now: DateTime<Utc>,
-    /// An event's index is its ID, and one less than its position.
+    /// An event's index is its ID.
     events: Vec<Event>,
     holds: BTreeMap<usize, Hold>,
     lanes: BTreeMap<i16, Lane>,
-    heartbeats: BTreeMap<usize, DateTime<Utc>>,
+    heartbeats: BTreeMap<usize, (DateTime<Utc>, RelayReport)>,
 }
 
 fn index(id: Uuid) -> usize {
@@ -83,6 +85,17 @@ fn index(id: Uuid) -> usize {
 
 fn id(index: usize) -> Uuid {
     Uuid::from_u128(index as u128)
+}
+
+/// Keeps the leading `rows` until their events reach `max_bytes`.
+fn page<T>(mut rows: Vec<Routed<T>>, max_bytes: usize, pending: fn(&T) -> Option<&PendingRow>) -> Page<Routed<T>> {
+    let (selected, mut bytes) = (rows.len(), 0);
+    rows.retain(|(row, _)| {
+        let fits = bytes < max_bytes.max(1);
+        bytes += pending(row).filter(|row| !row.is_held).map_or(0, |row| row.event.as_ref().unwrap().memory_size());
+        fits
+    });
+    Page { is_truncated: rows.len() < selected, rows }
 }
 
 impl Database {
@@ -96,6 +109,11 @@ impl Database {
         self.now = DateTime::UNIX_EPOCH + elapsed;
     }
 
+    /// Returns how often lanes have been claimed.
+    pub(super) fn claims(&self) -> i64 {
+        self.lanes.values().map(|lane| lane.fence).sum()
+    }
+
     pub(super) fn is_drained(&self) -> bool {
         self.holds.is_empty() && self.events.iter().all(|event| event.committed_at.is_some() && !event.is_pending)
     }
@@ -106,10 +124,14 @@ impl Database {
         self.events.iter().any(|event| event.committed_at.is_none() && conflicts(event))
     }
 
-    pub(super) fn append(&mut self, aggregate: usize, delay: Duration, first_valid_revision: u64) {
+    /// Appends an event whose position follows those of up to `disorder` later events.
+    pub(super) fn append(&mut self, aggregate: usize, delay: Duration, first_valid_revision: u64, disorder: i64) {
+        let nth = self.events.len() as i64 + 1;
+        let position = (nth + fastrand::i64(0..=disorder)) * 1_000 + nth;
         let sequence = self.events.iter().filter(|event| event.aggregate == aggregate).count() as i64 + 1;
         let available_at = self.now + delay;
-        self.events.push(Event { aggregate, sequence, available_at, first_valid_revision, ..Event::default() });
+        let event = Event { aggregate, sequence, position, available_at, first_valid_revision, ..Event::default() };
+        self.events.push(event);
     }
 
     pub(super) fn commit(&mut self, aggregate: usize) {
@@ -155,20 +177,21 @@ impl Database {
             (loss != Some(Loss::Request)).then(operation).filter(|_| loss.is_none()).ok_or(StoreError::TimedOut(LEASE))
         }
         match operation {
-            Operation::Renew(leases) => Input::Renewed(run(loss, || self.renew(relay, &leases))),
+            Operation::Renew(leases, report) => Input::Renewed(run(loss, || self.renew(relay, &leases, report))),
             Operation::Claim { limit, except } => Input::Claimed(run(loss, || self.claim(relay, limit, &except))),
             Operation::ReleaseLanes(leases) => {
                 Input::LanesReleased(leases.clone(), run(loss, || self.release_lanes(&leases)))
             }
             Operation::Scan(scan) => {
-                let rows = run(loss, || self.scan(&scan.query));
+                let rows = run(loss, || page(self.scan(&scan.query), scan.query.max_bytes, |row| Some(row)));
                 Input::Scanned(scan, rows)
             }
             Operation::CheckPredecessors(scan, rows, checks) => {
                 Input::PredecessorsChecked(scan, rows, run(loss, || self.pending_predecessors(&checks)))
             }
             Operation::Prefetch(prefetch) => {
-                let rows = run(loss, || self.prefetch(&prefetch.query));
+                let rows =
+                    run(loss, || page(self.prefetch(&prefetch.query), prefetch.query.max_bytes, |row| Some(row)));
                 Input::Prefetched(prefetch, rows)
             }
             Operation::Complete { events, .. } => {
@@ -184,13 +207,14 @@ impl Database {
                 Input::HoldsWritten(write, result)
             }
             Operation::ReleaseHold(lease, key) => {
-                let result = run(loss, || self.release_hold(lease, key.aggregate_id.parse().unwrap()));
+                let result = run(loss, || self.release_hold(lease, key.id.parse().unwrap()));
                 Input::HoldReleased(Some(lease), key, result)
             }
             // A sweep only repairs manual changes. Doing nothing exposes any flag that the relay leaks.
             Operation::Sweep(leases) => Input::Swept(leases, run(loss, || 0)),
-            Operation::PollHolds { leases, .. } => {
-                Input::HoldsPolled(leases.clone(), run(loss, || self.due_holds(&leases)))
+            Operation::PollHolds { leases, max_bytes, after, .. } => {
+                let due = run(loss, || page(self.due_holds(&leases, after), max_bytes, |hold| hold.head.as_ref()));
+                Input::HoldsPolled(leases, due)
             }
         }
     }
@@ -206,13 +230,17 @@ impl Database {
         leases.into_iter().filter(is_valid).map(|lease| lease.lane).collect()
     }
 
-    fn renew(&mut self, relay: usize, leases: &[Lease]) -> LeaseRenewal {
-        self.heartbeats.insert(relay, self.now + LEASE);
+    fn renew(&mut self, relay: usize, leases: &[Lease], report: RelayReport) -> LeaseRenewal {
+        self.heartbeats.insert(relay, (self.now + LEASE, report));
         let owned = self.owned(leases.iter().copied());
         for lane in &owned {
             self.lanes.get_mut(lane).unwrap().expires_at = self.now + LEASE;
         }
-        LeaseRenewal { live_relays: self.heartbeats.values().filter(|until| **until > self.now).count() as u64, owned }
+        let live = self.heartbeats.iter().filter(|(other, (until, _))| **other != relay && *until > self.now);
+        let active: Vec<_> = live.clone().map(|(_, (_, report))| report).filter(|report| !report.is_standby).collect();
+        let min_unavailable_routes = active.iter().map(|report| report.unavailable_routes).min();
+        let peers = Peers { live: live.count() as i64, active: active.len() as i64, min_unavailable_routes };
+        LeaseRenewal { peers, owned }
     }
 
     fn claim(&mut self, relay: usize, limit: usize, except: &[i16]) -> Vec<Lease> {
@@ -242,9 +270,9 @@ impl Database {
         self.events[event].aggregate as i16 % self.topology.lanes as i16
     }
 
-    fn key(&self, event: usize) -> OrderingKey {
+    fn key(&self, event: usize) -> SequenceKey {
         let aggregate = self.events[event].aggregate;
-        OrderingKey::new(self.lane(event), ["order", "order", "cart"][aggregate % 3], &aggregate.to_string())
+        SequenceKey::new(self.lane(event), ["order", "order", "cart"][aggregate % 3], &aggregate.to_string())
     }
 
     fn predecessor(&self, event: &Event) -> Option<usize> {
@@ -265,14 +293,17 @@ impl Database {
         let context = EventContext {
             event_id: id(index),
             aggregate_type: if is_renamed { "basket" } else { &key.name }.to_owned(),
-            aggregate_id: key.aggregate_id.to_string(),
+            aggregate_id: key.id.to_string(),
+            producer_id: "shop".into(),
+            sequence_name: is_renamed.then(|| key.name.to_string()),
+            sequence_id: None,
             aggregate_sequence: event.sequence,
             occurred_at: DateTime::UNIX_EPOCH,
-            headers: Headers::new(),
+            headers: if index % 7 == 3 { [("padding".into(), " ".repeat(1_000))].into() } else { Headers::new() },
         };
         let row = PendingRow {
             lane: key.lane,
-            position: index as i64 + 1,
+            position: event.position,
             event_id: id(index),
             event: Ok(Envelope {
                 context,
@@ -280,9 +311,9 @@ impl Database {
                 schema_version: 1,
                 payload: event.revision.into(),
             }),
-            sequence_name: is_renamed.then(|| key.name.to_string()),
             is_held: self.is_blocked(event),
             delay: (event.available_at - self.now).to_std().ok(),
+            omitted_bytes: None,
         };
         // The route can change within an aggregate, and with a repair.
         (row, Some((event.aggregate + event.sequence as usize / 4 + event.revision as usize) % self.topology.routes))
@@ -301,7 +332,9 @@ impl Database {
     }
 
     fn scan(&self, query: &ScanQuery) -> Vec<Routed<PendingRow>> {
-        let snapshot = self.snapshot();
+        let position = |event: &usize| self.events[*event].position;
+        let mut snapshot = self.snapshot();
+        snapshot.sort_unstable_by_key(position);
         let mut found = Vec::new();
         for &LaneRange { lane, mut after, mut depth } in &query.lanes {
             if self.topology.dialect == Dialect::Sqlite {
@@ -309,21 +342,19 @@ impl Database {
             } else if query.is_short {
                 (after, depth) = (0, (query.limit + query.exclude.len() - found.len()) as i64);
             }
-            let in_range = |event: &usize| self.lane(*event) == lane && *event as i64 >= after;
+            let in_range = |event: &usize| self.lane(*event) == lane && position(event) > after;
             found.extend(snapshot.iter().copied().filter(in_range).take(depth as usize));
         }
         found.retain(|event| !query.exclude.contains(&id(*event)));
-        found.sort_unstable();
+        found.sort_unstable_by_key(position);
         found.into_iter().take(query.limit).map(|event| self.row(event)).collect()
     }
 
     fn prefetch(&self, query: &PrefetchQuery) -> Vec<Routed<PendingRow>> {
-        let aggregate: usize = query.aggregate_id.parse().unwrap();
+        let aggregate: usize = query.sequence_id.parse().unwrap();
         let mut events = self.snapshot();
         events.retain(|event| self.events[*event].aggregate == aggregate && self.events[*event].sequence > query.after);
-        let has_type =
-            |(row, _): &Routed<PendingRow>| row.event.as_ref().unwrap().context.aggregate_type == query.aggregate_type;
-        events.into_iter().map(|event| self.row(event)).filter(has_type).take(query.limit).collect()
+        events.into_iter().map(|event| self.row(event)).take(query.limit).collect()
     }
 
     fn pending_predecessors(&self, checks: &[PredecessorCheck]) -> Vec<(Uuid, Uuid)> {
@@ -420,14 +451,15 @@ impl Database {
         ReleaseProgress::Done
     }
 
-    fn due_holds(&self, leases: &[Lease]) -> Vec<Routed<DueHold>> {
+    fn due_holds(&self, leases: &[Lease], after: Option<(DateTime<Utc>, Uuid)>) -> Vec<Routed<DueHold>> {
         let mut due: Vec<_> = self
             .holds
             .values()
             .filter(|hold| hold.state != HoldState::Quarantined && hold.retry_at <= self.now)
             .collect();
         due.retain(|hold| leases.iter().any(|lease| lease.lane == self.lane(hold.head)));
-        due.sort_by_key(|hold| hold.retry_at);
+        due.retain(|hold| Some((hold.retry_at, id(hold.head))) > after);
+        due.sort_by_key(|hold| (hold.retry_at, hold.head));
         let to_row = |&Hold { head, state, attempts, retry_at, .. }| {
             let (row, route) = self.row(head);
             let row = self.events[head].is_pending.then_some(row);

@@ -1,7 +1,8 @@
 //! Deterministic simulation of [`RelayState`] with a simulated database, broker and clock.
 //!
 //! A seed determines the configuration, the workload and every delay and fault. Faults stop after [`FAULTY_PERIOD`],
-//! and the outbox must then drain. [`database`] checks the safety invariants at each step.
+//! and the outbox must then drain, even if one of several relays never reaches the broker.
+//! [`database`] checks the safety invariants at each step.
 //!
 //! `OUTBOX_TEST_SEED` runs one seed and prints its trace. `OUTBOX_SIMULATION_SEEDS` sets the number of seeds.
 #![allow(
@@ -37,6 +38,7 @@ use crate::{
 
 const FAULTY_PERIOD: Duration = Duration::from_secs(12);
 const RECOVERY_PERIOD: Duration = Duration::from_mins(5);
+const FOREVER: Duration = Duration::from_hours(1);
 /// Catches livelocks.
 const MAX_STEPS: u64 = 1_000_000;
 
@@ -47,7 +49,7 @@ enum Action {
     Commit { aggregate: usize },
     Repair,
     InjectFault,
-    StartRelay,
+    StartRelay { partition: Duration },
     Timer(usize),
     Execute(usize, Operation),
     Publish(usize, Batch),
@@ -69,6 +71,8 @@ struct Process {
     state: RelayState,
     timer: Instant,
     frozen_until: Instant,
+    /// The relay cannot reach the broker before this time.
+    partitioned_until: Instant,
 }
 
 struct Simulation {
@@ -76,10 +80,13 @@ struct Simulation {
     topology: Topology,
     faults: Faults,
     aggregates: usize,
+    /// How far positions deviate from the order of insertion.
+    disorder: i64,
     database: Database,
     relays: BTreeMap<usize, Process>,
     /// The end of each route's outage.
     outages: Vec<Instant>,
+    start: Instant,
     now: Instant,
     /// Ordered by time, then by insertion.
     agenda: BTreeMap<(Instant, u64), Box<Action>>,
@@ -105,7 +112,9 @@ impl Simulation {
         let config = RelayConfig {
             lease: LEASE,
             publish_timeout: LEASE / 2,
+            shutdown_timeout: pick([None, Some(LEASE / 5)]),
             batch: pick([1, 2, 4, 8, 16, 64]),
+            max_buffer_bytes: pick([0, 4_000, 16_000, usize::MAX, usize::MAX]),
             max_in_flight: pick([1, 3, 16]),
             poll_min: LEASE / 20,
             poll_max: LEASE,
@@ -136,15 +145,18 @@ impl Simulation {
             topology,
             faults,
             aggregates: pick([1, 3, 8]),
+            disorder: pick([0, 0, 4, 1_000]),
             database: Database::new(topology),
             relays: BTreeMap::new(),
             outages: vec![now; topology.routes],
+            start: now,
             now,
             agenda: BTreeMap::new(),
             steps: 0,
         };
-        for _ in 0..pick([1, 2, 2, 3]) {
-            simulation.schedule(up_to(LEASE), Action::StartRelay);
+        for index in 0..pick([1, 2, 2, 3]) {
+            let partition = if index == 1 && chance(0.1) { FOREVER } else { Duration::ZERO };
+            simulation.schedule(up_to(LEASE), Action::StartRelay { partition });
         }
         for _ in 0..4 {
             let (burst, length) = (up_to(FAULTY_PERIOD * 3 / 4), pick([LEASE / 20, LEASE]));
@@ -162,17 +174,8 @@ impl Simulation {
         if trace {
             println!("{:?}\n{:?}\n{:?}", self.config, self.topology, self.faults);
         }
-        let start = self.now;
         loop {
-            let ((at, _), action) = self.agenda.pop_first().unwrap();
-            // The clock always advances, because the versions of a hold are timestamps.
-            self.now = at.max(self.now + Duration::from_nanos(1));
-            let elapsed = self.now - start;
-            self.database.set_clock(elapsed);
-            if trace {
-                println!("{elapsed:?} {action:?}");
-            }
-            self.step(*action);
+            let elapsed = self.advance(trace);
             if elapsed > FAULTY_PERIOD {
                 self.faults = Faults::default();
                 if self.database.is_drained() && self.relays.values().all(|relay| relay.state.buffered_events() == 0) {
@@ -184,6 +187,51 @@ impl Simulation {
         }
     }
 
+    /// Runs the next action and returns the simulated time.
+    fn advance(&mut self, trace: bool) -> Duration {
+        let ((at, _), action) = self.agenda.pop_first().unwrap();
+        // The clock always advances, because the versions of a hold are timestamps.
+        self.now = at.max(self.now + Duration::from_nanos(1));
+        let elapsed = self.now - self.start;
+        self.database.set_clock(elapsed);
+        if trace {
+            println!("{elapsed:?} {action:?}");
+        }
+        self.step(*action);
+        elapsed
+    }
+
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.advance(false);
+        }
+    }
+
+    /// Starts two relays without random faults, and commits one event in a lane of the first.
+    fn with_partitions(seed: u64, partitions: [Duration; 2]) -> Self {
+        let mut simulation = Self::new(seed);
+        simulation.agenda.clear();
+        simulation.faults = Faults::default();
+        simulation.topology.lanes = 4;
+        simulation.database = Database::new(simulation.topology);
+        for partition in partitions {
+            simulation.schedule(up_to(LEASE), Action::StartRelay { partition });
+            simulation.run_for(LEASE * 3);
+        }
+        simulation.database.append(0, Duration::ZERO, 0, 0);
+        simulation.database.commit(0);
+        // Wait for the first failure.
+        while simulation.relays.values().all(|relay| relay.state.status(simulation.now).paused_routes == 0) {
+            simulation.advance(false);
+        }
+        simulation
+    }
+
+    fn lane_counts(&self) -> Vec<usize> {
+        self.relays.values().map(|relay| relay.state.status(self.now).lanes).collect()
+    }
+
     fn schedule(&mut self, delay: Duration, action: Action) {
         self.steps += 1;
         self.agenda.insert((self.now + delay, self.steps), Box::new(action));
@@ -193,6 +241,10 @@ impl Simulation {
     fn send(&mut self, action: Action) {
         let limit = if chance(self.faults.stall) { LEASE * 5 } else { LEASE / pick([1_000, 200, 20]) };
         self.schedule(up_to(limit), action);
+    }
+
+    fn is_partitioned(&self, relay: usize) -> bool {
+        self.relays.get(&relay).is_some_and(|process| self.now < process.partitioned_until)
     }
 
     fn loss(&self) -> Option<Loss> {
@@ -219,10 +271,11 @@ impl Simulation {
                 self.schedule(up_to(LEASE), Action::Repair);
             }
             Action::InjectFault => self.inject_fault(),
-            Action::StartRelay => {
+            Action::StartRelay { partition } => {
                 let (relay, now) = (self.steps as usize, self.now);
                 let state = RelayState::new(relay.to_string(), self.config.clone(), self.topology, now);
-                self.relays.insert(relay, Process { state, timer: now, frozen_until: now });
+                let partitioned_until = now + partition;
+                self.relays.insert(relay, Process { state, timer: now, frozen_until: now, partitioned_until });
                 self.drive(relay, None);
             }
             Action::Timer(relay) => {
@@ -237,6 +290,10 @@ impl Simulation {
             Action::Publish(relay, batch) if chance(self.faults.broker_hang) => {
                 let timeout = Input::Published(batch, 0, Err(PublishError::unavailable("timeout")));
                 self.schedule(up_to(LEASE * 8), Action::Deliver(relay, timeout));
+            }
+            Action::Publish(relay, batch) if self.is_partitioned(relay) => {
+                let failure = Input::Published(batch, 0, Err(PublishError::unavailable("unreachable")));
+                self.schedule(pick([LEASE / 1_000, self.config.publish_timeout]), Action::Deliver(relay, failure));
             }
             Action::Publish(relay, batch) => {
                 let (acknowledged, result) = self.receive(&batch);
@@ -254,7 +311,7 @@ impl Simulation {
         }
         for _ in 0..pick([1, 1, 2, 5]) {
             let delay = if chance(self.faults.scheduled) { up_to(LEASE * 2) } else { Duration::ZERO };
-            self.database.append(aggregate, delay, u64::from(chance(self.faults.poison)));
+            self.database.append(aggregate, delay, u64::from(chance(self.faults.poison)), self.disorder);
         }
         self.schedule(up_to(LEASE / pick([1_000, 50, 5])), Action::Commit { aggregate });
     }
@@ -262,10 +319,11 @@ impl Simulation {
     fn inject_fault(&mut self) {
         let Some(&relay) = fastrand::choice(self.relays.keys()) else { return };
         let until = self.now + up_to(LEASE * 2);
-        match fastrand::u8(..6) {
+        match fastrand::u8(..7) {
             0 => self.restart(relay),
             1 => self.drive(relay, Some(Input::Shutdown)),
             2 | 3 => self.relays.get_mut(&relay).unwrap().frozen_until = until,
+            4 => self.relays.get_mut(&relay).unwrap().partitioned_until = until,
             _ => self.outages[fastrand::usize(..self.topology.routes)] = until,
         }
     }
@@ -273,7 +331,7 @@ impl Simulation {
     /// Ends a relay's process. Requests that it has sent still take effect.
     fn restart(&mut self, relay: usize) {
         self.relays.remove(&relay);
-        self.schedule(up_to(LEASE), Action::StartRelay);
+        self.schedule(up_to(LEASE), Action::StartRelay { partition: Duration::ZERO });
     }
 
     /// Plays the broker.
@@ -297,7 +355,7 @@ impl Simulation {
     /// Plays one iteration of the driver's loop.
     fn drive(&mut self, relay: usize, input: Option<Input>) {
         let now = self.now;
-        let Some(Process { state, timer, frozen_until }) = self.relays.get_mut(&relay) else { return };
+        let Some(Process { state, timer, frozen_until, .. }) = self.relays.get_mut(&relay) else { return };
         if now < *frozen_until {
             let delay = *frozen_until - now + up_to(LEASE / 1_000);
             return self.schedule(delay, input.map_or(Action::Timer(relay), |input| Action::Deliver(relay, input)));
@@ -305,6 +363,7 @@ impl Simulation {
         if let Some(input) = input {
             state.handle(input, now);
         }
+        assert!(state.buffered_events() > 0 || state.buffered_bytes() == 0, "INV-3: the byte budget leaked");
         let commands: Vec<_> = std::iter::from_fn(|| state.next_command(now)).collect();
         if let Some(leases) = state.poll_exit(now) {
             self.database.deregister(relay, &leases.unwrap());
@@ -350,6 +409,29 @@ fn invariants_hold_under_faults() {
         Simulation::new(seed).run(true);
     } else if let Some((seed, message)) = first_failure(0..env("OUTBOX_SIMULATION_SEEDS").unwrap_or(1_000)) {
         panic!("{message}\nreproduce with: tests/run simulation --seed {seed}");
+    }
+}
+
+#[test]
+fn idle_relay_takes_over_from_a_partitioned_one_within_two_leases() {
+    for seed in 0..30 {
+        let mut simulation = Simulation::with_partitions(seed, [FOREVER, Duration::ZERO]);
+        simulation.run_for(LEASE * 2);
+        assert_eq!(simulation.lane_counts(), [0, 4], "seed {seed}");
+        simulation.run_for(LEASE * 6);
+        assert!(simulation.database.is_drained(), "seed {seed}");
+        assert_eq!(simulation.lane_counts(), [2, 2], "seed {seed}");
+    }
+}
+
+#[test]
+fn lanes_settle_in_a_total_outage_although_one_relay_is_idle() {
+    for seed in 0..30 {
+        let mut simulation = Simulation::with_partitions(seed, [FOREVER; 2]);
+        simulation.run_for(LEASE * 6);
+        let claims = simulation.database.claims();
+        simulation.run_for(LEASE * 24);
+        assert_eq!((simulation.database.claims(), simulation.lane_counts()), (claims, vec![2, 2]), "seed {seed}");
     }
 }
 

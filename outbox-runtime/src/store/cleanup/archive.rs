@@ -24,6 +24,12 @@ pub struct ArchivedEvent {
     pub aggregate_type: String,
     /// ID of the aggregate.
     pub aggregate_id: String,
+    /// The producer ID in the event's [`OrderingKey`](crate::OrderingKey).
+    pub producer_id: String,
+    /// The name in the event's ordering key.
+    pub sequence_name: String,
+    /// The ID in the event's ordering key.
+    pub sequence_id: String,
     /// Sequence number within the aggregate, starting at 1.
     pub aggregate_sequence: i64,
     /// Wire name of the event.
@@ -83,7 +89,7 @@ pub(crate) async fn load(
     let tiebreaker = if dialect == Dialect::Sqlite { "e.rowid" } else { "e.event_id" };
     let sql = format!(
         "SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
-           e.payload, e.headers, e.occurred_at, e.recorded_at,
+           e.producer_id, e.sequence_name, e.sequence_id, e.payload, e.headers, e.occurred_at, e.recorded_at,
            u.published_at, u.event_id IS NOT NULL AS has_publication,
            r.kind, r.payload AS repair_payload, r.schema_version AS repair_version, r.actor, r.reason, r.repaired_at
          FROM {source}
@@ -124,6 +130,9 @@ fn decode(dialect: Dialect, row: &QueryResult) -> Result<ArchivedEvent, DbErr> {
         event_id: dialect.get_uuid(row, "event_id")?,
         aggregate_type: row.try_get("", "aggregate_type")?,
         aggregate_id: row.try_get("", "aggregate_id")?,
+        producer_id: row.try_get("", "producer_id")?,
+        sequence_name: row.try_get("", "sequence_name")?,
+        sequence_id: row.try_get("", "sequence_id")?,
         aggregate_sequence: row.try_get("", "aggregate_sequence")?,
         event_type: row.try_get("", "event_type")?,
         schema_version: row.try_get("", "schema_version")?,

@@ -93,7 +93,7 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
     };
     let tx = begin(db, read_committed(db)).await?;
     let mut deleted = 0;
-    if lease.lock(&*tx).await? {
+    if lease.lock(&tx).await? {
         let sql = format!(
             "SELECT e.event_id FROM {keys} j
              STRAIGHT_JOIN processed_events e ON e.consumer_name = $1 AND e.event_id = j.event_id

@@ -159,7 +159,7 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
     };
     let tx = begin(db, read_committed(db)).await?;
     let mut deleted = 0;
-    if lease.lock(&*tx).await? {
+    if lease.lock(&tx).await? {
         let (candidates, deletable) = (mysql::uuid_table("$2"), deletable_condition(dialect));
         let sql = format!(
             "SELECT e.event_id FROM {candidates} j STRAIGHT_JOIN outbox_events e ON e.event_id = j.event_id

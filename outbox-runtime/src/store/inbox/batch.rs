@@ -4,10 +4,7 @@ use sea_orm::{ConnectionTrait, DbErr, QueryResult, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{
-    positions::initial_position,
-    scope::{AggregateRef, ConsumerScope, parked_for},
-};
+use super::scope::{ConsumerScope, parked_for};
 use crate::db::{
     Dialect,
     dialect::{
@@ -16,8 +13,8 @@ use crate::db::{
     },
 };
 
-/// An aggregate and a sequence number.
-pub(crate) type AggregatePosition<'a> = (AggregateRef<'a>, i64);
+/// An ordering key and a sequence number.
+pub(crate) type KeyPosition = (String, i64);
 
 /// A consumer's progress on one aggregate.
 #[derive(Clone, Copy, Debug)]
@@ -38,18 +35,18 @@ impl Batches {
         Self { scope }
     }
 
-    /// Locks positions until the transaction ends and returns the progress of each aggregate, in the order of `starts`.
-    /// All callers must sort `starts` the same way to avoid deadlocks. The sequences initialize missing positions.
+    /// Locks positions until the transaction ends and returns the progress of each aggregate, in the order of `keys`.
+    /// All callers must sort `keys` the same way to avoid deadlocks. Missing positions are created at 0.
     ///
     /// Aggregates with parked events are not locked: a retry in another instance would stall the whole batch.
     pub(crate) async fn lock(
         &self,
         tx: &impl ConnectionTrait,
-        starts: &[AggregatePosition<'_>],
+        keys: &[String],
     ) -> Result<Vec<AggregateProgress>, DbErr> {
-        let mut progress = self.progress(tx, starts).await?;
-        let lockable: Vec<AggregatePosition<'_>> =
-            starts.iter().zip(&progress).filter(|(_, entry)| !entry.has_parked).map(|(start, _)| *start).collect();
+        let mut progress = self.progress(tx, keys).await?;
+        let lockable: Vec<String> =
+            keys.iter().zip(&progress).filter(|(_, entry)| !entry.has_parked).map(|(key, _)| key.clone()).collect();
         if lockable.is_empty() {
             return Ok(progress);
         }
@@ -67,7 +64,7 @@ impl Batches {
         &self,
         tx: &impl ConnectionTrait,
         event_ids: Vec<Uuid>,
-        positions: &[AggregatePosition<'_>],
+        positions: &[KeyPosition],
     ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
         let ids = match dialect {
@@ -81,52 +78,45 @@ impl Batches {
         let event_ids = json_list(event_ids.into_iter().map(|id| json!([id])));
         tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
 
-        let PositionList { table, index, aggregate_type, aggregate_id, sequence } = PositionList::new(dialect);
-        let upsert = dialect.upsert("consumer_name, aggregate_type, aggregate_id", &["last_sequence"]);
+        let PositionList { table, index, key, sequence } = PositionList::new(dialect);
+        let upsert = dialect.upsert("consumer_name, ordering_key", &["last_sequence"]);
         let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-             SELECT $1, {aggregate_type}, {aggregate_id}, {sequence} FROM {table} WHERE 1 = 1 ORDER BY {index}
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+             SELECT $1, {key}, {sequence} FROM {table} WHERE 1 = 1 ORDER BY {index}
              {upsert}"
         );
         tx.execute_raw(self.scope.statement(sql, [PositionList::encode(positions)])).await.map(drop)
     }
 
-    async fn lock_positions(&self, tx: &impl ConnectionTrait, starts: &[AggregatePosition<'_>]) -> Result<(), DbErr> {
+    async fn lock_positions(&self, tx: &impl ConnectionTrait, keys: &[String]) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
-        let PositionList { table, index, aggregate_type, aggregate_id, sequence } = PositionList::new(dialect);
-        let initial = initial_position(self.scope.dialect(), aggregate_type, aggregate_id, sequence);
+        let PositionList { table, index, key, .. } = PositionList::new(dialect);
         let on_conflict = match dialect {
-            Dialect::Postgres | Dialect::Sqlite => {
-                "ON CONFLICT (consumer_name, aggregate_type, aggregate_id) DO UPDATE SET"
-            }
+            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT (consumer_name, ordering_key) DO UPDATE SET",
             Dialect::MySql => "ON DUPLICATE KEY UPDATE",
         };
         // SQLite asks for a `WHERE` clause in an upsert's `SELECT`, so that `ON` is not parsed as a join condition.
         let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-             SELECT $1, {aggregate_type}, {aggregate_id}, {initial} FROM {table} WHERE 1 = 1 ORDER BY {index}
+            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+             SELECT $1, {key}, 0 FROM {table} WHERE 1 = 1 ORDER BY {index}
              {on_conflict} last_sequence = consumer_positions.last_sequence"
         );
-        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(starts)])).await.map(drop)
+        tx.execute_raw(self.scope.statement(sql, [PositionList::encode_keys(keys)])).await.map(drop)
     }
 
-    async fn progress(
-        &self,
-        tx: &impl ConnectionTrait,
-        aggregates: &[AggregatePosition<'_>],
-    ) -> Result<Vec<AggregateProgress>, DbErr> {
-        let PositionList { table, index, aggregate_type, aggregate_id, .. } = PositionList::new(self.scope.dialect());
+    async fn progress(&self, tx: &impl ConnectionTrait, keys: &[String]) -> Result<Vec<AggregateProgress>, DbErr> {
+        let PositionList { table, index, key, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
-        let parked = parked_for(self.scope.dialect(), aggregate_type, aggregate_id);
+        let parked = parked_for(self.scope.dialect(), key);
         let sql = format!(
             "SELECT
                (SELECT p.last_sequence FROM consumer_positions p
-                WHERE p.consumer_name = $1 AND p.aggregate_type = {aggregate_type} AND p.aggregate_id = {aggregate_id}
+                WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,
                (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
-        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(aggregates)])).await?;
+        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode_keys(keys)])).await?;
         let decode = |row: &QueryResult| {
             let position: Option<i64> = row.try_get("", "last_sequence")?;
             Ok(AggregateProgress { position: position.unwrap_or(0), has_parked: row.try_get("", "has_parked")? })
@@ -139,8 +129,7 @@ impl Batches {
 struct PositionList {
     table: String,
     index: &'static str,
-    aggregate_type: &'static str,
-    aggregate_id: &'static str,
+    key: &'static str,
     sequence: &'static str,
 }
 
@@ -150,33 +139,33 @@ impl PositionList {
             Dialect::Postgres => Self {
                 table: "json_array_elements($2::text::json) WITH ORDINALITY AS j (value, ord)".into(),
                 index: "j.ord",
-                aggregate_type: "(j.value ->> 0)",
-                aggregate_id: "(j.value ->> 1)",
-                sequence: "CAST(j.value ->> 2 AS bigint)",
+                key: "(j.value ->> 0)",
+                sequence: "CAST(j.value ->> 1 AS bigint)",
             },
             Dialect::MySql => Self {
                 table: format!(
                     "JSON_TABLE($2, '$[*]' COLUMNS (ord FOR ORDINALITY,
-                       aggregate_type varchar(64) {BINARY} PATH '$[0]',
-                       aggregate_id varchar(255) {BINARY} PATH '$[1]',
-                       aggregate_sequence bigint PATH '$[2]')) j"
+                       ordering_key varchar(385) {BINARY} PATH '$[0]',
+                       aggregate_sequence bigint PATH '$[1]')) j"
                 ),
                 index: "j.ord",
-                aggregate_type: "j.aggregate_type",
-                aggregate_id: "j.aggregate_id",
+                key: "j.ordering_key",
                 sequence: "j.aggregate_sequence",
             },
             Dialect::Sqlite => Self {
                 table: "json_each($2) j".into(),
                 index: "j.key",
-                aggregate_type: "(j.value ->> 0)",
-                aggregate_id: "(j.value ->> 1)",
-                sequence: "(j.value ->> 2)",
+                key: "(j.value ->> 0)",
+                sequence: "(j.value ->> 1)",
             },
         }
     }
 
-    fn encode(positions: &[AggregatePosition<'_>]) -> Value {
-        json_list(positions.iter().map(|((ty, id), sequence)| json!([ty, id, sequence])))
+    fn encode(positions: &[KeyPosition]) -> Value {
+        json_list(positions.iter().map(|(key, sequence)| json!([key, sequence])))
+    }
+
+    fn encode_keys(keys: &[String]) -> Value {
+        json_list(keys.iter().map(|key| json!([key, 0])))
     }
 }

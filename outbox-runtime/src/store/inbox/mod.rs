@@ -2,6 +2,8 @@
 //!
 //! A transaction that applies or repairs an event first shares the consumer's [`RebuildLock`] and then locks the
 //! aggregate's position. The position lock also guards the aggregate's processed and parked events.
+//!
+//! Every `key` in this module is the displayed form of an [`OrderingKey`](crate::event::OrderingKey).
 
 pub(crate) mod batch;
 pub(crate) mod effects;
@@ -13,6 +15,8 @@ pub(crate) mod rebuild;
 pub(crate) mod repair;
 mod scope;
 
+use std::time::Duration;
+
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -23,7 +27,7 @@ use self::{
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
     positions::{FastPath, PositionLock},
-    scope::AggregateRef,
+    scope::{after_name, parse_key},
 };
 use crate::db::StoreError;
 
@@ -39,8 +43,13 @@ pub(crate) struct Inbox {
 }
 
 impl Inbox {
-    pub(crate) fn new(db: &DatabaseConnection, consumer: &str, order: RetryOrder) -> Result<Self, StoreError> {
-        let scope = ConsumerScope::new(db, consumer)?;
+    pub(crate) fn new(
+        db: &DatabaseConnection,
+        consumer: &str,
+        order: RetryOrder,
+        handler_timeout: Duration,
+    ) -> Result<Self, StoreError> {
+        let scope = ConsumerScope::new(db, consumer)?.with_handler_timeout(handler_timeout);
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),

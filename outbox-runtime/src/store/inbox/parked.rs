@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    scope::{AggregateRef, ConsumerScope, parked_for},
+    scope::{ConsumerScope, parked_for},
 };
 use crate::{
     db::{
@@ -75,6 +75,8 @@ impl ParkState {
 #[derive(Clone, Debug)]
 pub(crate) struct ParkedEntry {
     pub(crate) event_id: Uuid,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
     pub(crate) sequence: i64,
     /// `None` if a newer version of the library stored an unknown reason.
     pub(crate) reason: Option<ParkReason>,
@@ -116,7 +118,7 @@ impl ParkedEvents {
         state: &ParkState,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        let row = format!("$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10", dialect.now(), dialect.interval("$9"));
+        let row = format!("$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10, $11", dialect.now(), dialect.interval("$9"));
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
@@ -126,7 +128,7 @@ impl ParkedEvents {
         };
         let sql = format!(
             "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence,
-               envelope, reason, attempt_count, retry_at, last_error) {source}"
+               envelope, reason, attempt_count, retry_at, last_error, ordering_key) {source}"
         );
         let context = &event.context;
         let mut values: Vec<Value> = vec![
@@ -136,6 +138,7 @@ impl ParkedEvents {
             envelope::encode(event)?.into(),
         ];
         values.extend(state.values());
+        values.push(context.ordering_key().to_string().into());
         Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 
@@ -169,32 +172,28 @@ impl ParkedEvents {
     }
 
     /// Returns the aggregate's parked event with the lowest sequence.
-    pub(crate) async fn head(
-        &self,
-        tx: &impl ConnectionTrait,
-        aggregate: AggregateRef<'_>,
-    ) -> Result<Option<ParkedEntry>, StoreError> {
-        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+    pub(crate) async fn head(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<ParkedEntry>, StoreError> {
+        let parked = parked_for(self.scope.dialect(), "$2");
         let sql = self.select_entry(&format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
-        self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
+        self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
     }
 
     /// Returns the aggregate's parked event that has been due the longest, regardless of its sequence.
     pub(crate) async fn earliest_due(
         &self,
         tx: &impl ConnectionTrait,
-        aggregate: AggregateRef<'_>,
+        key: &str,
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let now = self.scope.dialect().now();
-        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+        let parked = parked_for(self.scope.dialect(), "$2");
         let sql = self.select_entry(&format!("{parked} AND retry_at <= {now} ORDER BY retry_at, event_id LIMIT 1"));
-        self.fetch_entry(tx, self.scope.aggregate_statement(sql, aggregate, [])).await
+        self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
     }
 
     fn select_entry(&self, filter: &str) -> String {
         let now = self.scope.dialect().now();
         format!(
-            "SELECT event_id, aggregate_sequence, envelope, reason, attempt_count,
+            "SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count,
                COALESCE(retry_at <= {now}, 1 = 0) AS is_due
              FROM consumer_parked q WHERE {filter}"
         )
@@ -208,6 +207,8 @@ impl ParkedEvents {
         let Some(row) = tx.query_one_raw(statement).await? else { return Ok(None) };
         Ok(Some(ParkedEntry {
             event_id: self.scope.dialect().get_uuid(&row, "event_id")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
             sequence: row.try_get("", "aggregate_sequence")?,
             reason: ParkReason::parse(&row.try_get::<String>("", "reason")?),
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
@@ -223,10 +224,10 @@ impl ParkedEvents {
     pub(crate) async fn unblock_head(
         &self,
         tx: &impl ConnectionTrait,
-        aggregate: AggregateRef<'_>,
+        key: &str,
         position: i64,
     ) -> Result<bool, StoreError> {
-        let Some(head) = self.head(tx, aggregate).await? else { return Ok(false) };
+        let Some(head) = self.head(tx, key).await? else { return Ok(false) };
         let reason = match head.reason {
             // There may be a gap before this event, which the retry will detect.
             Some(reason @ ParkReason::BehindParked) => reason,
@@ -238,24 +239,20 @@ impl ParkedEvents {
         Ok(true)
     }
 
-    /// Returns the type and ID of up to `limit` aggregates with an event to retry, most overdue first.
-    pub(crate) async fn due_aggregates(
-        &self,
-        db: &DatabaseConnection,
-        limit: u32,
-    ) -> Result<Vec<(String, String)>, StoreError> {
+    /// Returns the ordering keys of up to `limit` aggregates with an event to retry, most overdue first.
+    pub(crate) async fn due_aggregates(&self, db: &DatabaseConnection, limit: u32) -> Result<Vec<String>, StoreError> {
         let (now, eligible) = (self.scope.dialect().now(), self.eligible_for_retry());
         let order = match self.order {
             RetryOrder::Sequence => "ORDER BY retry_at",
-            RetryOrder::DueTime => "GROUP BY aggregate_type, aggregate_id ORDER BY min(retry_at)",
+            RetryOrder::DueTime => "GROUP BY ordering_key ORDER BY min(retry_at)",
         };
         let sql = format!(
-            "SELECT aggregate_type, aggregate_id FROM consumer_parked p
+            "SELECT ordering_key FROM consumer_parked p
              WHERE consumer_name = $1 AND retry_at <= {now} AND {eligible} {order} LIMIT $2"
         );
         let statement = self.scope.statement(sql, [i64::from(limit).into()]);
         let rows = autocommit::query_all(db, || statement.clone()).await?;
-        let decode = |row: &QueryResult| Ok((row.try_get("", "aggregate_type")?, row.try_get("", "aggregate_id")?));
+        let decode = |row: &QueryResult| row.try_get("", "ordering_key").map_err(StoreError::from);
         rows.iter().map(decode).collect()
     }
 
@@ -273,7 +270,7 @@ impl ParkedEvents {
 
     /// Returns the condition that the parked event `p` is blocked by neither a rebuild nor the retry order.
     fn eligible_for_retry(&self) -> String {
-        let parked = parked_for(self.scope.dialect(), "p.aggregate_type", "p.aggregate_id");
+        let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
         match self.order {
             RetryOrder::Sequence => format!(
@@ -291,6 +288,13 @@ impl ParkedEvents {
             self.make_due(db, "reason IN ('gap', 'behind_parked', 'sequence_conflict')").await?;
         }
         self.make_due(db, "reason = 'newer_version'").await.map(drop)
+    }
+
+    /// Makes events due that wait for the start of their sequence.
+    pub(crate) async fn reschedule_initial_gaps(&self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        let filter = "reason = 'gap' AND COALESCE((SELECT s.last_sequence FROM consumer_positions s
+                        WHERE s.consumer_name = $1 AND s.ordering_key = consumer_parked.ordering_key), 0) = 0";
+        self.make_due(db, filter).await.map(drop)
     }
 
     /// Resets the attempts of quarantined events and makes them due. Returns the number of events.

@@ -16,19 +16,12 @@ use uuid::Uuid;
 
 use super::{
     envelope,
-    scope::{AggregateRef, ConsumerScope},
+    scope::{ConsumerScope, after_name, parked_for, parse_key},
 };
 use crate::{
     db::{Dialect, StoreError, Tx, autocommit},
     event::Envelope,
 };
-
-/// A PostgreSQL expression that limits the transaction's idle time, unless the session already has a limit.
-///
-/// Otherwise a frozen or unreachable instance would keep its locks until TCP times out, which can take hours. Sharing
-/// the rebuild lock is the first statement of every delivery, so setting the limit there saves a round trip.
-pub(super) const SET_IDLE_TIMEOUT: &str = "set_config('idle_in_transaction_session_timeout',
-    COALESCE(NULLIF(current_setting('idle_in_transaction_session_timeout'), '0'), '60s'), true)";
 
 const SELECT_REQUEST: &str = "SELECT replay_id FROM consumer_rebuilds WHERE consumer_name = $1";
 
@@ -137,22 +130,22 @@ impl RebuildLock {
         &self,
         tx: &impl ConnectionTrait,
         rebuild: Uuid,
-        aggregate: AggregateRef<'_>,
+        key: &str,
         sequence: i64,
         event_id: Uuid,
     ) -> Result<Option<EventHistory>, StoreError> {
         let sql = self.select_shared(
             "locked_by, first_event,
              (SELECT f.last_sequence FROM consumer_former_positions f
-              WHERE f.consumer_name = $1 AND f.aggregate_type = $2 AND f.aggregate_id = $3) AS former_position,
+              WHERE f.consumer_name = $1 AND f.ordering_key = $2) AS former_position,
              (SELECT r.replacement FROM consumer_repairs r
-              WHERE r.consumer_name = $1 AND r.event_id = $4 AND r.replacement IS NOT NULL
+              WHERE r.consumer_name = $1 AND r.event_id = $3 AND r.replacement IS NOT NULL
               ORDER BY r.repair_id DESC LIMIT 1) AS replacement,
              EXISTS (SELECT 1 FROM consumer_parked p
-               WHERE p.consumer_name = $1 AND p.event_id = $4 AND p.parked_before_rebuild) AS parked_before_rebuild",
+               WHERE p.consumer_name = $1 AND p.event_id = $3 AND p.parked_before_rebuild) AS parked_before_rebuild",
             "consumer_name = $1",
         );
-        let statement = self.scope.aggregate_statement(sql, aggregate, [self.scope.dialect().uuid(event_id)]);
+        let statement = self.scope.key_statement(sql, key, [self.scope.dialect().uuid(event_id)]);
         let Some(row) = tx.query_one_raw(statement).await? else { return Ok(None) };
         if row.try_get::<Option<String>>("", "locked_by")? != Some(rebuild.to_string()) {
             return Ok(None);
@@ -165,15 +158,15 @@ impl RebuildLock {
     pub(crate) async fn set_former_position(
         &self,
         tx: &impl ConnectionTrait,
-        aggregate: AggregateRef<'_>,
+        key: &str,
         sequence: i64,
     ) -> Result<(), DbErr> {
         let sql = "DELETE FROM consumer_former_positions
-                   WHERE consumer_name = $1 AND aggregate_type = $2 AND aggregate_id = $3";
-        tx.execute_raw(self.scope.aggregate_statement(sql, aggregate, [])).await?;
-        let sql = "INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-                   VALUES ($1, $2, $3, $4)";
-        tx.execute_raw(self.scope.aggregate_statement(sql, aggregate, [sequence.into()])).await.map(drop)
+                   WHERE consumer_name = $1 AND ordering_key = $2";
+        tx.execute_raw(self.scope.key_statement(sql, key, [])).await?;
+        let sql = "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
+                   VALUES ($1, $2, $3)";
+        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
     }
 
     /// Records that an event parked by the rebuild has never been applied, in case another rebuild takes over.
@@ -250,11 +243,18 @@ impl RebuildLock {
         })
     }
 
-    /// Returns the aggregate types whose positions [`acquire_and_clear`](Self::acquire_and_clear) would delete.
-    pub(crate) async fn aggregate_types(&self, tx: &Tx) -> Result<Vec<String>, DbErr> {
-        let sql = "SELECT DISTINCT aggregate_type FROM consumer_positions WHERE consumer_name = $1";
-        let rows = tx.query_all_raw(self.scope.statement(sql, [])).await?;
-        rows.iter().map(|row| row.try_get("", "aggregate_type")).collect()
+    /// Returns the distinct producer IDs and sequence names of which the consumer has processed an event.
+    pub(crate) async fn processed_names(&self, tx: &Tx) -> Result<Vec<(String, String)>, StoreError> {
+        let sql = "SELECT ordering_key FROM consumer_positions
+                   WHERE consumer_name = $1 AND ordering_key >= $2 AND last_sequence > 0 ORDER BY ordering_key LIMIT 1";
+        let (mut names, mut from) = (Vec::new(), String::new());
+        while let Some(row) = tx.query_one_raw(self.scope.key_statement(sql, &from, [])).await? {
+            let text: String = row.try_get("", "ordering_key")?;
+            let key = parse_key("consumer_positions", &text)?;
+            names.push((key.producer_id.to_owned(), key.name.to_owned()));
+            from = after_name(key);
+        }
+        Ok(names)
     }
 
     /// Makes `rebuild` the owner and deletes all positions and processed events. Parked events are reset, to be
@@ -278,12 +278,16 @@ impl RebuildLock {
     /// Changes nothing during a takeover: the inbox is then half rebuilt, and the data saved earlier still applies.
     async fn save_progress(&self, tx: &Tx) -> Result<(), DbErr> {
         let text = if self.scope.dialect() == Dialect::MySql { "char" } else { "text" };
+        let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let statements = [
             format!("DELETE FROM consumer_former_positions WHERE consumer_name = $1 AND {IS_UNLOCKED}"),
+            // An aggregate whose first event never arrived counts as unknown. That event may predate the consumer, in
+            // which case its external effects must not run.
             format!(
-                "INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-                 SELECT consumer_name, aggregate_type, aggregate_id, last_sequence FROM consumer_positions
-                 WHERE consumer_name = $1 AND {IS_UNLOCKED}"
+                "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
+                 SELECT consumer_name, ordering_key, last_sequence FROM consumer_positions p
+                 WHERE consumer_name = $1 AND {IS_UNLOCKED} AND (last_sequence > 0
+                   OR EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked} AND q.aggregate_sequence = 1))"
             ),
             format!(
                 "UPDATE consumer_rebuild_locks SET first_event = (
@@ -326,9 +330,9 @@ impl RebuildLock {
 
     /// Returns a query that takes a shared lock on the matching lock row.
     fn select_shared(&self, columns: &str, filter: &str) -> String {
-        let from = "FROM consumer_rebuild_locks l";
+        let (from, timeouts) = ("FROM consumer_rebuild_locks l", self.scope.timeouts());
         match self.scope.dialect() {
-            Dialect::Postgres => format!("SELECT {columns}, {SET_IDLE_TIMEOUT} {from} WHERE {filter} FOR SHARE OF l"),
+            Dialect::Postgres => format!("SELECT {columns}, {timeouts} {from} WHERE {filter} FOR SHARE OF l"),
             Dialect::MySql => format!("SELECT {columns} {from} WHERE {filter} LOCK IN SHARE MODE"),
             // SQLite allows one writer at a time.
             Dialect::Sqlite => format!("SELECT {columns} {from} WHERE {filter}"),

@@ -12,7 +12,7 @@ use super::{
     positions::Positions,
     processed::ProcessedEvents,
     rebuild::RebuildLock,
-    scope::{AggregateRef, ConsumerScope, parked_for},
+    scope::{ConsumerScope, parked_for},
 };
 use crate::{
     db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed},
@@ -21,15 +21,16 @@ use crate::{
 
 const SELECT_REPAIRABLE: &str = "\
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count, last_error,
-      since, (SELECT p.last_sequence FROM consumer_positions p WHERE p.consumer_name = consumer_parked.consumer_name
-        AND p.aggregate_type = consumer_parked.aggregate_type
-        AND p.aggregate_id = consumer_parked.aggregate_id) AS last_sequence
+      since, ordering_key, (SELECT p.last_sequence FROM consumer_positions p
+        WHERE p.consumer_name = consumer_parked.consumer_name
+          AND p.ordering_key = consumer_parked.ordering_key) AS last_sequence
     FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked'";
 
 /// A parked event, with the columns shown to an operator.
 #[derive(Clone, Debug)]
 pub(crate) struct ParkedRow {
     pub(crate) event_id: Uuid,
+    pub(crate) ordering_key: String,
     pub(crate) aggregate_type: String,
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
@@ -47,6 +48,7 @@ impl ParkedRow {
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
         Ok(Self {
             event_id: dialect.get_uuid(row, "event_id")?,
+            ordering_key: row.try_get("", "ordering_key")?,
             aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             aggregate_sequence: row.try_get("", "aggregate_sequence")?,
@@ -57,10 +59,6 @@ impl ParkedRow {
             since: dialect.get_timestamp(row, "since")?,
             position: row.try_get("", "last_sequence")?,
         })
-    }
-
-    fn aggregate(&self) -> AggregateRef<'_> {
-        (&self.aggregate_type, &self.aggregate_id)
     }
 }
 
@@ -136,8 +134,7 @@ impl ParkedRepair {
         let select = scope.event_statement(format!("{SELECT_REPAIRABLE} AND event_id = $2"), event_id, []);
         if let Some(row) = tx.query_one_raw(select.clone()).await? {
             let row = ParkedRow::decode(scope.dialect(), &row)?;
-            let start = row.aggregate_sequence.saturating_sub(1);
-            let position = Positions::new(scope.clone()).lock(&tx, row.aggregate(), start).await?;
+            let position = Positions::new(scope.clone()).lock(&tx, &row.ordering_key).await?;
             // The event may have changed or been applied during the lock wait.
             if let Some(row) = tx.query_one_raw(select).await? {
                 let row = ParkedRow::decode(scope.dialect(), &row)?;
@@ -159,17 +156,17 @@ impl ParkedRepair {
 
     /// Returns whether another parked event of the aggregate has the same sequence.
     pub(crate) async fn has_duplicate_sequence(&self) -> Result<bool, StoreError> {
-        let parked = parked_for(self.scope.dialect(), "$2", "$3");
+        let parked = parked_for(self.scope.dialect(), "$2");
         let sql = format!(
-            "SELECT 1 FROM consumer_parked q WHERE {parked} AND aggregate_sequence = $4 AND event_id <> $5 LIMIT 1"
+            "SELECT 1 FROM consumer_parked q WHERE {parked} AND aggregate_sequence = $3 AND event_id <> $4 LIMIT 1"
         );
         let values = [self.row.aggregate_sequence.into(), self.scope.dialect().uuid(self.row.event_id)];
-        Ok(self.tx.query_one_raw(self.scope.aggregate_statement(sql, self.row.aggregate(), values)).await?.is_some())
+        Ok(self.tx.query_one_raw(self.scope.key_statement(sql, &self.row.ordering_key, values)).await?.is_some())
     }
 
     /// Returns whether this is the first parked event of its aggregate.
     pub(crate) async fn is_head(&self) -> Result<bool, StoreError> {
-        let head = self.parked().head(&self.tx, self.row.aggregate()).await?;
+        let head = self.parked().head(&self.tx, &self.row.ordering_key).await?;
         Ok(head.is_some_and(|head| head.event_id == self.row.event_id))
     }
 
@@ -211,7 +208,7 @@ impl ParkedRepair {
         ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
         let parked = self.parked();
         parked.remove(&self.tx, self.row.event_id).await?;
-        parked.unblock_head(&self.tx, self.row.aggregate(), self.position).await?;
+        parked.unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;
         self.commit().await
     }
 
@@ -219,7 +216,7 @@ impl ParkedRepair {
     pub(crate) async fn accept_gap(self, actor: &str, reason: &str) -> Result<(), StoreError> {
         self.record("accept_gap", None, actor, reason).await?;
         let positions = Positions::new(self.scope.clone());
-        positions.advance(&self.tx, self.row.aggregate(), self.row.aggregate_sequence - 1).await?;
+        positions.advance(&self.tx, &self.row.ordering_key, self.row.aggregate_sequence - 1).await?;
         self.retry().await
     }
 

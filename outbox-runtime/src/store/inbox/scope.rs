@@ -1,25 +1,43 @@
 //! Parameter binding shared by all inbox queries.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use sea_orm::{DatabaseConnection, Statement, Value};
 use uuid::Uuid;
 
-use crate::db::{Dialect, StoreError};
+use crate::{
+    db::{Dialect, StoreError},
+    event::OrderingKey,
+};
 
-/// An aggregate's type and ID.
-pub(crate) type AggregateRef<'a> = (&'a str, &'a str);
+const MIN_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// Leaves time for the consumer's own statements if the handler timeout is short.
+const MIN_STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Builds statements in which `$1` is the name of one consumer.
 #[derive(Clone, Debug)]
 pub(super) struct ConsumerScope {
     dialect: Dialect,
     consumer: Arc<str>,
+    timeouts: Arc<str>,
 }
 
 impl ConsumerScope {
     pub(super) fn new(db: &DatabaseConnection, consumer: &str) -> Result<Self, StoreError> {
-        Ok(Self { dialect: Dialect::of(db)?, consumer: consumer.into() })
+        Ok(Self { dialect: Dialect::of(db)?, consumer: consumer.into(), timeouts: timeouts_sql(None).into() })
+    }
+
+    pub(super) fn with_handler_timeout(self, timeout: Duration) -> Self {
+        // The server's limits are longer, so that a slow handler is reported as a handler timeout.
+        Self { timeouts: timeouts_sql(Some(timeout.saturating_mul(2))).into(), ..self }
+    }
+
+    /// Returns a PostgreSQL expression that sets the transaction's timeouts, except those that the session already has.
+    ///
+    /// Otherwise a frozen instance, or the statement of a cancelled handler, could keep its locks for hours. Sharing
+    /// the rebuild lock is the first statement of every delivery, so setting the limits there saves a round trip.
+    pub(super) fn timeouts(&self) -> &str {
+        &self.timeouts
     }
 
     pub(super) fn dialect(&self) -> Dialect {
@@ -45,22 +63,43 @@ impl ConsumerScope {
         self.statement(sql, [self.dialect.uuid(event_id)].into_iter().chain(values))
     }
 
-    /// Binds the aggregate's type to `$2`, its ID to `$3` and `values` from `$4` onwards.
-    pub(super) fn aggregate_statement(
+    /// Binds the ordering key to `$2` and `values` from `$3` onwards.
+    pub(super) fn key_statement(
         &self,
         sql: impl Into<String>,
-        (aggregate_type, aggregate_id): AggregateRef<'_>,
+        key: &str,
         values: impl IntoIterator<Item = Value>,
     ) -> Statement {
-        self.statement(sql, [Value::from(aggregate_type), Value::from(aggregate_id)].into_iter().chain(values))
+        self.statement(sql, [Value::from(key)].into_iter().chain(values))
     }
 }
 
-/// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and an aggregate. The arguments are
-/// SQL expressions. On PostgreSQL, the collation selects the `consumer_parked_order` index.
-pub(super) fn parked_for(dialect: Dialect, aggregate_type: &str, aggregate_id: &str) -> String {
+/// Returns the lowest text that sorts after all keys with the producer ID and name of `key`. Seeking to it lists the
+/// names in a table with one index lookup each.
+pub(crate) fn after_name(key: OrderingKey<'_>) -> String {
+    // `0` is the character after `/`.
+    format!("{}/{}0", key.producer_id, key.name)
+}
+
+/// Parses the `ordering_key` column of `table`.
+pub(crate) fn parse_key<'a>(table: &'static str, text: &'a str) -> Result<OrderingKey<'a>, StoreError> {
+    OrderingKey::parse(text).ok_or_else(|| StoreError::Corrupt { table, found: format!("ordering key `{text}`") })
+}
+
+fn timeouts_sql(limit: Option<Duration>) -> String {
+    let set = |name: &str, limit: Duration| {
+        format!("set_config('{name}', COALESCE(NULLIF(current_setting('{name}'), '0'), '{}'), true)", limit.as_millis())
+    };
+    let idle = set("idle_in_transaction_session_timeout", limit.unwrap_or_default().max(MIN_IDLE_TIMEOUT));
+    match limit {
+        Some(limit) => format!("{idle} || {}", set("statement_timeout", limit.max(MIN_STATEMENT_TIMEOUT))),
+        None => idle,
+    }
+}
+
+/// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and has the ordering key `key`,
+/// an SQL expression. On PostgreSQL, the collation selects the `consumer_parked_order` index.
+pub(super) fn parked_for(dialect: Dialect, key: &str) -> String {
     let collation = if dialect == Dialect::Postgres { r#" COLLATE "C""# } else { "" };
-    format!(
-        "q.consumer_name = $1{collation} AND q.aggregate_type = {aggregate_type} AND q.aggregate_id = {aggregate_id}"
-    )
+    format!("q.consumer_name = $1{collation} AND q.ordering_key = {key}")
 }

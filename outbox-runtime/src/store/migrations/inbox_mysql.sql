@@ -22,19 +22,19 @@ CREATE TABLE IF NOT EXISTS processed_events (
   KEY processed_events_age (consumer_name, processed_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Each consumer's position in each aggregate.
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE IF NOT EXISTS consumer_positions (
   consumer_name varchar(255) NOT NULL,
-  aggregate_type varchar(64) NOT NULL,
-  aggregate_id varchar(255) NOT NULL,
+  ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Events that were received but cannot be applied yet.
 CREATE TABLE IF NOT EXISTS consumer_parked (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  ordering_key varchar(385) NOT NULL,
   aggregate_type varchar(64) NOT NULL,
   aggregate_id varchar(255) NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -48,7 +48,7 @@ CREATE TABLE IF NOT EXISTS consumer_parked (
   -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
   parked_before_rebuild boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer_name, event_id),
-  KEY consumer_parked_order (consumer_name, aggregate_type, aggregate_id, aggregate_sequence),
+  KEY consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
   KEY consumer_parked_due (consumer_name, retry_at),
   -- Finds the events that block an aggregate without scanning those queued behind them.
   KEY consumer_parked_heads (reason, consumer_name, since)
@@ -103,10 +103,9 @@ CREATE TABLE IF NOT EXISTS consumer_rebuilds (
 -- Positions before the current rebuild. Events up to them are being applied for the second time.
 CREATE TABLE IF NOT EXISTS consumer_former_positions (
   consumer_name varchar(255) NOT NULL,
-  aggregate_type varchar(64) NOT NULL,
-  aggregate_id varchar(255) NOT NULL,
+  ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Journal of external calls, with one row per step of an event.

@@ -18,19 +18,19 @@ CREATE TABLE processed_events (
 CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at, event_id)
   WHERE processed_at IS NOT NULL;
 
--- Each consumer's position in each aggregate.
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (
   consumer_name text NOT NULL,
-  aggregate_type text NOT NULL,
-  aggregate_id text NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 );
 
 -- Events that were received but cannot be applied yet.
 CREATE TABLE consumer_parked (
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -47,7 +47,7 @@ CREATE TABLE consumer_parked (
 );
 -- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
 CREATE INDEX consumer_parked_order
-  ON consumer_parked (consumer_name COLLATE "C", aggregate_type, aggregate_id, aggregate_sequence);
+  ON consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
@@ -99,10 +99,9 @@ CREATE TABLE consumer_rebuilds (
 -- Positions before the current rebuild. Events up to them are being applied for the second time.
 CREATE TABLE consumer_former_positions (
   consumer_name text NOT NULL,
-  aggregate_type text NOT NULL,
-  aggregate_id text NOT NULL,
+  ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 );
 
 -- Journal of external calls, with one row per step of an event.
@@ -137,12 +136,13 @@ ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE processed_events SET (vacuum_truncate = false);
 SAVEPOINT padding;
 INSERT INTO consumer_parked
-  (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, last_error)
-SELECT '', gen_random_uuid(), '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
-INSERT INTO consumer_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-SELECT '', repeat(' ', 1850), n::text, 0 FROM generate_series(1, 100) n;
-INSERT INTO consumer_former_positions (consumer_name, aggregate_type, aggregate_id, last_sequence)
-SELECT '', repeat(' ', 1850), n::text, 0 FROM generate_series(1, 100) n;
+  (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason,
+   last_error)
+SELECT '', gen_random_uuid(), '', '', '', n, '{}', 'gap', repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
+SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
+SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
 INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);

@@ -17,19 +17,19 @@ CREATE TABLE processed_events (
 );
 CREATE INDEX processed_events_age ON processed_events (consumer_name, processed_at);
 
--- Each consumer's position in each aggregate.
+-- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
 CREATE TABLE consumer_positions (
   consumer_name TEXT NOT NULL,
-  aggregate_type TEXT NOT NULL,
-  aggregate_id TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 );
 
 -- Events that were received but cannot be applied yet.
 CREATE TABLE consumer_parked (
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
   aggregate_type TEXT NOT NULL,
   aggregate_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL,
@@ -45,7 +45,7 @@ CREATE TABLE consumer_parked (
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_parked_order
-  ON consumer_parked (consumer_name, aggregate_type, aggregate_id, aggregate_sequence);
+  ON consumer_parked (consumer_name, ordering_key, aggregate_sequence);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
@@ -96,10 +96,9 @@ CREATE TABLE consumer_rebuilds (
 -- Positions before the current rebuild. Events up to them are being applied for the second time.
 CREATE TABLE consumer_former_positions (
   consumer_name TEXT NOT NULL,
-  aggregate_type TEXT NOT NULL,
-  aggregate_id TEXT NOT NULL,
+  ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
-  PRIMARY KEY (consumer_name, aggregate_type, aggregate_id)
+  PRIMARY KEY (consumer_name, ordering_key)
 );
 
 -- Journal of external calls, with one row per step of an event.

@@ -6,6 +6,7 @@
 use async_trait::async_trait;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Statement};
 use sea_orm_migration::{MigrationName, MigrationTrait, SchemaManager};
+use uuid::Uuid;
 
 use crate::{
     db::{Dialect, StoreError, autocommit, may_be_missing_table},
@@ -196,8 +197,11 @@ impl MigrationTrait for OutboxV1 {
         };
         execute_script(manager, script).await?;
         insert_lanes(manager, dialect, lanes).await?;
-        let sql = format!("INSERT INTO outbox_meta (lanes, schema_version) VALUES ($1, 1) {}", keep_meta(dialect));
-        execute(manager, dialect.statement(sql, [lanes.into()])).await
+        let keep = keep_meta(dialect);
+        let sql = format!("INSERT INTO outbox_meta (lanes, producer_id, schema_version) VALUES ($1, $2, 1) {keep}");
+        // The second half of the UUID comes from the operating system's random number generator.
+        let producer_id = format!("{:016x}", Uuid::now_v7().as_u64_pair().1);
+        execute(manager, dialect.statement(sql, [lanes.into(), producer_id.into()])).await
     }
 
     async fn down(&self, manager: &SchemaManager) -> Result<(), DbErr> {

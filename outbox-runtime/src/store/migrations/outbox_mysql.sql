@@ -10,6 +10,8 @@
 CREATE TABLE IF NOT EXISTS outbox_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  producer_id varchar(64) NOT NULL,
   schema_version integer NOT NULL
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -18,6 +20,10 @@ CREATE TABLE IF NOT EXISTS outbox_events (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   aggregate_type varchar(64) NOT NULL,
   aggregate_id varchar(255) NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id varchar(64) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
   aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
   event_type varchar(128) NOT NULL,
   schema_version integer NOT NULL CHECK (schema_version > 0),
@@ -25,7 +31,9 @@ CREATE TABLE IF NOT EXISTS outbox_events (
   headers longtext NOT NULL DEFAULT ('{}'),
   occurred_at datetime(6) NOT NULL,
   recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  UNIQUE KEY outbox_events_sequence (aggregate_type, aggregate_id, aggregate_sequence),
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes bigint GENERATED ALWAYS AS (length(payload) + length(headers)) STORED,
+  UNIQUE KEY outbox_events_sequence (sequence_name, sequence_id, aggregate_sequence),
   KEY outbox_events_recorded (recorded_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -36,18 +44,16 @@ CREATE TABLE IF NOT EXISTS outbox_pending (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   available_at datetime(6),
   held tinyint(1) NOT NULL DEFAULT 0,
-  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
-  sequence_name varchar(64),
   UNIQUE KEY outbox_pending_position (position),
   KEY outbox_pending_reading (lane, held, position)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- The last sequence number assigned to each aggregate.
+-- The last number assigned in each sequence.
 CREATE TABLE IF NOT EXISTS outbox_sequences (
-  aggregate_type varchar(64) NOT NULL,
-  aggregate_id varchar(255) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (aggregate_type, aggregate_id)
+  PRIMARY KEY (sequence_name, sequence_id)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Lane leases. The fence increases with every claim.
@@ -63,14 +69,19 @@ CREATE TABLE IF NOT EXISTS outbox_relays (
   relay_id varchar(255) PRIMARY KEY,
   heartbeat_until datetime(6) NOT NULL,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby boolean NOT NULL DEFAULT false,
+  unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Why the relay cannot publish. NULL while it can.
+  error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms bigint
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE IF NOT EXISTS outbox_holds (
-  aggregate_type varchar(64) NOT NULL,
-  aggregate_id varchar(255) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
   lane smallint NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -80,7 +91,7 @@ CREATE TABLE IF NOT EXISTS outbox_holds (
   retry_at datetime(6),
   last_error longtext,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  PRIMARY KEY (aggregate_type, aggregate_id),
+  PRIMARY KEY (sequence_name, sequence_id),
   KEY outbox_holds_due (lane, retry_at)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
@@ -116,7 +127,7 @@ CREATE TABLE IF NOT EXISTS outbox_replays (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
   selection longtext NOT NULL,
   bound datetime(6) NOT NULL,
-  cursor_type varchar(64) NOT NULL,
+  cursor_name varchar(64) NOT NULL,
   cursor_id varchar(255) NOT NULL,
   cursor_sequence bigint NOT NULL,
   pass bigint NOT NULL DEFAULT 0,
@@ -129,13 +140,13 @@ CREATE TABLE IF NOT EXISTS outbox_replays (
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
--- Aggregates that a replay must revisit in a later pass.
+-- Sequences that a replay must revisit in a later pass.
 CREATE TABLE IF NOT EXISTS outbox_replay_deferred (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  aggregate_type varchar(64) NOT NULL,
-  aggregate_id varchar(255) NOT NULL,
+  sequence_name varchar(64) NOT NULL,
+  sequence_id varchar(255) NOT NULL,
   aggregate_sequence bigint NOT NULL,
-  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 ) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Stored responses of transact_once.
@@ -168,7 +179,7 @@ CREATE TABLE IF NOT EXISTS outbox_audit (
 -- The publication state of every logged event, for operators.
 CREATE OR REPLACE SQL SECURITY INVOKER VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
-       e.occurred_at, e.recorded_at,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
        CASE WHEN p.event_id IS NULL THEN 'published'
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
             WHEN p.held THEN 'waiting'
@@ -178,6 +189,5 @@ SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.eve
        l.claimed_by AS relay
 FROM outbox_events e
 LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-LEFT JOIN outbox_holds h
-  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
 LEFT JOIN outbox_lanes l ON l.lane = p.lane;

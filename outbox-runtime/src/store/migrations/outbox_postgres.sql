@@ -4,6 +4,8 @@
 CREATE TABLE outbox_meta (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  producer_id text NOT NULL,
   schema_version integer NOT NULL
 );
 
@@ -12,6 +14,10 @@ CREATE TABLE outbox_events (
   event_id uuid PRIMARY KEY,
   aggregate_type text NOT NULL,
   aggregate_id text NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id text NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
   aggregate_sequence bigint NOT NULL CHECK (aggregate_sequence > 0),
   event_type text NOT NULL,
   schema_version integer NOT NULL CHECK (schema_version > 0),
@@ -19,7 +25,9 @@ CREATE TABLE outbox_events (
   headers jsonb NOT NULL DEFAULT '{}',
   occurred_at timestamptz NOT NULL,
   recorded_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  UNIQUE (aggregate_type, aggregate_id, aggregate_sequence)
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes bigint GENERATED ALWAYS AS (octet_length(payload::text) + octet_length(headers::text)) STORED,
+  UNIQUE (sequence_name, sequence_id, aggregate_sequence)
 );
 -- event_id breaks ties. Without it, each cleanup batch would sort all rows that share a timestamp.
 -- After a VACUUM of an empty table, all applicable indexes look equally cheap. The predicate is always true, but it
@@ -32,18 +40,16 @@ CREATE TABLE outbox_pending (
   position bigint GENERATED ALWAYS AS IDENTITY,
   event_id uuid PRIMARY KEY,
   available_at timestamptz,
-  held boolean NOT NULL DEFAULT false,
-  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
-  sequence_name text
+  held boolean NOT NULL DEFAULT false
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
 
--- The last sequence number assigned to each aggregate.
+-- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
-  aggregate_type text NOT NULL,
-  aggregate_id text NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
   last_sequence bigint NOT NULL,
-  PRIMARY KEY (aggregate_type, aggregate_id)
+  PRIMARY KEY (sequence_name, sequence_id)
 );
 
 -- Lane leases. The fence increases with every claim.
@@ -59,14 +65,19 @@ CREATE TABLE outbox_relays (
   relay_id text PRIMARY KEY,
   heartbeat_until timestamptz NOT NULL,
   started_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby boolean NOT NULL DEFAULT false,
+  unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Why the relay cannot publish. NULL while it can.
+  error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms bigint
 );
 
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
-  aggregate_type text NOT NULL,
-  aggregate_id text NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
   lane smallint NOT NULL,
   event_id uuid NOT NULL,
   aggregate_sequence bigint NOT NULL,
@@ -76,7 +87,7 @@ CREATE TABLE outbox_holds (
   retry_at timestamptz,
   last_error text,
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
-  PRIMARY KEY (aggregate_type, aggregate_id)
+  PRIMARY KEY (sequence_name, sequence_id)
 );
 CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
 
@@ -112,7 +123,7 @@ CREATE TABLE outbox_replays (
   replay_id uuid PRIMARY KEY NOT NULL,
   selection text NOT NULL,
   bound timestamptz NOT NULL,
-  cursor_type text NOT NULL,
+  cursor_name text NOT NULL,
   cursor_id text NOT NULL,
   cursor_sequence bigint NOT NULL,
   pass bigint NOT NULL DEFAULT 0,
@@ -125,13 +136,13 @@ CREATE TABLE outbox_replays (
   started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- Aggregates that a replay must revisit in a later pass.
+-- Sequences that a replay must revisit in a later pass.
 CREATE TABLE outbox_replay_deferred (
   replay_id uuid NOT NULL,
-  aggregate_type text NOT NULL,
-  aggregate_id text NOT NULL,
+  sequence_name text NOT NULL,
+  sequence_id text NOT NULL,
   aggregate_sequence bigint NOT NULL,
-  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
 -- Stored responses of transact_once.
@@ -163,7 +174,7 @@ CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
 -- The publication state of every logged event, for operators.
 CREATE VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
-       e.occurred_at, e.recorded_at,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
        CASE WHEN p.event_id IS NULL THEN 'published'
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
             WHEN p.held THEN 'waiting'
@@ -173,8 +184,7 @@ SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.eve
        l.claimed_by AS relay
 FROM outbox_events e
 LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-LEFT JOIN outbox_holds h
-  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
 LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 
 -- ---------------------------------------------------------------------------------------------------------------------
@@ -194,10 +204,11 @@ ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 ALTER TABLE outbox_events SET (vacuum_truncate = false);
 SAVEPOINT padding;
 -- The log needs more pages because it is also queried by lists of IDs.
-INSERT INTO outbox_events
-  (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version, payload, occurred_at)
-SELECT gen_random_uuid(), '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp() FROM generate_series(1, 400) n;
-INSERT INTO outbox_holds (aggregate_type, aggregate_id, lane, event_id, aggregate_sequence, state, last_error)
+INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, producer_id, sequence_name, sequence_id,
+                           aggregate_sequence, event_type, schema_version, payload, occurred_at)
+SELECT gen_random_uuid(), '', '', '', '', '', n, repeat(' ', 1850), 1, '{}', clock_timestamp()
+FROM generate_series(1, 400) n;
+INSERT INTO outbox_holds (sequence_name, sequence_id, lane, event_id, aggregate_sequence, state, last_error)
 SELECT '', n::text, 0, gen_random_uuid(), 1, 'retrying', repeat(' ', 1850) FROM generate_series(1, 100) n;
 INSERT INTO outbox_repairs (event_id, kind, actor, reason)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);

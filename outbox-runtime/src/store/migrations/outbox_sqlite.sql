@@ -6,6 +6,8 @@
 CREATE TABLE outbox_meta (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   lanes INTEGER NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
+  -- Identifies this outbox to consumers. Must not change once a sequence exists.
+  producer_id TEXT NOT NULL,
   schema_version INTEGER NOT NULL
 );
 
@@ -14,14 +16,21 @@ CREATE TABLE outbox_events (
   event_id TEXT PRIMARY KEY NOT NULL,
   aggregate_type TEXT NOT NULL,
   aggregate_id TEXT NOT NULL,
+  -- The ordering key: the sequence in which the event was numbered.
+  producer_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL CHECK (aggregate_sequence > 0),
   event_type TEXT NOT NULL,
   schema_version INTEGER NOT NULL CHECK (schema_version > 0),
-  payload TEXT NOT NULL,
-  headers TEXT NOT NULL DEFAULT '{}',
   occurred_at INTEGER NOT NULL,
   recorded_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  UNIQUE (aggregate_type, aggregate_id, aggregate_sequence)
+  -- Lets readers limit their memory use without reading the payload.
+  size_bytes INTEGER GENERATED ALWAYS AS (length(CAST(payload AS BLOB)) + length(CAST(headers AS BLOB))) STORED,
+  -- These come last, because reading a column walks through the pages of all earlier ones.
+  headers TEXT NOT NULL DEFAULT '{}',
+  payload TEXT NOT NULL,
+  UNIQUE (sequence_name, sequence_id, aggregate_sequence)
 );
 CREATE INDEX outbox_events_recorded ON outbox_events (recorded_at);
 
@@ -31,18 +40,16 @@ CREATE TABLE outbox_pending (
   position INTEGER PRIMARY KEY AUTOINCREMENT,
   event_id TEXT NOT NULL UNIQUE,
   available_at INTEGER,
-  held INTEGER NOT NULL DEFAULT 0,
-  -- The aggregate type under which the event was numbered. NULL means the type in outbox_events.
-  sequence_name TEXT
+  held INTEGER NOT NULL DEFAULT 0
 );
 CREATE INDEX outbox_pending_reading ON outbox_pending (lane, position) WHERE NOT held;
 
--- The last sequence number assigned to each aggregate.
+-- The last number assigned in each sequence.
 CREATE TABLE outbox_sequences (
-  aggregate_type TEXT NOT NULL,
-  aggregate_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
-  PRIMARY KEY (aggregate_type, aggregate_id)
+  PRIMARY KEY (sequence_name, sequence_id)
 );
 
 -- Lane leases. The fence increases with every claim.
@@ -58,14 +65,19 @@ CREATE TABLE outbox_relays (
   relay_id TEXT PRIMARY KEY NOT NULL,
   heartbeat_until INTEGER NOT NULL,
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
+  standby INTEGER NOT NULL DEFAULT 0,
+  unavailable_routes INTEGER NOT NULL DEFAULT 0,
+  -- Why the relay cannot publish. NULL while it can.
+  error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms INTEGER
 );
 
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
 CREATE TABLE outbox_holds (
-  aggregate_type TEXT NOT NULL,
-  aggregate_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
   lane INTEGER NOT NULL,
   event_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL,
@@ -75,7 +87,7 @@ CREATE TABLE outbox_holds (
   retry_at INTEGER,
   last_error TEXT,
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  PRIMARY KEY (aggregate_type, aggregate_id)
+  PRIMARY KEY (sequence_name, sequence_id)
 );
 CREATE INDEX outbox_holds_due ON outbox_holds (lane, retry_at);
 
@@ -111,7 +123,7 @@ CREATE TABLE outbox_replays (
   replay_id TEXT PRIMARY KEY NOT NULL,
   selection TEXT NOT NULL,
   bound INTEGER NOT NULL,
-  cursor_type TEXT NOT NULL,
+  cursor_name TEXT NOT NULL,
   cursor_id TEXT NOT NULL,
   cursor_sequence INTEGER NOT NULL,
   pass INTEGER NOT NULL DEFAULT 0,
@@ -124,13 +136,13 @@ CREATE TABLE outbox_replays (
   started_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
 );
 
--- Aggregates that a replay must revisit in a later pass.
+-- Sequences that a replay must revisit in a later pass.
 CREATE TABLE outbox_replay_deferred (
   replay_id TEXT NOT NULL,
-  aggregate_type TEXT NOT NULL,
-  aggregate_id TEXT NOT NULL,
+  sequence_name TEXT NOT NULL,
+  sequence_id TEXT NOT NULL,
   aggregate_sequence INTEGER NOT NULL,
-  PRIMARY KEY (replay_id, aggregate_type, aggregate_id)
+  PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
 -- Stored responses of transact_once.
@@ -162,7 +174,7 @@ CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
 -- The publication state of every logged event, for operators.
 CREATE VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
-       e.occurred_at, e.recorded_at,
+       e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
        CASE WHEN p.event_id IS NULL THEN 'published'
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
             WHEN p.held THEN 'waiting'
@@ -172,6 +184,5 @@ SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.eve
        l.claimed_by AS relay
 FROM outbox_events e
 LEFT JOIN outbox_pending p ON p.event_id = e.event_id
-LEFT JOIN outbox_holds h
-  ON h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
+LEFT JOIN outbox_holds h ON h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id
 LEFT JOIN outbox_lanes l ON l.lane = p.lane;

@@ -3,13 +3,13 @@
 use std::collections::HashMap;
 
 use chrono::{DateTime, Datelike as _, Utc};
-use sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, DbErr};
+use sea_orm::{ConnectionTrait, DbBackend, DbErr};
 use serde_json::json;
 use uuid::Uuid;
 
 use crate::{
     db::{
-        Dialect, StoreError, database_error,
+        ConnectionRef, Dialect, StoreError, database_error,
         dialect::{
             json_list,
             mysql::{BINARY, UUID},
@@ -26,6 +26,7 @@ pub(crate) struct NewEvent {
     /// The aggregate's original name, which identifies its sequence even after a rename.
     pub(crate) sequence_name: &'static str,
     pub(crate) aggregate_type: &'static str,
+    /// Also the ID of the sequence, because each aggregate has its own.
     pub(crate) aggregate_id: String,
     /// Computed from the sequence name, so that a renamed aggregate stays in its lane.
     pub(crate) lane_hash: i64,
@@ -52,7 +53,7 @@ impl NewEvent {
 ///
 /// Each aggregate's sequence row stays locked until the transaction ends. Sequence order is therefore commit order, and
 /// a rollback leaves no gap (INV-1, INV-2).
-pub(crate) async fn append(tx: &DatabaseTransaction, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+pub(crate) async fn append(tx: &ConnectionRef<'_>, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
     match (dialect_of(tx)?, events) {
         (_, []) => Ok(Vec::new()),
         (Dialect::Postgres, [event]) => Ok(vec![append_one_postgres(tx, event).await?]),
@@ -67,7 +68,7 @@ pub(crate) async fn append(tx: &DatabaseTransaction, events: &[NewEvent]) -> Res
 }
 
 /// Like [`Dialect::of`], for callers that return [`DbErr`].
-pub(crate) fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
+fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
     Dialect::of(db).map_err(|_: StoreError| DbErr::BackendNotSupported {
         db: db.get_database_backend().as_str(),
         ctx: "this build of outbox-runtime; enable the database's Cargo feature",
@@ -93,26 +94,26 @@ pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
 /// Appends a single event, in three quarters of the server time of [`APPEND`].
 ///
 /// The sequence row is locked before a position is drawn, so an aggregate's positions follow its sequence. If
-/// `outbox_meta` is empty, the lane is null and the statement fails. The log is written before the queue because
+/// `outbox_meta` is empty, the statement fails on a null value. The log is written before the queue because
 /// [`is_duplicate_event`] recognizes the log's constraint.
 const APPEND_ONE: &str = "\
 WITH seq AS (
-  INSERT INTO outbox_sequences AS s (aggregate_type, aggregate_id, last_sequence) VALUES ($1, $2, 1)
-  ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = s.last_sequence + 1
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES ($1, $2, 1)
+  ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at)
-  SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz FROM seq
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
+  SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz,
+         (SELECT producer_id FROM outbox_meta), $1, $2 FROM seq
   RETURNING event_id
 ), queue AS (
-  INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)
-  SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id, $11::timestamptz,
-         NULLIF($1::text, $4::text) FROM log
+  INSERT INTO outbox_pending (lane, event_id, available_at)
+  SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id, $11::timestamptz FROM log
 )
 SELECT last_sequence FROM seq";
 
-async fn append_one_postgres(tx: &DatabaseTransaction, event: &NewEvent) -> Result<i64, DbErr> {
+async fn append_one_postgres(tx: &ConnectionRef<'_>, event: &NewEvent) -> Result<i64, DbErr> {
     let values = [
         event.sequence_name.into(),
         (&event.aggregate_id).into(),
@@ -142,27 +143,27 @@ WITH input AS (
          count(*) OVER (PARTITION BY sequence_name, aggregate_id) AS of
   FROM input
 ), seq AS (
-  INSERT INTO outbox_sequences AS s (aggregate_type, aggregate_id, last_sequence)
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence)
   SELECT sequence_name, aggregate_id, count(*) FROM input GROUP BY 1, 2 ORDER BY 1, 2
-  ON CONFLICT (aggregate_type, aggregate_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
-  RETURNING s.aggregate_type AS sequence_name, s.aggregate_id, s.last_sequence
+  ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
+  RETURNING s.sequence_name, s.sequence_id, s.last_sequence
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-                             payload, headers, occurred_at)
+                             payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
-         n.schema_version, n.payload, n.headers, n.occurred_at
-  FROM numbered n JOIN seq USING (sequence_name, aggregate_id) ORDER BY n.ord
+         n.schema_version, n.payload, n.headers, n.occurred_at,
+         (SELECT producer_id FROM outbox_meta), seq.sequence_name, seq.sequence_id
+  FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.aggregate_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (
-  INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)
+  INSERT INTO outbox_pending (lane, event_id, available_at)
   SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id,
-         timestamptz 'epoch' + NULLIF(i.available_at, 0) * interval '1 microsecond',
-         NULLIF(i.sequence_name, i.aggregate_type)
+         timestamptz 'epoch' + NULLIF(i.available_at, 0) * interval '1 microsecond'
   FROM log JOIN input i USING (event_id) ORDER BY i.ord
 )
 SELECT event_id, aggregate_sequence FROM log";
 
-async fn append_postgres(tx: &DatabaseTransaction, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+async fn append_postgres(tx: &ConnectionRef<'_>, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
     let dialect = Dialect::Postgres;
     let values = [
         dialect.list(events.iter().map(|event| event.event_id)),
@@ -190,11 +191,11 @@ type LastSequences = HashMap<(String, String), i64>;
 
 /// Locks the sequence rows on SQLite or MySQL and advances each by its number of events.
 async fn advance_sequences(
-    tx: &DatabaseTransaction,
+    tx: &ConnectionRef<'_>,
     dialect: Dialect,
     events: &[NewEvent],
 ) -> Result<LastSequences, DbErr> {
-    const INSERT: &str = "INSERT INTO outbox_sequences (aggregate_type, aggregate_id, last_sequence)";
+    const INSERT: &str = "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence)";
 
     // MySQL has no `RETURNING`, but `LAST_INSERT_ID` returns the number of a single aggregate without another query.
     if let (Dialect::MySql, [first, rest @ ..]) = (dialect, events)
@@ -215,26 +216,26 @@ async fn advance_sequences(
     let keys = json_list(events.iter().map(|event| json!([event.sequence_name, event.aggregate_id])));
     let sql = if dialect == Dialect::MySql {
         let input = format!(
-            "JSON_TABLE($1, '$[*]' COLUMNS (aggregate_type varchar(64) {BINARY} PATH '$[0]',
-                                            aggregate_id varchar(255) {BINARY} PATH '$[1]'))"
+            "JSON_TABLE($1, '$[*]' COLUMNS (sequence_name varchar(64) {BINARY} PATH '$[0]',
+                                            sequence_id varchar(255) {BINARY} PATH '$[1]'))"
         );
         let advance = format!(
-            "{INSERT} SELECT j.aggregate_type, j.aggregate_id, count(*) FROM {input} j
-             GROUP BY j.aggregate_type, j.aggregate_id ORDER BY j.aggregate_type, j.aggregate_id
+            "{INSERT} SELECT j.sequence_name, j.sequence_id, count(*) FROM {input} j
+             GROUP BY j.sequence_name, j.sequence_id ORDER BY j.sequence_name, j.sequence_id
              ON DUPLICATE KEY UPDATE last_sequence = outbox_sequences.last_sequence + VALUES(last_sequence)"
         );
         tx.execute_raw(dialect.statement(advance, [keys.clone()])).await?;
         format!(
-            "SELECT s.aggregate_type, s.aggregate_id, s.last_sequence FROM {input} j STRAIGHT_JOIN outbox_sequences s
-               ON s.aggregate_type = j.aggregate_type AND s.aggregate_id = j.aggregate_id"
+            "SELECT s.sequence_name, s.sequence_id, s.last_sequence FROM {input} j STRAIGHT_JOIN outbox_sequences s
+               ON s.sequence_name = j.sequence_name AND s.sequence_id = j.sequence_id"
         )
     } else {
         // Without `WHERE`, SQLite would parse `ON` as part of a join.
         format!(
             "{INSERT} SELECT value ->> 0, value ->> 1, count(*) FROM json_each($1) WHERE true GROUP BY 1, 2
-             ON CONFLICT (aggregate_type, aggregate_id)
+             ON CONFLICT (sequence_name, sequence_id)
              DO UPDATE SET last_sequence = last_sequence + excluded.last_sequence
-             RETURNING aggregate_type, aggregate_id, last_sequence"
+             RETURNING sequence_name, sequence_id, last_sequence"
         )
     };
     let rows = tx.query_all_raw(dialect.statement(sql, [keys])).await?;
@@ -254,13 +255,13 @@ fn assign_sequences(events: &[NewEvent], mut last: LastSequences) -> Result<Vec<
 }
 
 async fn insert_log(
-    tx: &DatabaseTransaction,
+    tx: &ConnectionRef<'_>,
     dialect: Dialect,
     events: &[NewEvent],
     sequences: &[i64],
 ) -> Result<(), DbErr> {
     const COLUMNS: &str = "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
-        payload, headers, occurred_at";
+        payload, headers, occurred_at, sequence_name, sequence_id, producer_id";
     let sql = if dialect == Dialect::MySql {
         format!(
             "INSERT INTO outbox_events ({COLUMNS})
@@ -269,14 +270,15 @@ async fn insert_log(
                aggregate_id varchar(255) {BINARY} PATH '$[2]', aggregate_sequence bigint PATH '$[3]',
                event_type varchar(128) {BINARY} PATH '$[4]', schema_version int PATH '$[5]',
                payload longtext CHARACTER SET utf8mb4 PATH '$[6]', headers longtext CHARACTER SET utf8mb4 PATH '$[7]',
-               occurred_at datetime(6) PATH '$[8]')) j
-             ORDER BY ord"
+               occurred_at datetime(6) PATH '$[8]', sequence_name varchar(64) {BINARY} PATH '$[9]',
+               sequence_id varchar(255) {BINARY} PATH '$[2]')) j
+             CROSS JOIN (SELECT producer_id FROM outbox_meta) m ORDER BY ord"
         )
     } else {
         format!(
             "INSERT INTO outbox_events ({COLUMNS})
              SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6,
-                    value ->> 7, value ->> 8
+                    value ->> 7, value ->> 8, value ->> 9, value ->> 2, (SELECT producer_id FROM outbox_meta)
              FROM json_each($1)"
         )
     };
@@ -291,30 +293,30 @@ async fn insert_log(
             event.payload.to_string(),
             json!(event.headers).to_string(),
             json_timestamp(dialect, event.occurred_at),
+            event.sequence_name,
         ])
     }));
     tx.execute_raw(dialect.statement(sql, [rows])).await.map(drop)
 }
 
-async fn insert_pending(tx: &DatabaseTransaction, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
-    const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id, available_at, sequence_name)";
+async fn insert_pending(tx: &ConnectionRef<'_>, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
+    const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id, available_at)";
     let sql = if dialect == Dialect::MySql {
         format!(
-            "{INSERT} SELECT j.lane_hash % m.lanes, j.event_id, j.available_at, j.sequence_name
+            "{INSERT} SELECT j.lane_hash % m.lanes, j.event_id, j.available_at
              FROM JSON_TABLE($1, '$[*]' COLUMNS (
                ord FOR ORDINALITY, event_id {UUID} PATH '$[0]', lane_hash bigint PATH '$[1]',
-               available_at datetime(6) PATH '$[2]', sequence_name varchar(64) {BINARY} PATH '$[3]')) j
+               available_at datetime(6) PATH '$[2]')) j
              CROSS JOIN outbox_meta m ORDER BY j.ord"
         )
     } else {
         format!(
-            "{INSERT} SELECT (value ->> 1) % (SELECT lanes FROM outbox_meta), value ->> 0, value ->> 2, value ->> 3
+            "{INSERT} SELECT (value ->> 1) % (SELECT lanes FROM outbox_meta), value ->> 0, value ->> 2
              FROM json_each($1) ORDER BY key"
         )
     };
     let rows = json_list(events.iter().map(|event| {
-        let former_name = (event.sequence_name != event.aggregate_type).then_some(event.sequence_name);
-        json!([event.event_id, event.lane_hash, event.available_at.map(|at| json_timestamp(dialect, at)), former_name])
+        json!([event.event_id, event.lane_hash, event.available_at.map(|at| json_timestamp(dialect, at))])
     }));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DatabaseTransaction, DbErr, Statement};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement};
 use uuid::Uuid;
 
 use super::lanes::{Lease, lane_numbers, lease_values, lock_owned, select_owned};
 use crate::db::{
-    Dialect, StoreError, TxError,
+    Dialect, StoreError, TransactionGuard, TxError,
     autocommit::{self, Plan},
     begin,
     dialect::mysql::uuid_table,
@@ -131,7 +131,7 @@ fn postgres_statement(
 
 /// Records publications and deletes log rows on SQLite and MySQL. Must run before the pending rows are deleted.
 async fn apply_retention(
-    tx: &DatabaseTransaction,
+    tx: &TransactionGuard,
     dialect: Dialect,
     relay: &str,
     ids: &[Uuid],

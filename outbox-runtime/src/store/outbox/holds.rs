@@ -9,43 +9,51 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbErr, QueryResult, Statement};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
 use uuid::Uuid;
 
 use super::{
     completion::LeasedEvent,
     lanes::{Lease, lock_owned},
-    pending::{BLOCKS, MYSQL_NAMES, PendingRow, SAME_AGGREGATE, WITH_NAMES, pending_row},
+    payloads::{self, Page, PayloadColumns, PayloadRow},
+    pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
     repair::{self, Repair, SKIP_MARKER_VERSION},
 };
 use crate::{
     db::{
-        Dialect, StoreError, TxError,
+        Dialect, StoreError, TransactionGuard, TxError,
         autocommit::{self, Plan},
         begin,
         dialect::{millis, mysql::uuid_table},
         read_committed,
     },
+    event::{Envelope, EventContext},
     fault::{FaultPoint, reach},
 };
 
 /// Identifies a sequence of events that must be published in order. Renaming an aggregate does not change its key.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct OrderingKey {
+pub(crate) struct SequenceKey {
     pub(crate) lane: i16,
     /// The aggregate's original name.
     pub(crate) name: Arc<str>,
-    pub(crate) aggregate_id: Arc<str>,
+    pub(crate) id: Arc<str>,
 }
 
-impl OrderingKey {
-    pub(crate) fn new(lane: i16, name: &str, aggregate_id: &str) -> Self {
-        Self { lane, name: name.into(), aggregate_id: aggregate_id.into() }
+impl SequenceKey {
+    pub(crate) fn new(lane: i16, name: &str, id: &str) -> Self {
+        Self { lane, name: name.into(), id: id.into() }
+    }
+
+    /// Returns the key of `event`. All events of an outbox have the same producer ID.
+    pub(crate) fn of(lane: i16, event: &EventContext) -> Self {
+        let key = event.ordering_key();
+        Self::new(lane, key.name, key.id)
     }
 
     /// Returns parameters `$1` and `$2`, the primary key of `outbox_holds`.
     fn values(&self) -> std::array::IntoIter<sea_orm::Value, 2> {
-        [(&*self.name).into(), (&*self.aggregate_id).into()].into_iter()
+        [(&*self.name).into(), (&*self.id).into()].into_iter()
     }
 }
 
@@ -83,7 +91,7 @@ impl HoldState {
 /// The head of a hold, as the relay read it.
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
-    pub(crate) key: OrderingKey,
+    pub(crate) key: SequenceKey,
     pub(crate) lease: Lease,
     pub(crate) event_id: Uuid,
     /// The hold's version at that time, or `None` if the event had no hold that could be repaired.
@@ -126,13 +134,25 @@ pub(crate) struct WriteResult {
 /// A hold whose `retry_at` has passed.
 #[derive(Debug)]
 pub(crate) struct DueHold {
-    pub(crate) key: OrderingKey,
+    pub(crate) key: SequenceKey,
     pub(crate) event_id: Uuid,
     pub(crate) state: HoldState,
     pub(crate) attempts: u32,
     pub(crate) retry_at: DateTime<Utc>,
     /// The head's row, or `None` if it was completed and the hold can be released.
     pub(crate) head: Option<PendingRow>,
+}
+
+impl PayloadRow for DueHold {
+    fn event_mut(&mut self) -> Option<(&mut Envelope, Option<usize>)> {
+        self.head.as_mut()?.event_mut()
+    }
+
+    fn set_corrupt(&mut self, problem: String) {
+        if let Some(head) = &mut self.head {
+            head.set_corrupt(problem);
+        }
+    }
 }
 
 /// The result of [`release`].
@@ -191,13 +211,13 @@ pub(crate) async fn write(
 
 /// Locks the hold of `head`, and returns its state if its version differs from the one that the relay read.
 async fn state_if_changed(
-    tx: &DatabaseTransaction,
+    tx: &TransactionGuard,
     dialect: Dialect,
     head: &Head,
 ) -> Result<Option<HoldState>, StoreError> {
     let sql = format!(
         "SELECT COALESCE(retry_at, since) AS version, state FROM outbox_holds
-         WHERE aggregate_type = $1 AND aggregate_id = $2 AND event_id = $3 AND state <> 'scheduled' {}",
+         WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND state <> 'scheduled' {}",
         dialect.for_update()
     );
     match tx.query_one_raw(dialect.statement(sql, head.key.values().chain([dialect.uuid(head.event_id)]))).await? {
@@ -208,7 +228,7 @@ async fn state_if_changed(
     }
 }
 
-async fn write_failure(tx: &DatabaseTransaction, dialect: Dialect, relay: &str, hold: &NewHold) -> Result<(), DbErr> {
+async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hold: &NewHold) -> Result<(), DbErr> {
     let Head { ref key, event_id, .. } = hold.head;
     if let Some(payload) = &hold.skip_marker {
         let reason = hold.error.as_deref().unwrap_or_default();
@@ -237,7 +257,7 @@ async fn write_failure(tx: &DatabaseTransaction, dialect: Dialect, relay: &str, 
 fn schedule(dialect: Dialect, heads: &[Uuid]) -> Statement {
     let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
     let select = format!(
-        "SELECT COALESCE(p.sequence_name, e.aggregate_type), e.aggregate_id, p.lane, p.event_id, e.aggregate_sequence,
+        "SELECT e.sequence_name, e.sequence_id, p.lane, p.event_id, e.aggregate_sequence,
                 'scheduled', 0, p.available_at, NULL
          FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
          {join} outbox_events e ON e.event_id = p.event_id WHERE true"
@@ -251,12 +271,12 @@ fn upsert(dialect: Dialect, select: &str) -> String {
         ["lane", "event_id", "aggregate_sequence", "state", "attempt_count", "retry_at", "last_error"];
     let columns = COLUMNS.join(", ");
     let assignments = COLUMNS.map(|column| format!("{column} = {}", dialect.excluded(column))).join(", ");
-    let on_conflict = dialect.upsert("aggregate_type, aggregate_id", &[]);
+    let on_conflict = dialect.upsert("sequence_name, sequence_id", &[]);
     let (now, new_head, new_state) = (dialect.now(), dialect.excluded("event_id"), dialect.excluded("state"));
     // A scheduled event that fails has been stuck since it became due. `since` comes first because on MySQL an
     // assignment sees the preceding ones.
     format!(
-        "INSERT INTO outbox_holds (aggregate_type, aggregate_id, {columns}) {select} {on_conflict}
+        "INSERT INTO outbox_holds (sequence_name, sequence_id, {columns}) {select} {on_conflict}
          since = CASE WHEN outbox_holds.event_id <> {new_head} THEN {now}
                       WHEN outbox_holds.state = 'scheduled' AND {new_state} <> 'scheduled' THEN outbox_holds.retry_at
                       ELSE outbox_holds.since END,
@@ -269,15 +289,16 @@ fn flag(dialect: Dialect, ids: &[Uuid]) -> Statement {
         format!(
             "UPDATE {} j STRAIGHT_JOIN outbox_pending p FORCE INDEX (PRIMARY) ON p.event_id = j.event_id
              STRAIGHT_JOIN outbox_events e FORCE INDEX (PRIMARY) ON e.event_id = p.event_id
-             STRAIGHT_JOIN outbox_holds h FORCE INDEX (PRIMARY) ON {SAME_AGGREGATE}
+             STRAIGHT_JOIN outbox_holds h FORCE INDEX (PRIMARY) ON {SAME_SEQUENCE}
              SET p.held = 1 WHERE p.held = 0 AND {BLOCKS}",
             uuid_table("$1")
         )
     } else {
+        // With a join, the planner could start from the holds and read every event that they block.
         format!(
-            "UPDATE outbox_pending AS p SET held = true WHERE NOT held AND {} AND EXISTS (
-               SELECT 1 FROM outbox_events e JOIN outbox_holds h ON {SAME_AGGREGATE}
-               WHERE e.event_id = p.event_id AND {BLOCKS})",
+            "UPDATE outbox_pending AS p SET held = true WHERE NOT held AND {} AND (
+               SELECT EXISTS (SELECT 1 FROM outbox_holds h WHERE {SAME_SEQUENCE} AND {BLOCKS})
+               FROM outbox_events e WHERE e.event_id = p.event_id)",
             dialect.in_list("p.event_id", "$1")
         )
     };
@@ -295,7 +316,7 @@ pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool
     };
     let sql = format!(
         "{with}UPDATE outbox_holds SET state = 'releasing', released_through = aggregate_sequence, retry_at = {} {from}
-         WHERE aggregate_type = $1 AND aggregate_id = $2 AND event_id = $3 AND retry_at = $4
+         WHERE sequence_name = $1 AND sequence_id = $2 AND event_id = $3 AND retry_at = $4
            AND state IN ('retrying', 'releasing')",
         dialect.now()
     );
@@ -305,19 +326,21 @@ pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool
 }
 
 /// Returns up to `limit` due holds in the lanes of `leases`, ordered by `(retry_at, event_id)` and following `after`.
+/// The result is truncated once its heads take `max_bytes` of memory.
 pub(crate) async fn due(
     db: &DatabaseConnection,
     leases: &[Lease],
     limit: usize,
+    max_bytes: usize,
     after: Option<(DateTime<Utc>, Uuid)>,
-) -> Result<Vec<DueHold>, StoreError> {
+) -> Result<Page<DueHold>, StoreError> {
     let dialect = Dialect::of(db)?;
     let lanes = dialect.list(leases.iter().map(|lease| lease.lane));
     if dialect == Dialect::Postgres {
         // Spare an idle relay the cost of a custom plan.
         let any_due = "SELECT 1 FROM outbox_holds WHERE lane = ANY ($1) AND retry_at <= statement_timestamp() LIMIT 1";
         if autocommit::query_one(db, &dialect.statement(any_due, [lanes.clone()])).await?.is_none() {
-            return Ok(Vec::new());
+            return Ok(Page { rows: Vec::new(), is_truncated: false });
         }
     }
     let (holds, range, integer) = if dialect == Dialect::MySql {
@@ -329,15 +352,17 @@ pub(crate) async fn due(
     } else {
         ("outbox_holds h", dialect.in_list("h.lane", "$1") + " AND (h.retry_at, h.event_id) > ($3, $4)", "bigint")
     };
+    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
     // The leading columns are those of a scan. They fall back to the hold's, so that an event that is missing from
     // the log can still be skipped.
     let sql = format!(
-        "SELECT h.lane, COALESCE(p.position, 0), h.event_id, COALESCE(e.aggregate_type, h.aggregate_type),
-           CASE WHEN r.kind = 'skip' THEN h.aggregate_id ELSE e.aggregate_id END, h.aggregate_sequence,
+        "SELECT h.lane, COALESCE(p.position, 0), h.event_id, COALESCE(e.aggregate_type, h.sequence_name),
+           COALESCE(e.aggregate_id, h.sequence_id), h.aggregate_sequence,
            CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
-           COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}'),
-           COALESCE(e.occurred_at, h.since), p.sequence_name, false, CAST(NULL AS {integer}),
-           h.aggregate_type AS hold_name, h.aggregate_id AS hold_id, h.state, h.attempt_count, h.retry_at,
+           COALESCE(r.schema_version, e.schema_version), {content},
+           COALESCE(e.occurred_at, h.since), COALESCE(e.producer_id, (SELECT producer_id FROM outbox_meta)),
+           h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, CAST(NULL AS {integer}), {omitted},
+           h.state, h.attempt_count, h.retry_at,
            p.event_id IS NOT NULL AS is_pending
          FROM {holds} LEFT JOIN outbox_pending p ON p.event_id = h.event_id
          LEFT JOIN outbox_events e ON e.event_id = h.event_id
@@ -350,10 +375,10 @@ pub(crate) async fn due(
 
     let values =
         [lanes, i64::try_from(limit).unwrap_or(i64::MAX).into(), dialect.timestamp(time), dialect.uuid(event_id)];
-    let decode = |row: &QueryResult| {
+    let decode = |row: &QueryResult| -> Result<DueHold, StoreError> {
         let (name, id): (String, String) = (row.try_get("", "hold_name")?, row.try_get("", "hold_id")?);
         Ok(DueHold {
-            key: OrderingKey::new(row.try_get_by_index(0)?, &name, &id),
+            key: SequenceKey::new(row.try_get_by_index(0)?, &name, &id),
             event_id: dialect.get_uuid(row, 2)?,
             state: HoldState::from_row(row)?,
             attempts: u32::try_from(row.try_get::<i32>("", "attempt_count")?).unwrap_or(0),
@@ -361,32 +386,29 @@ pub(crate) async fn due(
             head: row.try_get::<bool>("", "is_pending")?.then(|| pending_row(dialect, row)).transpose()?,
         })
     };
-    autocommit::query_all(Plan::Custom(db), || dialect.statement(&sql, values.clone()))
-        .await?
-        .iter()
-        .map(decode)
-        .collect()
+    let rows = autocommit::query_map(Plan::Custom(db), || dialect.statement(&sql, values.clone()), decode).await?;
+    payloads::load(db, rows, max_bytes).await
 }
 
 /// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.
 const RELEASE_BATCH: i64 = 1_000;
 
 /// The condition that `h` is the hold of `$1` and `$2`, and is being released.
-const RELEASING: &str = "h.aggregate_type = $1 AND h.aggregate_id = $2 AND h.state = 'releasing'";
+const RELEASING: &str = "h.sequence_name = $1 AND h.sequence_id = $2 AND h.state = 'releasing'";
 
-/// The condition that event `e`, stored under one of `names`, follows those that `h` has released.
+/// The condition that event `e` follows those that `h` has released.
 const UNRELEASED: &str =
-    "e.aggregate_type = names.name AND e.aggregate_id = h.aggregate_id AND e.aggregate_sequence > h.released_through";
+    "e.sequence_name = h.sequence_name AND e.sequence_id = h.sequence_id AND e.aggregate_sequence > h.released_through";
 
-/// The condition that `p` is the flagged pending row of `e`, in sequence `$1`.
-const FLAGGED: &str = "p.event_id = e.event_id AND p.held AND COALESCE(p.sequence_name, e.aggregate_type) = $1";
+/// The condition that `p` is the flagged pending row of `e`.
+const FLAGGED: &str = "p.event_id = e.event_id AND p.held";
 
 /// Unflags the next batch of events after a completed head, and deletes the hold if none remain.
 pub(crate) async fn release(
     db: &DatabaseConnection,
     relay: &str,
     lease: Lease,
-    key: &OrderingKey,
+    key: &SequenceKey,
 ) -> Result<ReleaseProgress, StoreError> {
     let dialect = Dialect::of(db)?;
     let tx = begin(db, read_committed(db)).await?;
@@ -396,14 +418,14 @@ pub(crate) async fn release(
     }
     // A retried release may find that a later event has become the head. Only the hold keeps that event visible.
     let head_is_pending = "SELECT 1 FROM outbox_holds h JOIN outbox_pending p ON p.event_id = h.event_id
-        WHERE h.aggregate_type = $1 AND h.aggregate_id = $2";
+        WHERE h.sequence_name = $1 AND h.sequence_id = $2";
     if tx.query_one_raw(dialect.statement(head_is_pending, key.values())).await?.is_some() {
         tx.rollback().await?;
         return Ok(ReleaseProgress::Done);
     }
     let start = format!(
         "UPDATE outbox_holds SET state = 'releasing', released_through = aggregate_sequence, retry_at = {}
-         WHERE aggregate_type = $1 AND aggregate_id = $2 AND state IN ('retrying', 'scheduled')
+         WHERE sequence_name = $1 AND sequence_id = $2 AND state IN ('retrying', 'scheduled')
            AND NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = outbox_holds.event_id)",
         dialect.now()
     );
@@ -424,13 +446,11 @@ fn next_batch(dialect: Dialect) -> String {
     match dialect {
         // The array and `LATERAL` stop the planner from scanning the whole queue for each batch.
         Dialect::Postgres => format!(
-            "{WITH_NAMES} UPDATE outbox_pending p SET held = false WHERE held AND event_id = ANY (ARRAY(
-               SELECT batch.event_id FROM outbox_holds h CROSS JOIN names CROSS JOIN LATERAL (
+            "UPDATE outbox_pending p SET held = false WHERE held AND event_id = ANY (ARRAY(
+               SELECT batch.event_id FROM outbox_holds h CROSS JOIN LATERAL (
                  SELECT e.event_id FROM outbox_events e WHERE {UNRELEASED} AND {IN_BATCH}
                  ORDER BY e.aggregate_sequence LIMIT $3) batch
-               WHERE {RELEASING}))
-             AND COALESCE(sequence_name,
-                          (SELECT e.aggregate_type FROM outbox_events e WHERE e.event_id = p.event_id)) = $1"
+               WHERE {RELEASING}))"
         ),
         Dialect::MySql => format!("{} AND {IN_BATCH}", select_flagged(dialect)),
         Dialect::Sqlite => format!(
@@ -442,28 +462,29 @@ fn next_batch(dialect: Dialect) -> String {
 
 /// Returns a query, for MySQL or SQLite, for the events that a hold has yet to release.
 fn select_flagged(dialect: Dialect) -> String {
-    let (with, names) = if dialect == Dialect::MySql { ("", MYSQL_NAMES) } else { (WITH_NAMES, "names") };
     let join = dialect.ordered_join();
     format!(
-        "{with} SELECT p.event_id FROM outbox_holds h {join} {names} {join} outbox_events e ON {UNRELEASED}
+        "SELECT p.event_id FROM outbox_holds h {join} outbox_events e ON {UNRELEASED}
          {join} outbox_pending p ON {FLAGGED} WHERE {RELEASING}"
     )
 }
 
 /// Deletes the hold unless it has flagged events left. Returns whether it was deleted.
-async fn delete_if_released(tx: &DatabaseTransaction, dialect: Dialect, key: &OrderingKey) -> Result<bool, DbErr> {
+async fn delete_if_released(tx: &TransactionGuard, dialect: Dialect, key: &SequenceKey) -> Result<bool, DbErr> {
     let sql = if dialect == Dialect::Postgres {
+        // The subquery reads the hold again. If it were correlated, a plan for an empty table would scan all holds.
         format!(
-            "{WITH_NAMES} DELETE FROM outbox_holds h WHERE {RELEASING} AND NOT EXISTS (
-               SELECT 1 FROM names CROSS JOIN LATERAL (
+            "DELETE FROM outbox_holds h WHERE {RELEASING} AND NOT EXISTS (
+               SELECT 1 FROM outbox_holds h CROSS JOIN LATERAL (
                  SELECT 1 FROM outbox_events e
                  CROSS JOIN LATERAL (SELECT 1 FROM outbox_pending p WHERE {FLAGGED} OFFSET 0) flagged
-                 WHERE {UNRELEASED} ORDER BY e.aggregate_sequence LIMIT 1) first)"
+                 WHERE {UNRELEASED} ORDER BY e.aggregate_sequence LIMIT 1) first
+               WHERE {RELEASING})"
         )
     } else if tx.query_one_raw(dialect.statement(select_flagged(dialect) + " LIMIT 1", key.values())).await?.is_some() {
         return Ok(false);
     } else {
-        "DELETE FROM outbox_holds WHERE aggregate_type = $1 AND aggregate_id = $2 AND state = 'releasing'".into()
+        "DELETE FROM outbox_holds WHERE sequence_name = $1 AND sequence_id = $2 AND state = 'releasing'".into()
     };
     Ok(tx.execute_raw(dialect.statement(sql, key.values())).await?.rows_affected() > 0)
 }
@@ -472,7 +493,7 @@ async fn delete_if_released(tx: &DatabaseTransaction, dialect: Dialect, key: &Or
 pub(crate) async fn sweep(db: &DatabaseConnection, relay: &str, leases: &[Lease]) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let is_orphaned = format!(
-        "NOT EXISTS (SELECT 1 FROM outbox_events e {} outbox_holds h ON {SAME_AGGREGATE}
+        "NOT EXISTS (SELECT 1 FROM outbox_events e {} outbox_holds h ON {SAME_SEQUENCE}
                      WHERE e.event_id = p.event_id)",
         dialect.ordered_join()
     );
@@ -496,7 +517,7 @@ pub(crate) async fn sweep(db: &DatabaseConnection, relay: &str, leases: &[Lease]
 ///
 /// On MySQL, `statement` selects the IDs instead. An update there waits for every locked row that it examines, such as
 /// an uncommitted append. The selection stays valid because only the lane's owner changes flags.
-async fn unflag(tx: &DatabaseTransaction, dialect: Dialect, mut statement: Statement) -> Result<u64, DbErr> {
+async fn unflag(tx: &TransactionGuard, dialect: Dialect, mut statement: Statement) -> Result<u64, DbErr> {
     if dialect == Dialect::MySql {
         let rows = tx.query_all_raw(statement).await?;
         let ids = rows.iter().map(|row| dialect.get_uuid(row, 0)).collect::<Result<Vec<_>, _>>()?;
@@ -536,8 +557,9 @@ mod tests {
         }
         let fill = "UPDATE outbox_lanes SET claimed_by = 'relay', fence = 1;
             INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
-                                       schema_version, payload, occurred_at)
-            SELECT '00000000-0000-0000-0000-00000000000' || value, 'order', '7', value, 'order.paid', 1, '{}', 0
+                                       schema_version, payload, occurred_at, producer_id, sequence_name, sequence_id)
+            SELECT '00000000-0000-0000-0000-00000000000' || value, 'order', '7', value, 'order.paid', 1, '{}', 0,
+                   'shop', 'order', '7'
             FROM json_each('[1, 2, 3]');
             INSERT INTO outbox_pending (lane, event_id) SELECT 0, event_id FROM outbox_events";
         db.execute_unprepared(fill).await?;
@@ -545,7 +567,7 @@ mod tests {
     }
 
     fn hold(sequence: u8, state: HoldState) -> NewHold {
-        let (key, event_id) = (OrderingKey::new(0, "order", "7"), Uuid::from_u128(sequence.into()));
+        let (key, event_id) = (SequenceKey::new(0, "order", "7"), Uuid::from_u128(sequence.into()));
         NewHold {
             head: Head { key, lease: LEASE, event_id, version: None },
             sequence: sequence.into(),
@@ -567,7 +589,11 @@ mod tests {
         db.execute_unprepared("UPDATE outbox_holds SET state = 'retrying', retry_at = 1, attempt_count = 0").await?;
 
         let result = write(&db, RELAY, &[&hold], &[]).await?;
-        assert_eq!(due(&db, &[LEASE], 9, None).await?.len(), 1, "the repaired event was quarantined again");
+        assert_eq!(
+            due(&db, &[LEASE], 9, 1 << 20, None).await?.rows.len(),
+            1,
+            "the repaired event was quarantined again"
+        );
         assert_eq!(result.repaired, [hold.head.event_id]);
         Ok(())
     }
@@ -580,11 +606,15 @@ mod tests {
         release(&db, RELAY, LEASE, &first.head.key).await?;
         // The second event is held, retried and confirmed, but not completed.
         write(&db, RELAY, &[&second], &[]).await?;
-        let version = due(&db, &[LEASE], 9, None).await?.first().map(|hold| hold.retry_at);
+        let version = due(&db, &[LEASE], 9, 1 << 20, None).await?.rows.first().map(|hold| hold.retry_at);
         assert!(confirm(&db, &Head { version, ..second.head }).await?);
 
         release(&db, RELAY, LEASE, &first.head.key).await?;
-        assert_eq!(due(&db, &[LEASE], 9, None).await?.len(), 1, "the flagged head can no longer be found");
+        assert_eq!(
+            due(&db, &[LEASE], 9, 1 << 20, None).await?.rows.len(),
+            1,
+            "the flagged head can no longer be found"
+        );
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     db::{
-        Dialect, StoreError, TxError, autocommit, begin,
+        ConnectionRef, Dialect, StoreError, TxError, autocommit, begin,
         dialect::{json_list, millis},
         read_committed,
     },
@@ -46,6 +46,26 @@ pub(crate) struct Lease {
     pub(crate) fence: i64,
 }
 
+/// The state that a relay reports with its heartbeat.
+#[derive(Debug)]
+pub(crate) struct RelayReport {
+    /// Whether the relay leaves all lanes to others.
+    pub(crate) is_standby: bool,
+    pub(crate) unavailable_routes: i64,
+    /// Why the relay cannot publish.
+    pub(crate) error: Option<String>,
+}
+
+/// A summary of the other relays with a current heartbeat.
+#[derive(Clone, Copy, Debug, Default, FromQueryResult)]
+pub(crate) struct Peers {
+    pub(crate) live: i64,
+    /// The number that are not on standby.
+    pub(crate) active: i64,
+    /// The lowest number of unavailable routes that an active one reports.
+    pub(crate) min_unavailable_routes: Option<i64>,
+}
+
 /// One relay's access to `outbox_lanes` and `outbox_relays`.
 #[derive(Debug)]
 pub(crate) struct Lanes {
@@ -76,25 +96,36 @@ impl Lanes {
         })
     }
 
-    /// Records a heartbeat and returns the number of live relays, including this one.
-    pub(crate) async fn heartbeat(&self) -> Result<u64, StoreError> {
+    /// Records a heartbeat and returns the state of the other relays.
+    pub(crate) async fn heartbeat(&self, report: RelayReport) -> Result<Peers, StoreError> {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, ttl) = (dialect.now(), dialect.interval("$2"));
         let heartbeat = format!(
-            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms) VALUES ($1, {now} + {ttl}, $3) {}",
-            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms"])
+            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error)
+             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6) {}",
+            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error"])
         );
-        let count =
-            format!("SELECT count(*) AS live FROM outbox_relays WHERE heartbeat_until > {now} AND relay_id <> $1");
-        let values = [relay_id.into(), millis(self.ttl).into(), self.retention_ms.into()];
+        let count = format!(
+            "SELECT count(*) AS live, count(CASE WHEN NOT standby THEN 1 END) AS active,
+               min(CASE WHEN NOT standby THEN unavailable_routes END) AS min_unavailable_routes
+             FROM outbox_relays WHERE heartbeat_until > {now} AND relay_id <> $1"
+        );
+        let values = [
+            relay_id.into(),
+            millis(self.ttl).into(),
+            self.retention_ms.into(),
+            report.is_standby.into(),
+            report.unavailable_routes.into(),
+            report.error.into(),
+        ];
         let query = if *dialect == Dialect::Postgres {
             dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
         } else {
             autocommit::execute(db, &dialect.statement(heartbeat, values)).await?;
             dialect.statement(count, [relay_id.into()])
         };
-        let others: i64 = autocommit::query_one(db, &query).await?.map_or(Ok(0), |row| row.try_get("", "live"))?;
-        Ok(others.cast_unsigned() + 1)
+        let row = autocommit::query_one(db, &query).await?;
+        Ok(row.map(|row| Peers::from_query_result(&row, "")).transpose()?.unwrap_or_default())
     }
 
     /// Deletes relays whose heartbeat expired more than `age` ago.
@@ -157,7 +188,7 @@ impl Lanes {
 
         // MySQL has no `RETURNING`, so lock the lanes first and then update them.
         let tx = begin(db, read_committed(db)).await?;
-        let leases = Lease::find_by_statement(statement()).all(&*tx).await?;
+        let leases = Lease::find_by_statement(statement()).all(&tx).await?;
         if !leases.is_empty() {
             let sql = format!("UPDATE {MYSQL_JOIN} {assign}, l.fence = mine.fence");
             let values = lease_values(*dialect, relay_id, &leases).chain([millis(self.ttl).into()]);
@@ -176,6 +207,7 @@ impl Lanes {
         let update = update_owned(*dialect, &format!("claim_until = {} + {}", dialect.now(), dialect.interval("$4")));
         let values = || lease_values(*dialect, relay_id, leases).chain([millis(self.ttl).into()]);
         let rows = if *dialect == Dialect::MySql {
+            let db = ConnectionRef::pool(db);
             // Fences only increase, so a lane that is owned after the update was also owned during it.
             db.execute_raw(dialect.statement(update, values())).await?;
             db.query_all_raw(dialect.statement(select_owned(*dialect), values())).await?

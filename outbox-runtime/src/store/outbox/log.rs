@@ -1,6 +1,6 @@
 //! Read-only queries on the event log and the publication state of its events.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{
@@ -9,6 +9,7 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
+use super::names;
 use crate::db::{Dialect, StoreError, autocommit};
 
 /// Returns whether a committed event with this ID is in the log.
@@ -94,7 +95,7 @@ impl fmt::Display for EventState {
 /// Selects events from the log. The default matches all events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EventFilter<'a> {
-    /// Matches [`LoggedEvent::aggregate_type`].
+    /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names.
     pub aggregate_type: Option<&'a str>,
     /// Matches [`LoggedEvent::aggregate_id`].
     pub aggregate_id: Option<&'a str>,
@@ -170,10 +171,16 @@ pub(crate) async fn list(
     limit: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
     let dialect = Dialect::of(db)?;
+    // The log is indexed by sequence, and each aggregate has its own sequence.
+    let sequence_names = match (filter.aggregate_type, filter.aggregate_id) {
+        (Some(name), id) => Some(BTreeSet::from([names::resolve(db, name, id).await?])),
+        (None, Some(_)) => Some(names::sequence_names(db).await?),
+        (None, None) => None,
+    };
     let mut query = LoggedEvent::select();
+    query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
     for (column, value) in [
-        ("aggregate_type", filter.aggregate_type),
-        ("aggregate_id", filter.aggregate_id),
+        ("sequence_id", filter.aggregate_id),
         ("event_type", filter.event_type),
         ("state", filter.state.map(EventState::as_str)),
     ] {

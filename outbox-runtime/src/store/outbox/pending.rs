@@ -6,6 +6,7 @@ use sea_orm::{DatabaseConnection, DbErr, QueryResult, Statement};
 use serde_json::json;
 use uuid::Uuid;
 
+use super::payloads::{self, Page, PayloadColumns, PayloadRow};
 use crate::{
     db::{
         Dialect, StoreError,
@@ -25,19 +26,27 @@ pub(crate) struct PendingRow {
     pub(crate) position: i64,
     pub(crate) event_id: Uuid,
     pub(crate) event: Result<Envelope, CorruptEvent>,
-    /// The name of the event's sequence, if it differs from the aggregate type.
-    pub(crate) sequence_name: Option<String>,
-    /// Whether a hold blocks the event.
+    /// Whether a hold blocks the event. If so, its payload and headers may be empty.
     pub(crate) is_held: bool,
     /// The time until a scheduled event becomes available.
     pub(crate) delay: Option<Duration>,
+    /// The stored size of an event that was too large to be selected with its row.
+    pub(crate) omitted_bytes: Option<usize>,
+}
+
+impl PayloadRow for PendingRow {
+    fn event_mut(&mut self) -> Option<(&mut Envelope, Option<usize>)> {
+        (!self.is_held).then_some((self.event.as_mut().ok()?, self.omitted_bytes))
+    }
+
+    fn set_corrupt(&mut self, problem: String) {
+        self.event = Err(CorruptEvent { problem });
+    }
 }
 
 /// An event whose log row is missing or cannot be decoded.
 #[derive(Debug)]
 pub(crate) struct CorruptEvent {
-    pub(crate) aggregate_type: Option<String>,
-    pub(crate) aggregate_id: Option<String>,
     pub(crate) problem: String,
 }
 
@@ -53,6 +62,8 @@ pub(crate) struct ScanQuery {
     pub(crate) exclude: Vec<Uuid>,
     /// The maximum number of rows in total.
     pub(crate) limit: usize,
+    /// The size in memory at which the result is truncated.
+    pub(crate) max_bytes: usize,
     /// Reads the lanes one after another from their start, ignoring `after` and `depth`. Faster on a short queue.
     pub(crate) is_short: bool,
     /// See [`LARGE_BACKLOG`].
@@ -73,11 +84,13 @@ pub(crate) struct LaneRange {
 #[derive(Debug)]
 pub(crate) struct PrefetchQuery {
     pub(crate) lane: i16,
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
+    pub(crate) sequence_name: String,
+    pub(crate) sequence_id: String,
     /// The exclusive lower bound on sequence numbers.
     pub(crate) after: i64,
     pub(crate) limit: usize,
+    /// The size in memory at which the result is truncated.
+    pub(crate) max_bytes: usize,
     /// See [`LARGE_BACKLOG`].
     pub(crate) has_large_backlog: bool,
 }
@@ -88,41 +101,29 @@ pub(crate) struct PredecessorCheck {
     pub(crate) event_id: Uuid,
     pub(crate) lane: i16,
     pub(crate) sequence_name: String,
-    pub(crate) aggregate_id: String,
+    pub(crate) sequence_id: String,
     /// The predecessor's sequence number.
     pub(crate) predecessor: i64,
 }
 
-/// The condition that hold `h` belongs to the aggregate of pending row `p` and its log row `e`.
-pub(super) const SAME_AGGREGATE: &str =
-    "h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id";
+/// The condition that hold `h` belongs to the sequence of log row `e`.
+pub(super) const SAME_SEQUENCE: &str = "h.sequence_name = e.sequence_name AND h.sequence_id = e.sequence_id";
 
-/// The condition that hold `h` blocks event `e` of its aggregate.
+/// The condition that hold `h` blocks event `e` of its sequence.
 pub(super) const BLOCKS: &str = "e.aggregate_sequence >= h.aggregate_sequence
     AND NOT (h.state = 'releasing' AND e.aggregate_sequence <= h.released_through)";
 
-/// Lists the aggregate types in the log as `names`, with one index lookup each.
-///
-/// The log stores a renamed aggregate under several types, so a lookup by sequence number must try them all.
-/// With `min`, PostgreSQL would read the whole index if its statistics describe an empty log.
-pub(super) const WITH_NAMES: &str = "WITH RECURSIVE names (name) AS (
-    SELECT (SELECT aggregate_type FROM outbox_events ORDER BY 1 LIMIT 1)
-    UNION ALL
-    SELECT (SELECT e.aggregate_type FROM outbox_events e WHERE e.aggregate_type > names.name ORDER BY 1 LIMIT 1)
-    FROM names WHERE names.name IS NOT NULL)";
-
-/// The MySQL equivalent of [`WITH_NAMES`], which uses a loose index scan.
-pub(super) const MYSQL_NAMES: &str = "(SELECT DISTINCT aggregate_type AS name FROM outbox_events) names";
-
-const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id, q.sequence_name, q.available_at";
+const QUEUE_COLUMNS: &str = "q.lane, q.position, q.event_id, q.available_at";
 
 /// Returns the select list that [`pending_row`] decodes, over pending row `p` and log row `e`.
-fn columns(dialect: Dialect, repair: &str, is_held: &str) -> String {
+fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes: usize) -> String {
+    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, repair, rows, max_bytes);
     format!(
         "p.lane, p.position, p.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
          CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
-         COALESCE({repair}.schema_version, e.schema_version), COALESCE({repair}.payload, e.payload),
-         e.headers, e.occurred_at, p.sequence_name, {is_held}, CASE WHEN p.available_at > {} THEN {} END",
+         COALESCE({repair}.schema_version, e.schema_version), {content},
+         e.occurred_at, e.producer_id, e.sequence_name, e.sequence_id,
+         {is_held}, CASE WHEN p.available_at > {} THEN {} END, {omitted}",
         dialect.now(),
         dialect.millis_until("p.available_at")
     )
@@ -130,16 +131,16 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str) -> String {
 
 /// Returns the first unflagged rows of each lane, ordered by position.
 ///
-/// A scan is a single statement. On PostgreSQL and SQLite, a scan from position 0 that returns an event therefore also
-/// returns all of its pending predecessors that are not excluded. MariaDB does not guarantee this: it builds a snapshot
-/// while transactions commit, so it can show a transaction without an earlier one that it waited for.
+/// One statement selects the rows. On PostgreSQL and SQLite, a scan that covers a whole lane therefore returns each
+/// event with all of its pending predecessors that are not excluded. MariaDB does not guarantee this: it builds a
+/// snapshot while transactions commit, so it can show a transaction without an earlier one that it waited for.
 ///
-/// SQLite has a single writer, so its positions follow commit order. It reads all lanes as one range from the lowest
-/// `after` and ignores `depth`.
-pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<Vec<PendingRow>, StoreError> {
+/// SQLite reads all lanes as one range from the lowest `after` and ignores `depth`.
+pub(crate) async fn scan(db: &DatabaseConnection, query: &ScanQuery) -> Result<Page<PendingRow>, StoreError> {
     let dialect = Dialect::of(db)?;
     let plan = if query.is_short || query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
-    autocommit::query_map(plan, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await
+    let rows = autocommit::query_map(plan, || scan_statement(dialect, query), |row| pending_row(dialect, row)).await?;
+    payloads::load(db, rows, query.max_bytes).await
 }
 
 fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
@@ -200,11 +201,11 @@ fn scan_statement(dialect: Dialect, query: &ScanQuery) -> Statement {
             )
         }
     };
-    dialect.statement(join_events(dialect, &queue), values)
+    dialect.statement(join_events(dialect, &queue, query), values)
 }
 
 /// Joins the rows of `queue` to their events, repairs and holds. Applies the exclusions in `$2` and the limit in `$3`.
-fn join_events(dialect: Dialect, queue: &str) -> String {
+fn join_events(dialect: Dialect, queue: &str, query: &ScanQuery) -> String {
     if dialect == Dialect::Postgres {
         // Sorting before the joins lets the server stream rows. `LIMIT 1` forces a lookup per row instead of a scan
         // of the log. Repairs and holds are only looked up if there are any.
@@ -217,18 +218,18 @@ fn join_events(dialect: Dialect, queue: &str) -> String {
              LEFT JOIN LATERAL (SELECT * FROM outbox_events e WHERE e.event_id = p.event_id LIMIT 1) e ON true
              LEFT JOIN LATERAL (
                SELECT (SELECT r FROM outbox_repairs r WHERE r.event_id = p.event_id) AS repair,
-                      EXISTS (SELECT 1 FROM outbox_holds h WHERE {SAME_AGGREGATE} AND {BLOCKS}) AS is_held
+                      EXISTS (SELECT 1 FROM outbox_holds h WHERE {SAME_SEQUENCE} AND {BLOCKS}) AS is_held
                WHERE (SELECT EXISTS (SELECT 1 FROM outbox_repairs) OR EXISTS (SELECT 1 FROM outbox_holds))) x ON true
              ORDER BY p.position",
-            columns(dialect, "(x.repair)", "x.is_held IS TRUE")
+            columns(dialect, "(x.repair)", "x.is_held IS TRUE", query.limit, query.max_bytes)
         );
     }
     let select = format!(
         "SELECT {} FROM ({queue}) p
          LEFT JOIN outbox_events e ON e.event_id = p.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = p.event_id
-         LEFT JOIN outbox_holds h ON {SAME_AGGREGATE} AND {BLOCKS}",
-        columns(dialect, "r", "h.event_id IS NOT NULL")
+         LEFT JOIN outbox_holds h ON {SAME_SEQUENCE} AND {BLOCKS}",
+        columns(dialect, "r", "h.event_id IS NOT NULL", query.limit, query.max_bytes)
     );
     if dialect == Dialect::Sqlite {
         return format!("{select} ORDER BY p.position");
@@ -238,31 +239,36 @@ fn join_events(dialect: Dialect, queue: &str) -> String {
 }
 
 /// Returns the next pending events of one aggregate in sequence order. The cost is independent of the queue's length.
-pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> Result<Vec<PendingRow>, StoreError> {
+pub(crate) async fn prefetch(db: &DatabaseConnection, query: &PrefetchQuery) -> Result<Page<PendingRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let joins = if dialect == Dialect::Postgres {
-        "CROSS JOIN LATERAL (SELECT * FROM outbox_pending p WHERE p.event_id = e.event_id LIMIT 1) p
-         LEFT JOIN LATERAL (SELECT * FROM outbox_repairs r WHERE r.event_id = e.event_id LIMIT 1) r ON true"
-            .into()
-    } else {
+    let range = "FROM outbox_events WHERE sequence_name = $1 AND sequence_id = $2 AND aggregate_sequence > $3
+                 ORDER BY aggregate_sequence LIMIT $4";
+    let tables = if dialect == Dialect::Postgres {
         format!(
-            "{} outbox_pending p ON p.event_id = e.event_id LEFT JOIN outbox_repairs r ON r.event_id = e.event_id",
-            dialect.ordered_join()
+            "(SELECT * {range}) e
+             CROSS JOIN LATERAL (SELECT * FROM outbox_pending p WHERE p.event_id = e.event_id LIMIT 1) p
+             LEFT JOIN LATERAL (SELECT * FROM outbox_repairs r WHERE r.event_id = e.event_id LIMIT 1) r ON true"
+        )
+    } else {
+        // The subquery is materialized, so it must not select payloads.
+        let join = dialect.ordered_join();
+        format!(
+            "(SELECT event_id {range}) n {join} outbox_pending p ON p.event_id = n.event_id
+             {join} outbox_events e ON e.event_id = n.event_id LEFT JOIN outbox_repairs r ON r.event_id = n.event_id"
         )
     };
     let sql = format!(
-        "SELECT {} FROM (
-           SELECT * FROM outbox_events WHERE aggregate_type = $1 AND aggregate_id = $2 AND aggregate_sequence > $3
-           ORDER BY aggregate_sequence LIMIT $4) e
-         {joins} LEFT JOIN outbox_holds h ON {SAME_AGGREGATE} AND {BLOCKS}
+        "SELECT {} FROM {tables} LEFT JOIN outbox_holds h ON {SAME_SEQUENCE} AND {BLOCKS}
          WHERE p.lane = $5 AND NOT p.held ORDER BY e.aggregate_sequence",
-        columns(dialect, "r", "h.event_id IS NOT NULL")
+        columns(dialect, "r", "h.event_id IS NOT NULL", query.limit, query.max_bytes)
     );
-    let PrefetchQuery { aggregate_type, aggregate_id, .. } = query;
+    let PrefetchQuery { sequence_name, sequence_id, .. } = query;
     let limit = i64::try_from(query.limit).unwrap_or(i64::MAX);
-    let values = [aggregate_type.into(), aggregate_id.into(), query.after.into(), limit.into(), query.lane.into()];
+    let values = [sequence_name.into(), sequence_id.into(), query.after.into(), limit.into(), query.lane.into()];
     let plan = if query.has_large_backlog { Plan::Cached(db) } else { Plan::Custom(db) };
-    autocommit::query_map(plan, || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row)).await
+    let rows = autocommit::query_map(plan, || dialect.statement(&sql, values.clone()), |row| pending_row(dialect, row))
+        .await?;
+    payloads::load(db, rows, query.max_bytes).await
 }
 
 /// Returns an `(event, predecessor)` pair for each checked event whose predecessor is pending.
@@ -283,45 +289,37 @@ pub(crate) async fn pending_predecessors(
 
 fn predecessor_statement(dialect: Dialect, checks: &[PredecessorCheck]) -> Statement {
     let sql = match dialect {
-        Dialect::Postgres => format!(
-            "{WITH_NAMES}, every (names) AS MATERIALIZED (SELECT array_agg(name) FROM names WHERE name IS NOT NULL)
-             SELECT c.event_id, found.event_id
+        // `LIMIT 1` forces a lookup per row instead of a scan of the log or the queue.
+        Dialect::Postgres => "SELECT c.event_id, e.event_id
              FROM unnest($1::uuid[], $2::smallint[], $3::text[], $4::bigint[], $5::text[])
-               AS c (event_id, lane, aggregate_id, predecessor, name)
+               AS c (event_id, lane, id, predecessor, name)
              CROSS JOIN LATERAL (
-               SELECT e.event_id FROM outbox_events e CROSS JOIN LATERAL (
-                 SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id AND p.lane = c.lane
-                   AND COALESCE(p.sequence_name, e.aggregate_type) = c.name OFFSET 0) pending
-               WHERE e.aggregate_type = ANY ((SELECT names FROM every)::text[]) AND e.aggregate_id = c.aggregate_id
-                 AND e.aggregate_sequence = c.predecessor
-               LIMIT 1) found"
-        ),
+               SELECT event_id FROM outbox_events
+               WHERE sequence_name = c.name AND sequence_id = c.id AND aggregate_sequence = c.predecessor LIMIT 1) e
+             CROSS JOIN LATERAL (SELECT 1 FROM outbox_pending WHERE event_id = e.event_id AND lane = c.lane LIMIT 1) p"
+            .into(),
         Dialect::MySql => format!(
             "SELECT c.event_id, e.event_id FROM JSON_TABLE($1, '$[*]' COLUMNS (
-               event_id {UUID} PATH '$[0]', lane smallint PATH '$[1]', aggregate_id varchar(255) {BINARY} PATH '$[2]',
+               event_id {UUID} PATH '$[0]', lane smallint PATH '$[1]', id varchar(255) {BINARY} PATH '$[2]',
                predecessor bigint PATH '$[3]', name varchar(64) {BINARY} PATH '$[4]')) c
-             STRAIGHT_JOIN {MYSQL_NAMES}
-             STRAIGHT_JOIN outbox_events e ON e.aggregate_type = names.name AND e.aggregate_id = c.aggregate_id
-               AND e.aggregate_sequence = c.predecessor
-             STRAIGHT_JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.lane
-               AND COALESCE(p.sequence_name, e.aggregate_type) = c.name"
+             STRAIGHT_JOIN outbox_events e
+               ON e.sequence_name = c.name AND e.sequence_id = c.id AND e.aggregate_sequence = c.predecessor
+             STRAIGHT_JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.lane"
         ),
-        Dialect::Sqlite => format!(
-            "{WITH_NAMES} SELECT c.value ->> 0, e.event_id FROM json_each($1) c CROSS JOIN names
-             JOIN outbox_events e ON e.aggregate_type = names.name AND e.aggregate_id = c.value ->> 2
+        Dialect::Sqlite => "SELECT c.value ->> 0, e.event_id FROM json_each($1) c
+             CROSS JOIN outbox_events e ON e.sequence_name = c.value ->> 4 AND e.sequence_id = c.value ->> 2
                AND e.aggregate_sequence = c.value ->> 3
-             JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.value ->> 1
-               AND COALESCE(p.sequence_name, e.aggregate_type) = c.value ->> 4"
-        ),
+             CROSS JOIN outbox_pending p ON p.event_id = e.event_id AND p.lane = c.value ->> 1"
+            .into(),
     };
     if dialect != Dialect::Postgres {
-        let rows = checks.iter().map(|c| json!([c.event_id, c.lane, c.aggregate_id, c.predecessor, c.sequence_name]));
+        let rows = checks.iter().map(|c| json!([c.event_id, c.lane, c.sequence_id, c.predecessor, c.sequence_name]));
         return dialect.statement(sql, [json_list(rows)]);
     }
     let values = [
         dialect.list(checks.iter().map(|check| check.event_id)),
         dialect.list(checks.iter().map(|check| check.lane)),
-        dialect.list(checks.iter().map(|check| check.aggregate_id.clone())),
+        dialect.list(checks.iter().map(|check| check.sequence_id.clone())),
         dialect.list(checks.iter().map(|check| check.predecessor)),
         dialect.list(checks.iter().map(|check| check.sequence_name.clone())),
     ];
@@ -331,57 +329,40 @@ fn predecessor_statement(dialect: Dialect, checks: &[PredecessorCheck]) -> State
 /// Decodes a row that starts with [`columns`]. Uses column indexes because this is the relay's hot path.
 pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<PendingRow, StoreError> {
     let event_id = dialect.get_uuid(row, 2)?;
-    let event = match row.try_get_by_index(4)? {
-        Some(id) => envelope(dialect, row, event_id, id).map_err(|(id, error)| CorruptEvent {
-            aggregate_type: row.try_get_by_index(3).ok(),
-            aggregate_id: Some(id),
-            problem: error.to_string(),
-        }),
-        None => Err(CorruptEvent {
-            aggregate_type: None,
-            aggregate_id: None,
-            problem: "event is missing from the log".into(),
-        }),
-    };
-    let delay_ms: Option<i64> = row.try_get_by_index(13)?;
+    let event = envelope(dialect, row, event_id).map_err(|error| {
+        let is_missing = matches!(row.try_get_by_index::<Option<String>>(6), Ok(None));
+        CorruptEvent { problem: if is_missing { payloads::MISSING.into() } else { error.to_string() } }
+    });
+    let delay_ms: Option<i64> = row.try_get_by_index(15)?;
     Ok(PendingRow {
         lane: row.try_get_by_index(0)?,
         position: row.try_get_by_index(1)?,
         event_id,
         event,
-        sequence_name: row.try_get_by_index(11)?,
-        is_held: row.try_get_by_index(12)?,
+        is_held: row.try_get_by_index(14)?,
         delay: delay_ms.map(|millis| Duration::from_millis(u64::try_from(millis).unwrap_or(0))),
+        omitted_bytes: payloads::omitted_bytes(row, 16)?,
     })
 }
 
-/// Decodes columns 3 to 10 of [`columns`]. Returns `aggregate_id` along with any error.
-pub(super) fn envelope(
-    dialect: Dialect,
-    row: &QueryResult,
-    event_id: Uuid,
-    aggregate_id: String,
-) -> Result<Envelope, (String, DbErr)> {
-    let decode = || {
-        let version: i32 = row.try_get_by_index(7)?;
-        Ok(Envelope {
-            context: EventContext {
-                event_id,
-                aggregate_type: row.try_get_by_index(3)?,
-                aggregate_id: String::new(),
-                aggregate_sequence: row.try_get_by_index(5)?,
-                occurred_at: dialect.get_timestamp(row, 10)?,
-                headers: serde_json::from_value(row.try_get_by_index(9)?)
-                    .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))?,
-            },
-            event_type: row.try_get_by_index(6)?,
-            schema_version: u16::try_from(version)
-                .map_err(|_| DbErr::Type(format!("invalid schema_version {version}")))?,
-            payload: row.try_get_by_index(8)?,
-        })
-    };
-    match decode() {
-        Ok(envelope) => Ok(Envelope { context: EventContext { aggregate_id, ..envelope.context }, ..envelope }),
-        Err(error) => Err((aggregate_id, error)),
-    }
+/// Decodes columns 3 to 13 of [`columns`].
+pub(super) fn envelope(dialect: Dialect, row: &QueryResult, event_id: Uuid) -> Result<Envelope, DbErr> {
+    let text = |index| row.try_get_by_index::<String>(index);
+    let (aggregate_type, aggregate_id, name, id) = (text(3)?, text(4)?, text(12)?, text(13)?);
+    Ok(Envelope {
+        context: EventContext {
+            event_id,
+            producer_id: text(11)?,
+            sequence_name: (name != aggregate_type).then_some(name),
+            sequence_id: (id != aggregate_id).then_some(id),
+            aggregate_type,
+            aggregate_id,
+            aggregate_sequence: row.try_get_by_index(5)?,
+            occurred_at: dialect.get_timestamp(row, 10)?,
+            headers: payloads::headers(row, 9)?,
+        },
+        event_type: text(6)?,
+        schema_version: payloads::schema_version(row, 7)?,
+        payload: row.try_get_by_index(8)?,
+    })
 }

@@ -13,7 +13,8 @@ use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begi
 pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
 
 const SELECT_HELD: &str = "\
-    SELECT h.event_id, h.aggregate_type, h.aggregate_id, h.aggregate_sequence, e.event_type,
+    SELECT h.event_id, h.sequence_name, COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id,
+      h.aggregate_sequence, e.event_type,
       COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload) AS payload,
       h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced
     FROM outbox_holds h
@@ -24,7 +25,7 @@ const SELECT_HELD: &str = "\
 #[derive(Debug)]
 pub(crate) struct QuarantinedRow {
     pub(crate) event_id: Uuid,
-    pub(crate) aggregate_type: String,
+    pub(crate) sequence_name: String,
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
     /// The event type, schema version and payload, or `None` if the event is missing from the log.
@@ -43,7 +44,7 @@ impl QuarantinedRow {
         };
         Ok(Self {
             event_id: dialect.get_uuid(row, "event_id")?,
-            aggregate_type: row.try_get("", "aggregate_type")?,
+            sequence_name: row.try_get("", "sequence_name")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             aggregate_sequence: row.try_get("", "aggregate_sequence")?,
             event,
@@ -99,10 +100,10 @@ fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
     dialect.statement(sql, [dialect.uuid(event_id)])
 }
 
-/// Retries every quarantined event that matches the given types and returns the number of events.
+/// Retries every quarantined event that matches the given filters and returns the number of events.
 pub(crate) async fn retry_all(
     db: &DatabaseConnection,
-    aggregate_type: Option<&str>,
+    sequence_name: Option<&str>,
     event_type: Option<&str>,
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
@@ -110,7 +111,7 @@ pub(crate) async fn retry_all(
     let sql = match dialect {
         Dialect::Postgres | Dialect::Sqlite => format!(
             "UPDATE outbox_holds SET state = 'retrying', retry_at = {now}, attempt_count = 0
-             WHERE state = 'quarantined' AND (CAST($1 AS text) IS NULL OR aggregate_type = $1)
+             WHERE state = 'quarantined' AND (CAST($1 AS text) IS NULL OR sequence_name = $1)
                AND (CAST($2 AS text) IS NULL OR event_id IN (
                  SELECT e.event_id FROM outbox_holds h JOIN outbox_events e ON e.event_id = h.event_id
                  WHERE e.event_type = $2))"
@@ -119,11 +120,11 @@ pub(crate) async fn retry_all(
         Dialect::MySql => format!(
             "UPDATE outbox_holds h LEFT JOIN outbox_events e ON e.event_id = h.event_id
              SET h.state = 'retrying', h.retry_at = {now}, h.attempt_count = 0
-             WHERE h.state = 'quarantined' AND ($1 IS NULL OR h.aggregate_type = $1)
+             WHERE h.state = 'quarantined' AND ($1 IS NULL OR h.sequence_name = $1)
                AND ($2 IS NULL OR e.event_type = $2)"
         ),
     };
-    let values = [aggregate_type.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
+    let values = [sequence_name.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 

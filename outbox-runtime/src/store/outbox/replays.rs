@@ -1,10 +1,7 @@
 //! Replay leases and checkpoints, and the queries that read the log for a replay.
 //!
-//! A replay scans the log by aggregate type, aggregate ID and sequence. An aggregate that cannot be finished yet is
-//! *deferred*: its next position is stored in `outbox_replay_deferred` and revisited in later passes.
-//!
-//! An aggregate renamed with `formerly` keeps its `outbox_sequences` row under the old type, while its events may have
-//! either type. The tables do not link the two, so the gap checks try every aggregate type in the log.
+//! A replay scans the log by sequence name, sequence ID and number. A sequence that has pending events is *deferred*:
+//! its next position is stored in `outbox_replay_deferred` and revisited in later passes.
 
 use std::time::Duration;
 
@@ -13,7 +10,11 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, FromQueryResult, 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::pending::envelope;
+use super::{
+    names,
+    payloads::{self, Page, PayloadColumns, PayloadRow},
+    pending::{SAME_SEQUENCE, envelope},
+};
 use crate::{
     db::{
         Dialect, StoreError, TxError,
@@ -34,7 +35,9 @@ const STALLED_AFTER: Duration = Duration::from_mins(5);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplaySpec {
     pub(crate) aggregate_type: Option<String>,
-    pub(crate) aggregate_id: Option<String>,
+    /// The name that `aggregate_type` [resolves](resolve) to.
+    pub(crate) sequence_name: Option<String>,
+    pub(crate) sequence_id: Option<String>,
     pub(crate) first_sequence: Option<i64>,
     pub(crate) last_sequence: Option<i64>,
     pub(crate) event_type: Option<String>,
@@ -46,16 +49,16 @@ pub(crate) struct ReplaySpec {
 }
 
 impl ReplaySpec {
-    /// Returns `AND` conditions on the aggregate type and ID of `table`.
-    fn aggregate_filter(&self, params: &mut Params, table: &str) -> String {
+    /// Returns `AND` conditions on the sequence name and ID of `table`.
+    fn sequence_filter(&self, params: &mut Params, table: &str) -> String {
         [
-            params.and(&format!("{table}.aggregate_type ="), self.aggregate_type.as_deref()),
-            params.and(&format!("{table}.aggregate_id ="), self.aggregate_id.as_deref()),
+            params.and(&format!("{table}.sequence_name ="), self.sequence_name.as_deref()),
+            params.and(&format!("{table}.sequence_id ="), self.sequence_id.as_deref()),
         ]
         .concat()
     }
 
-    /// Returns `AND` conditions on the sequence, type and time of the event `e`.
+    /// Returns `AND` conditions on the number, type and time of the event `e`.
     fn event_filter(&self, params: &mut Params, dialect: Dialect) -> String {
         [
             params.and("e.aggregate_sequence >=", self.first_sequence),
@@ -71,24 +74,24 @@ impl ReplaySpec {
 /// The position of an event in replay order. The default precedes all events.
 #[derive(Clone, Debug, Default, PartialEq, Eq, FromQueryResult)]
 pub(crate) struct LogPosition {
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
+    pub(crate) sequence_name: String,
+    pub(crate) sequence_id: String,
     #[sea_orm(from_alias = "aggregate_sequence")]
     pub(crate) sequence: i64,
 }
 
 impl LogPosition {
-    pub(crate) fn is_same_aggregate(&self, other: &Self) -> bool {
-        self.aggregate_type == other.aggregate_type && self.aggregate_id == other.aggregate_id
+    pub(crate) fn is_same_sequence(&self, other: &Self) -> bool {
+        self.sequence_name == other.sequence_name && self.sequence_id == other.sequence_id
     }
 
     fn values(&self) -> [Value; 3] {
-        [self.aggregate_type.as_str().into(), self.aggregate_id.as_str().into(), self.sequence.into()]
+        [self.sequence_name.as_str().into(), self.sequence_id.as_str().into(), self.sequence.into()]
     }
 }
 
 /// The progress of a replay that this process has leased.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Checkpoint {
     pub(crate) id: Uuid,
     /// Incremented by every [`claim`], so that a previous owner can no longer write.
@@ -96,7 +99,7 @@ pub(crate) struct Checkpoint {
     pub(crate) spec: ReplaySpec,
     /// The last position that the initial scan has processed.
     pub(crate) cursor: LogPosition,
-    /// 0 during the initial scan. Later passes revisit deferred aggregates.
+    /// 0 during the initial scan. Later passes revisit deferred sequences.
     pub(crate) pass: i64,
     pub(crate) sent: i64,
     pub(crate) undecodable: i64,
@@ -105,12 +108,12 @@ pub(crate) struct Checkpoint {
     pub(crate) deferrals: Vec<DeferralChange>,
 }
 
-/// An unsaved change to the set of deferred aggregates.
+/// An unsaved change to the set of deferred sequences.
 #[derive(Clone, Debug)]
 pub(crate) enum DeferralChange {
-    /// The aggregate resumes at this position.
+    /// The sequence resumes at this position.
     Set(LogPosition),
-    /// The aggregate is finished.
+    /// The sequence is finished.
     Remove(LogPosition),
 }
 
@@ -142,6 +145,15 @@ pub(crate) enum ClaimError {
     Running,
 }
 
+/// Sets the sequence name of `spec`. The name is stored with the replay, because cleanup may delete the events that
+/// link it to the aggregate type.
+pub(crate) async fn resolve(db: &DatabaseConnection, mut spec: ReplaySpec) -> Result<ReplaySpec, StoreError> {
+    if let Some(aggregate_type) = &spec.aggregate_type {
+        spec.sequence_name = Some(names::resolve(db, aggregate_type, spec.sequence_id.as_deref()).await?);
+    }
+    Ok(spec)
+}
+
 /// Creates and leases a replay of the events recorded up to now, by the database clock.
 pub(crate) async fn insert(
     db: &DatabaseConnection,
@@ -150,21 +162,16 @@ pub(crate) async fn insert(
     lease: Duration,
 ) -> Result<Checkpoint, StoreError> {
     let dialect = Dialect::of(db)?;
-    let cursor = LogPosition {
-        aggregate_type: spec.aggregate_type.clone().unwrap_or_default(),
-        // IDs are ordered within a type, so an ID alone does not narrow the starting point.
-        aggregate_id: spec.aggregate_type.as_ref().and(spec.aggregate_id.clone()).unwrap_or_default(),
-        sequence: 0,
-    };
+    let cursor = LogPosition::default();
     let json = serde_json::to_string(&spec).map_err(|error| DbErr::Json(error.to_string()))?;
     let (now, ttl) = (dialect.now(), dialect.interval("$6"));
     let sql = format!(
         "INSERT INTO outbox_replays
-           (replay_id, selection, bound, cursor_type, cursor_id, cursor_sequence, state, fence, heartbeat_until)
+           (replay_id, selection, bound, cursor_name, cursor_id, cursor_sequence, state, fence, heartbeat_until)
          VALUES ($1, $2, {now}, $3, $4, $5, 'running', 1, {now} + {ttl})"
     );
-    let [aggregate_type, aggregate_id, sequence] = cursor.values();
-    let values = [dialect.uuid(id), json.into(), aggregate_type, aggregate_id, sequence, millis(lease).into()];
+    let [sequence_name, sequence_id, sequence] = cursor.values();
+    let values = [dialect.uuid(id), json.into(), sequence_name, sequence_id, sequence, millis(lease).into()];
     autocommit::execute(db, &dialect.statement(sql, values)).await?;
     Ok(Checkpoint { id, fence: 1, spec, cursor, pass: 0, sent: 0, undecodable: 0, rejected: 0, deferrals: Vec::new() })
 }
@@ -182,7 +189,7 @@ pub(crate) async fn claim(
          WHERE (state IN ('stopped', 'failed') OR state = 'running' AND heartbeat_until <= {now}) AND replay_id = $2"
     );
     let select = "\
-        SELECT selection, cursor_type, cursor_id, cursor_sequence, state, fence, pass, sent, undecodable, rejected
+        SELECT selection, cursor_name, cursor_id, cursor_sequence, state, fence, pass, sent, undecodable, rejected
         FROM outbox_replays WHERE replay_id = $1";
     let tx = begin(db, read_committed(db)).await?;
     let updated = tx.execute_raw(dialect.statement(update, [millis(lease).into(), dialect.uuid(id)])).await?;
@@ -202,8 +209,8 @@ pub(crate) async fn claim(
         fence: row.try_get("", "fence")?,
         spec,
         cursor: LogPosition {
-            aggregate_type: row.try_get("", "cursor_type")?,
-            aggregate_id: row.try_get("", "cursor_id")?,
+            sequence_name: row.try_get("", "cursor_name")?,
+            sequence_id: row.try_get("", "cursor_id")?,
             sequence: row.try_get("", "cursor_sequence")?,
         },
         pass: row.try_get("", "pass")?,
@@ -227,7 +234,7 @@ pub(crate) async fn save(
     let id = dialect.uuid(checkpoint.id);
     let (now, ttl) = (dialect.now(), dialect.interval("$9"));
     let sql = format!(
-        "UPDATE outbox_replays SET cursor_type = $1, cursor_id = $2, cursor_sequence = $3, pass = $4, sent = $5,
+        "UPDATE outbox_replays SET cursor_name = $1, cursor_id = $2, cursor_sequence = $3, pass = $4, sent = $5,
            undecodable = $6, rejected = $7, state = $8, heartbeat_until = {now} + {ttl}
          WHERE replay_id = $10 AND fence = $11"
     );
@@ -249,14 +256,14 @@ pub(crate) async fn save(
     }
     for change in &checkpoint.deferrals {
         let (DeferralChange::Set(position) | DeferralChange::Remove(position)) = change;
-        let [aggregate_type, aggregate_id, sequence] = position.values();
+        let [sequence_name, sequence_id, sequence] = position.values();
         let sql = "DELETE FROM outbox_replay_deferred
-                   WHERE replay_id = $1 AND aggregate_type = $2 AND aggregate_id = $3";
-        tx.execute_raw(dialect.statement(sql, [id.clone(), aggregate_type.clone(), aggregate_id.clone()])).await?;
+                   WHERE replay_id = $1 AND sequence_name = $2 AND sequence_id = $3";
+        tx.execute_raw(dialect.statement(sql, [id.clone(), sequence_name.clone(), sequence_id.clone()])).await?;
         if matches!(change, DeferralChange::Set(_)) {
-            let sql = "INSERT INTO outbox_replay_deferred (replay_id, aggregate_type, aggregate_id, aggregate_sequence)
+            let sql = "INSERT INTO outbox_replay_deferred (replay_id, sequence_name, sequence_id, aggregate_sequence)
                        VALUES ($1, $2, $3, $4)";
-            tx.execute_raw(dialect.statement(sql, [id.clone(), aggregate_type, aggregate_id, sequence])).await?;
+            tx.execute_raw(dialect.statement(sql, [id.clone(), sequence_name, sequence_id, sequence])).await?;
         }
     }
     tx.commit().await.map_err(TxError::Commit)?;
@@ -281,7 +288,7 @@ pub(crate) async fn refresh_bound(db: &DatabaseConnection, checkpoint: &Checkpoi
     Ok(is_owner)
 }
 
-/// Returns the next position of up to `limit` deferred aggregates that follow the aggregate of `after`.
+/// Returns the next position of up to `limit` deferred sequences that follow the sequence of `after`.
 pub(crate) async fn list_deferred(
     db: &DatabaseConnection,
     id: Uuid,
@@ -289,11 +296,11 @@ pub(crate) async fn list_deferred(
     limit: i64,
 ) -> Result<Vec<LogPosition>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let sql = "SELECT aggregate_type, aggregate_id, aggregate_sequence FROM outbox_replay_deferred
-               WHERE replay_id = $1 AND (aggregate_type, aggregate_id) > ($2, $3)
-               ORDER BY aggregate_type, aggregate_id LIMIT $4";
-    let [aggregate_type, aggregate_id, _] = after.values();
-    let statement = dialect.statement(sql, [dialect.uuid(id), aggregate_type, aggregate_id, limit.into()]);
+    let sql = "SELECT sequence_name, sequence_id, aggregate_sequence FROM outbox_replay_deferred
+               WHERE replay_id = $1 AND (sequence_name, sequence_id) > ($2, $3)
+               ORDER BY sequence_name, sequence_id LIMIT $4";
+    let [sequence_name, sequence_id, _] = after.values();
+    let statement = dialect.statement(sql, [dialect.uuid(id), sequence_name, sequence_id, limit.into()]);
     let rows = autocommit::query_all(db, || statement.clone()).await?;
     Ok(rows.iter().map(|row| LogPosition::from_query_result(row, "")).collect::<Result<_, _>>()?)
 }
@@ -302,8 +309,8 @@ pub(crate) async fn list_deferred(
 pub(crate) async fn count_events(db: &DatabaseConnection, spec: &ReplaySpec) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let mut params = Params::new([]);
-    let (aggregates, events) = (spec.aggregate_filter(&mut params, "e"), spec.event_filter(&mut params, dialect));
-    let sql = format!("SELECT count(e.event_id) AS event_count FROM outbox_events e WHERE true {aggregates} {events}");
+    let (sequences, events) = (spec.sequence_filter(&mut params, "e"), spec.event_filter(&mut params, dialect));
+    let sql = format!("SELECT count(e.event_id) AS event_count FROM outbox_events e WHERE true {sequences} {events}");
     let row = autocommit::query_one(db, &params.into_statement(dialect, sql)).await?.ok_or(StoreError::NotMigrated)?;
     Ok(u64::try_from(row.try_get::<i64>("", "event_count")?).unwrap_or(0))
 }
@@ -315,26 +322,42 @@ pub(crate) struct LogRow {
     /// An error if the row cannot be decoded. The other fields still identify the event.
     pub(crate) event: Result<Envelope, DbErr>,
     pub(crate) is_pending: bool,
-    /// Whether this event or an earlier one of its aggregate is quarantined, is scheduled, or has been failing for
+    /// Whether this event or an earlier one of its sequence is quarantined, is scheduled, or has been failing for
     /// [`STALLED_AFTER`]. A failing event does not count while its retry is due, as it is after a repair.
     pub(crate) is_held: bool,
     pub(crate) position: LogPosition,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
     pub(crate) event_type: String,
     pub(crate) schema_version: i32,
+    omitted_bytes: Option<usize>,
+}
+
+impl PayloadRow for LogRow {
+    /// A pending event is not sent, so its payload is not loaded.
+    fn event_mut(&mut self) -> Option<(&mut Envelope, Option<usize>)> {
+        (!self.is_pending).then_some((self.event.as_mut().ok()?, self.omitted_bytes))
+    }
+
+    fn set_corrupt(&mut self, problem: String) {
+        self.event = Err(DbErr::Type(problem));
+    }
 }
 
 impl LogRow {
     fn decode(dialect: Dialect, row: &QueryResult) -> Result<Self, StoreError> {
         let event_id = dialect.get_uuid(row, "event_id")?;
-        let position = LogPosition::from_query_result(row, "")?;
         Ok(Self {
             event_id,
-            event: envelope(dialect, row, event_id, position.aggregate_id.clone()).map_err(|(_, error)| error),
+            event: envelope(dialect, row, event_id),
             is_pending: row.try_get("", "is_pending")?,
             is_held: row.try_get("", "is_held")?,
-            position,
+            position: LogPosition::from_query_result(row, "")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
+            aggregate_id: row.try_get("", "aggregate_id")?,
             event_type: row.try_get("", "event_type")?,
             schema_version: row.try_get("", "schema_version")?,
+            omitted_bytes: payloads::omitted_bytes(row, 14)?,
         })
     }
 }
@@ -342,183 +365,133 @@ impl LogRow {
 /// The part of the log that [`read`] covers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ReadScope {
-    /// All selected aggregates.
+    /// All selected sequences.
     All,
-    /// Only the aggregate of the starting position.
-    Aggregate,
+    /// Only the sequence of the starting position.
+    Sequence,
 }
 
-/// Returns up to `limit` of the replay's events that follow `after`, in replay order.
+/// Returns up to `limit` of the replay's events that follow `after`, in replay order. The page is truncated once its
+/// events take `max_bytes` of memory.
 pub(crate) async fn read(
     db: &DatabaseConnection,
     checkpoint: &Checkpoint,
     after: &LogPosition,
     scope: ReadScope,
-    limit: i64,
-) -> Result<Vec<LogRow>, StoreError> {
+    limit: u16,
+    max_bytes: usize,
+) -> Result<Page<LogRow>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let mut params = Params::new(after.values());
-    let rest_of_aggregate = "e.aggregate_type = $1 AND e.aggregate_id = $2 AND e.aggregate_sequence > $3";
-    let range = match scope {
-        ReadScope::Aggregate => rest_of_aggregate.to_owned(),
-        ReadScope::All => {
-            let aggregates = checkpoint.spec.aggregate_filter(&mut params, "e");
-            if dialect == Dialect::MySql {
-                // MariaDB cannot seek in an index with a row comparison.
-                format!(
-                    "({rest_of_aggregate} OR e.aggregate_type = $1 AND e.aggregate_id > $2 OR e.aggregate_type > $1)
-                     {aggregates}"
-                )
-            } else {
-                format!("(e.aggregate_type, e.aggregate_id, e.aggregate_sequence) > ($1, $2, $3) {aggregates}")
-            }
-        }
+    let mut params = Params::new([]);
+    let (sequence_name, sequence_id) = match scope {
+        ReadScope::All => (checkpoint.spec.sequence_name.as_deref(), checkpoint.spec.sequence_id.as_deref()),
+        ReadScope::Sequence => (Some(after.sequence_name.as_str()), Some(after.sequence_id.as_str())),
     };
+    let range = range_condition(dialect, &mut params, sequence_name, sequence_id, after);
     let events = checkpoint.spec.event_filter(&mut params, dialect);
     let (now, stalled_after) = (dialect.now(), dialect.interval(&params.bind(millis(STALLED_AFTER))));
-    let (id, limit) = (params.bind(dialect.uuid(checkpoint.id)), params.bind(limit));
+    let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit.into(), max_bytes);
+    let (id, limit) = (params.bind(dialect.uuid(checkpoint.id)), params.bind(i64::from(limit)));
+    // Without the hint, MariaDB may seek by name only, and so read all earlier pages again.
+    let index = if dialect == Dialect::MySql { "FORCE INDEX (outbox_events_sequence)" } else { "" };
     // `envelope` reads columns by index. The zeros take the place of two columns that only pending rows have.
     let sql = format!(
         "SELECT 0, 0, e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence,
            CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END AS event_type,
-           COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload),
-           e.headers, e.occurred_at, p.sequence_name, p.event_id IS NOT NULL AS is_pending,
+           COALESCE(r.schema_version, e.schema_version) AS schema_version, {content}, e.occurred_at,
+           e.producer_id, e.sequence_name, e.sequence_id, {omitted}, p.event_id IS NOT NULL AS is_pending,
            EXISTS (
              SELECT 1 FROM outbox_holds h
-             WHERE h.aggregate_type = COALESCE(p.sequence_name, e.aggregate_type) AND h.aggregate_id = e.aggregate_id
-               AND h.aggregate_sequence <= e.aggregate_sequence
+             WHERE {SAME_SEQUENCE} AND h.aggregate_sequence <= e.aggregate_sequence
                AND (h.state IN ('quarantined', 'scheduled')
                  OR h.state = 'retrying' AND h.since <= {now} - {stalled_after} AND h.retry_at > {now})
            ) AS is_held
-         FROM outbox_events e
+         FROM outbox_events e {index}
          LEFT JOIN outbox_pending p ON p.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id
          WHERE e.recorded_at <= (SELECT bound FROM outbox_replays WHERE replay_id = {id}) AND {range} {events}
-         ORDER BY e.aggregate_type, e.aggregate_id, e.aggregate_sequence LIMIT {limit}"
+         ORDER BY e.sequence_name, e.sequence_id, e.aggregate_sequence LIMIT {limit}"
     );
     let statement = params.into_statement(dialect, sql);
-    let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
-    rows.iter().map(|row| LogRow::decode(dialect, row)).collect()
+    let rows =
+        autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| LogRow::decode(dialect, row)).await?;
+    payloads::load(db, rows, max_bytes).await
 }
 
-/// Returns the aggregate types in the log. Uses one index lookup per type, since `DISTINCT` may scan every row.
-pub(crate) async fn aggregate_types(db: &DatabaseConnection) -> Result<Vec<String>, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let sql = "SELECT MIN(aggregate_type) AS name FROM outbox_events WHERE aggregate_type > $1";
-    let mut types = Vec::new();
-    loop {
-        let after = types.last().map_or("", String::as_str);
-        let row = autocommit::query_one(db, &dialect.statement(sql, [after.into()])).await?;
-        match row.map(|row| row.try_get::<Option<String>>("", "name")).transpose()?.flatten() {
-            Some(name) => types.push(name),
-            None => return Ok(types),
+/// Returns the condition that event `e` follows `after` and has the sequence `name` and `id`, if given.
+fn range_condition(
+    dialect: Dialect,
+    params: &mut Params,
+    name: Option<&str>,
+    id: Option<&str>,
+    after: &LogPosition,
+) -> String {
+    let number = params.bind(after.sequence);
+    let mut expanded = format!("e.aggregate_sequence > {number}");
+    let (mut columns, mut values, mut filter) = ("e.aggregate_sequence".to_owned(), number, String::new());
+    let key = [("e.sequence_id", id, &after.sequence_id), ("e.sequence_name", name, &after.sequence_name)];
+    for (column, selected, value) in key {
+        filter.push_str(&params.and(&format!("{column} ="), selected));
+        // If a column with a fixed value were also compared, PostgreSQL would start every page at its first row.
+        if selected.is_none() {
+            let value = params.bind(value.as_str());
+            expanded = format!("({column} > {value} OR {column} = {value} AND {expanded})");
+            (columns, values) = (format!("{column}, {columns}"), format!("{value}, {values}"));
         }
     }
-}
-
-/// Where the log stores the previous event of an aggregate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Predecessor {
-    SameTypeOrMissing,
-    /// Under a former aggregate type. If that type sorts later, the scan has not reached the predecessor yet.
-    Renamed {
-        sorts_later: bool,
-    },
-}
-
-/// Locates the event that precedes `position` in its aggregate. `types` is the result of [`aggregate_types`].
-pub(crate) async fn find_predecessor(
-    db: &DatabaseConnection,
-    position: &LogPosition,
-    types: &[String],
-) -> Result<Predecessor, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let [aggregate_type, aggregate_id, _] = position.values();
-    let mut params = Params::new([aggregate_type, aggregate_id, (position.sequence - 1).into()]);
-    let types = params.bind_list(types);
-    let sql = format!(
-        "SELECT e.aggregate_type <> $1 AS is_renamed, e.aggregate_type > $1 AS sorts_later FROM outbox_events e
-         WHERE e.aggregate_type IN ({types}) AND e.aggregate_id = $2 AND e.aggregate_sequence = $3
-           AND (e.aggregate_type = $1
-             OR NOT EXISTS (SELECT 1 FROM outbox_sequences s WHERE s.aggregate_type = $1 AND s.aggregate_id = $2))
-         LIMIT 1"
-    );
-    if let Some(row) = autocommit::query_one(db, &params.into_statement(dialect, sql)).await?
-        && row.try_get::<bool>("", "is_renamed")?
-    {
-        return Ok(Predecessor::Renamed { sorts_later: row.try_get("", "sorts_later")? });
+    // MariaDB cannot seek in an index with a row comparison.
+    if dialect == Dialect::MySql {
+        format!("{expanded} {filter}")
+    } else {
+        format!("({columns}) > ({values}) {filter}")
     }
-    Ok(Predecessor::SameTypeOrMissing)
 }
+
+/// The log rows `e` of the sequence `s`.
+const EVENTS_OF_SEQUENCE: &str =
+    "outbox_events e WHERE e.sequence_name = s.sequence_name AND e.sequence_id = s.sequence_id";
 
 /// Returns whether an event was appended at `position` and is no longer in the log.
 pub(crate) async fn is_missing(db: &DatabaseConnection, position: &LogPosition) -> Result<bool, StoreError> {
-    let dialect = Dialect::of(db)?;
-    let types = aggregate_types(db).await?;
-    let mut params = Params::new(position.values());
-    let same_aggregate = same_aggregate_condition(&mut params, &types);
     let sql = format!(
         "SELECT s.last_sequence FROM outbox_sequences s
-         WHERE s.aggregate_type = $1 AND s.aggregate_id = $2 AND s.last_sequence >= $3
-           AND NOT EXISTS (SELECT 1 FROM outbox_events e WHERE {same_aggregate} AND e.aggregate_sequence = $3)"
+         WHERE s.sequence_name = $1 AND s.sequence_id = $2 AND s.last_sequence >= $3
+           AND NOT EXISTS (SELECT 1 FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence = $3)"
     );
-    Ok(autocommit::query_one(db, &params.into_statement(dialect, sql)).await?.is_some())
+    let statement = Dialect::of(db)?.statement(sql, position.values());
+    Ok(autocommit::query_one(db, &statement).await?.is_some())
 }
 
-/// An aggregate whose first selected event is no longer in the log.
+/// A sequence whose first selected event is no longer in the log.
 #[derive(Debug, FromQueryResult)]
 pub(crate) struct HistoryGap {
-    pub(crate) aggregate_type: String,
-    pub(crate) aggregate_id: String,
-    /// The aggregate's lowest remaining sequence, if any.
+    pub(crate) sequence_name: String,
+    pub(crate) sequence_id: String,
+    /// The next number that remains in the log, if any.
     pub(crate) first_found: Option<i64>,
 }
 
-/// Returns any one gap among the selected aggregates that follow the aggregate of `after`.
+/// Returns any one gap among the selected sequences that follow the sequence of `after`.
 pub(crate) async fn find_history_gap(
     db: &DatabaseConnection,
     spec: &ReplaySpec,
-    after: Option<&LogPosition>,
+    after: &LogPosition,
 ) -> Result<Option<HistoryGap>, StoreError> {
     let dialect = Dialect::of(db)?;
-    let types = aggregate_types(db).await?;
-    let mut params = Params::new([spec.first_sequence.unwrap_or(1).into()]);
-    let same_aggregate = same_aggregate_condition(&mut params, &types);
-    let aggregates = spec.aggregate_filter(&mut params, "s");
-    let range = after.map_or_else(String::new, |after| {
-        let (ty, id) = (params.bind(after.aggregate_type.as_str()), params.bind(after.aggregate_id.as_str()));
-        format!("AND (s.aggregate_type > {ty} OR s.aggregate_type = {ty} AND s.aggregate_id > {id})")
-    });
-    // `CASE` tries the aggregate's own type first. A join would search for every aggregate under every type.
+    let [name, id, _] = after.values();
+    let mut params = Params::new([name, id, spec.first_sequence.unwrap_or(1).into()]);
+    let sequences = spec.sequence_filter(&mut params, "s");
+    // Unlike `NOT EXISTS`, a scalar subquery is one index lookup per sequence regardless of the statistics.
     let sql = format!(
-        "SELECT s.aggregate_type, s.aggregate_id,
-           (SELECT MIN(e.aggregate_sequence) FROM outbox_events e WHERE {same_aggregate}) AS first_found
+        "SELECT s.sequence_name, s.sequence_id,
+           (SELECT MIN(e.aggregate_sequence) FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence > $3) AS first_found
          FROM outbox_sequences s
-         WHERE s.last_sequence >= $1 {aggregates} {range}
-           AND CASE
-             WHEN (SELECT e.aggregate_sequence FROM outbox_events e
-               WHERE e.aggregate_type = s.aggregate_type AND e.aggregate_id = s.aggregate_id
-                 AND e.aggregate_sequence = $1 LIMIT 1) IS NOT NULL THEN 0
-             WHEN (SELECT e.aggregate_sequence FROM outbox_events e
-               WHERE {same_aggregate} AND e.aggregate_sequence = $1 LIMIT 1) IS NOT NULL THEN 0
-             ELSE 1
-           END = 1
+         WHERE (s.sequence_name, s.sequence_id) > ($1, $2) AND s.last_sequence >= $3 {sequences}
+           AND (SELECT 1 FROM {EVENTS_OF_SEQUENCE} AND e.aggregate_sequence = $3) IS NULL
          LIMIT 1"
     );
     let row = autocommit::query_one(db, &params.into_statement(dialect, sql)).await?;
     Ok(row.map(|row| HistoryGap::from_query_result(&row, "")).transpose()?)
-}
-
-/// Returns a condition that the event `e` was numbered by the sequence row `s`: either their types match, or the
-/// event's type has no sequence row for this ID, which indicates a rename.
-fn same_aggregate_condition(params: &mut Params, types: &[String]) -> String {
-    let types = params.bind_list(types);
-    format!(
-        "e.aggregate_type IN ({types}) AND e.aggregate_id = s.aggregate_id
-         AND (e.aggregate_type = s.aggregate_type OR NOT EXISTS (
-           SELECT 1 FROM outbox_sequences o
-           WHERE o.aggregate_type = e.aggregate_type AND o.aggregate_id = e.aggregate_id))"
-    )
 }
 
 /// The parameters of a statement with a variable number of conditions.
@@ -534,13 +507,6 @@ impl Params {
     fn bind(&mut self, value: impl Into<Value>) -> String {
         self.0.push(value.into());
         format!("${}", self.0.len())
-    }
-
-    /// Returns the placeholders for an `IN` list. Includes an empty string, because SQL lists cannot be empty.
-    fn bind_list(&mut self, items: &[String]) -> String {
-        let mut placeholders = vec![self.bind("")];
-        placeholders.extend(items.iter().map(|item| self.bind(item.as_str())));
-        placeholders.join(", ")
     }
 
     /// Returns `AND {comparison} $n`, or an empty string if `value` is `None`.

@@ -182,7 +182,7 @@ async fn held_ages(db: &DatabaseConnection, dialect: Dialect) -> Result<Vec<Quer
     let columns = "h.event_id, h.state = 'scheduled' AS is_due";
     let holds =
         format!("outbox_holds h WHERE h.state <> 'releasing' AND (h.state <> 'scheduled' OR h.retry_at <= {now})");
-    let group = "h.aggregate_type, h.state = 'scheduled'";
+    let group = "h.sequence_name, h.state = 'scheduled'";
     let since = "CASE h.state WHEN 'scheduled' THEN h.retry_at ELSE h.since END";
     let from = match dialect {
         Dialect::Postgres => format!(

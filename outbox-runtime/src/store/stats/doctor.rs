@@ -9,7 +9,7 @@ use chrono::{TimeDelta, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
 use super::query::{fetch, fetch_one, get_age, millis_since};
-use crate::db::{Dialect, StoreError};
+use crate::db::{ConnectionRef, Dialect, StoreError};
 
 /// Returns the server settings that affect durability, locking or performance.
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
@@ -128,7 +128,7 @@ pub(crate) async fn probe_privileges(
         }
         let mut error = None;
         for sql in statements {
-            error = db.execute_unprepared(&format!("{sql} WHERE 1 = 0")).await.err();
+            error = ConnectionRef::pool(db).execute_unprepared(&format!("{sql} WHERE 1 = 0")).await.err();
             if error.is_some() {
                 break;
             }
@@ -146,8 +146,10 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         format!("INSERT INTO {table} ({columns}) SELECT {nulls} FROM (SELECT 1 AS one) none")
     };
     let event = "event_id, aggregate_type, aggregate_id, aggregate_sequence";
+    let sequence = "sequence_name, sequence_id";
+    let content = "event_type, schema_version, payload, occurred_at";
     let writer = vec![
-        insert("outbox_events", &format!("{event}, event_type, schema_version, payload, occurred_at")),
+        insert("outbox_events", &format!("{event}, producer_id, {sequence}, {content}")),
         insert("outbox_pending", "lane, event_id"),
         "UPDATE outbox_sequences SET last_sequence = 0".into(),
     ];
@@ -155,7 +157,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
         "UPDATE outbox_lanes SET claim_until = NULL".into(),
         "UPDATE outbox_pending SET held = held".into(),
         "DELETE FROM outbox_pending".into(),
-        insert("outbox_holds", &format!("{event}, lane, state")),
+        insert("outbox_holds", &format!("{sequence}, event_id, aggregate_sequence, lane, state")),
         "UPDATE outbox_holds SET retry_at = NULL".into(),
         "DELETE FROM outbox_holds".into(),
         insert("outbox_relays", "relay_id, heartbeat_until"),
@@ -165,10 +167,10 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
     ];
     let consumer = vec![
         insert("processed_events", "consumer_name, event_id"),
-        insert("consumer_parked", &format!("consumer_name, {event}, envelope, reason")),
+        insert("consumer_parked", &format!("consumer_name, ordering_key, {event}, envelope, reason")),
         "UPDATE consumer_parked SET retry_at = NULL".into(),
         "DELETE FROM consumer_parked".into(),
-        insert("consumer_positions", "consumer_name, aggregate_type, aggregate_id, last_sequence"),
+        insert("consumer_positions", "consumer_name, ordering_key, last_sequence"),
         "UPDATE consumer_positions SET last_sequence = 0".into(),
         "SELECT schema_version FROM consumer_meta".into(),
     ];

@@ -5,7 +5,10 @@ use std::collections::BTreeSet;
 use sea_orm::{DatabaseConnection, Value};
 
 use super::query::fetch;
-use crate::db::{Dialect, StoreError};
+use crate::{
+    db::{Dialect, StoreError},
+    store::inbox::{after_name, parse_key},
+};
 
 /// Returns all consumers. Each one creates its rebuild lock row at startup, and the row is never deleted.
 pub(crate) async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
@@ -13,48 +16,43 @@ pub(crate) async fn consumers(db: &DatabaseConnection) -> Result<BTreeSet<String
     rows.iter().map(|row| row.try_get::<String>("", "consumer_name").map_err(StoreError::from)).collect()
 }
 
-/// Returns the aggregate types that have recorded an event.
-pub(crate) async fn outbox_aggregate_types(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    // Sequences outlive the events that cleanup deletes, but a relay's role cannot read them.
-    let sequences = StoreError::unless_denied(distinct_types(db, "outbox_sequences", "", None).await)?;
-    let mut types: BTreeSet<String> = sequences.into_iter().flatten().collect();
-    // A renamed aggregate has its new name in the log and its former name in holds.
-    for table in ["outbox_events", "outbox_holds"] {
-        types.extend(distinct_types(db, table, "", None).await?);
-    }
-    Ok(types)
-}
-
-/// Returns the aggregate types of which any consumer has applied or parked an event.
+/// Returns the aggregate types of which any consumer has applied or parked an event. The new name of a renamed
+/// aggregate is included only while an event with that name is quarantined.
 pub(crate) async fn inbox_aggregate_types(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
-    let filter = "AND consumer_name = $2";
     // Match the collation of the index `consumer_parked_order`.
-    let is_postgres = Dialect::of(db)? == Dialect::Postgres;
-    let parked_filter = if is_postgres { r#"AND consumer_name COLLATE "C" = $2"# } else { filter };
+    let collation = if Dialect::of(db)? == Dialect::Postgres { r#"COLLATE "C""# } else { "" };
     let mut types = BTreeSet::new();
     for consumer in consumers(db).await? {
-        types.extend(distinct_types(db, "consumer_positions", filter, Some(consumer.as_str())).await?);
-        types.extend(distinct_types(db, "consumer_parked", parked_filter, Some(consumer.as_str())).await?);
+        types.extend(sequence_names(db, "consumer_positions", "", &consumer).await?);
+        types.extend(sequence_names(db, "consumer_parked", collation, &consumer).await?);
+        // SQLite needs the redundant condition to use the index `consumer_parked_heads`.
+        let sql = "SELECT DISTINCT aggregate_type FROM consumer_parked
+                   WHERE consumer_name = $1 AND reason = 'quarantined' AND reason <> 'behind_parked'";
+        for row in fetch(db, sql, &[Value::from(consumer)]).await? {
+            types.insert(row.try_get::<String>("", "aggregate_type")?);
+        }
     }
     Ok(types)
 }
 
-/// Finds each aggregate type in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.
-/// `filter` refers to `consumer` as `$2`.
-async fn distinct_types(
+/// Finds each name in the ordering keys of `table` with one index lookup per producer.
+async fn sequence_names(
     db: &DatabaseConnection,
-    table: &str,
-    filter: &str,
-    consumer: Option<&str>,
+    table: &'static str,
+    collation: &str,
+    consumer: &str,
 ) -> Result<Vec<String>, StoreError> {
     let sql = format!(
-        "SELECT aggregate_type FROM {table} WHERE aggregate_type > $1 {filter} ORDER BY aggregate_type LIMIT 1"
+        "SELECT ordering_key FROM {table}
+         WHERE consumer_name {collation} = $1 AND ordering_key >= $2 ORDER BY ordering_key LIMIT 1"
     );
-    let mut types: Vec<String> = Vec::new();
+    let (mut names, mut from) = (Vec::new(), String::new());
     loop {
-        let mut values = vec![Value::from(types.last().map_or("", String::as_str))];
-        values.extend(consumer.map(Value::from));
-        let Some(row) = fetch(db, &sql, &values).await?.pop() else { return Ok(types) };
-        types.push(row.try_get("", "aggregate_type")?);
+        let values = [Value::from(consumer), Value::from(from)];
+        let Some(row) = fetch(db, &sql, &values).await?.pop() else { return Ok(names) };
+        let text: String = row.try_get("", "ordering_key")?;
+        let key = parse_key(table, &text)?;
+        names.push(key.name.to_owned());
+        from = after_name(key);
     }
 }

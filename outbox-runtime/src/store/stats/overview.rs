@@ -73,6 +73,8 @@ pub(crate) struct Heartbeat {
     pub(crate) expires_in_ms: i64,
     /// The time since the relay started.
     pub(crate) age: Duration,
+    pub(crate) is_standby: bool,
+    pub(crate) error: Option<String>,
 }
 
 /// Returns all registered relays, oldest first.
@@ -81,7 +83,7 @@ pub(crate) async fn heartbeats(db: &DatabaseConnection) -> Result<Vec<Heartbeat>
     let expires_in = millis_between(dialect, dialect.now(), "heartbeat_until");
     let age = millis_since(dialect, "started_at");
     let sql = format!(
-        "SELECT relay_id, {expires_in} AS expires_in_ms, {age} AS age_ms
+        "SELECT relay_id, standby, error, {expires_in} AS expires_in_ms, {age} AS age_ms
          FROM outbox_relays ORDER BY started_at, relay_id"
     );
     let rows = fetch(db, &sql, &[]).await?;
@@ -90,6 +92,8 @@ pub(crate) async fn heartbeats(db: &DatabaseConnection) -> Result<Vec<Heartbeat>
             relay: row.try_get("", "relay_id")?,
             expires_in_ms: row.try_get("", "expires_in_ms")?,
             age: get_age(row)?,
+            is_standby: row.try_get("", "standby")?,
+            error: row.try_get("", "error")?,
         })
     };
     rows.iter().map(decode).collect()

@@ -1,10 +1,11 @@
 //! Measures the peak resident memory of a process that only runs a relay.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::Result;
 
 use super::{GrowthArguments, database_with_log, drain};
 use crate::{
     database::{BenchDatabase, connect},
+    machine::{child_peak_memory, print_peak_memory},
     report::{Case, Goal, Side},
 };
 
@@ -26,19 +27,11 @@ pub(super) async fn run(arguments: &GrowthArguments) -> Result<()> {
 /// Drains the queue in a child process and returns its peak resident memory in kB.
 async fn peak(database: &BenchDatabase, events: u32) -> Result<f64> {
     database.fill_queue().await?;
-    let output = tokio::process::Command::new(std::env::current_exe()?)
-        .args(["drain", "--url", &database.url, "--events", &events.to_string()])
-        .output()
-        .await?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout)?.trim().parse().context("child process did not print a number")
+    child_peak_memory(&["drain", "--url", &database.url, "--events", &events.to_string()]).await
 }
 
 /// Runs in the child process. Drains the queue and prints the peak resident memory in kB.
 pub(crate) async fn drain_once(url: &str, events: u32) -> Result<()> {
     drain::measure(&connect(url).await?, events).await?;
-    let status = std::fs::read_to_string("/proc/self/status").context("measuring resident memory requires Linux")?;
-    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).context("no VmHWM")?;
-    println!("{}", peak.trim().trim_end_matches("kB").trim());
-    Ok(())
+    print_peak_memory()
 }

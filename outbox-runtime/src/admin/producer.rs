@@ -1,0 +1,63 @@
+//! The ID that distinguishes an outbox's sequences from those of other services.
+
+use sea_orm::DatabaseConnection;
+
+use crate::{db::StoreError, event::MAX_PRODUCER_ID, store::outbox::producer};
+
+/// An error from [`set_producer_id`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProducerIdError {
+    /// The ID is empty or too long, or contains an unsupported character.
+    #[error("invalid producer ID {0:?}; use 1 to {max} ASCII letters, digits, `.`, `_` or `-`", max = MAX_PRODUCER_ID)]
+    Invalid(String),
+    /// The outbox has stored events under another ID.
+    #[error(
+        "cannot change the producer ID: events were stored under `{current}`, and consumers would see a gap in each of \
+         their sequences"
+    )]
+    InUse {
+        /// The ID that remains in effect.
+        current: String,
+    },
+    /// A database operation failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Returns the outbox's producer ID, which is part of every event's [`OrderingKey`](crate::OrderingKey).
+///
+/// # Errors
+/// Returns [`StoreError`] if the outbox tables are missing or the query fails.
+pub async fn producer_id(db: &DatabaseConnection) -> Result<String, StoreError> {
+    producer::id(db).await
+}
+
+/// Replaces the random producer ID that the migration generated. No two outboxes of a consumer may have the same ID.
+///
+/// The ID can only change before the first event is saved, and changing it requires the privileges of the tables'
+/// owner. Setting the current ID does nothing, so you can call this after the migrations at every startup.
+///
+/// A concurrent first save either commits first, in which case this call fails, or uses the new ID. The save can also
+/// fail if its transaction's snapshot is older than the change.
+///
+/// # Errors
+/// Returns [`ProducerIdError`] if `id` is invalid, the outbox has ever stored an event, or a statement fails.
+pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), ProducerIdError> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if !(1..=MAX_PRODUCER_ID).contains(&id.len()) || !id.bytes().all(is_allowed) {
+        return Err(ProducerIdError::Invalid(id.to_owned()));
+    }
+    if producer::id(db).await? == id {
+        return Ok(());
+    }
+    // Check without locks first, so that a misconfigured instance cannot block the saves of other instances.
+    let result = if producer::is_used(db).await? { Ok(()) } else { producer::set_if_unused(db, id).await };
+    // Another instance may have set the same ID meanwhile.
+    let current = producer::id(db).await?;
+    if current == id {
+        return Ok(());
+    }
+    result?;
+    Err(ProducerIdError::InUse { current })
+}

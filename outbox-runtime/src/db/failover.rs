@@ -1,0 +1,90 @@
+//! Replaces pooled connections to a server that has become read-only.
+//!
+//! After a failover, the old primary may stay up. Its connections still answer pings, so a pool would keep them until
+//! their maximum lifetime, although new connections reach the new primary.
+#![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(unused, reason = "SQLite has no failover"))]
+
+use std::{
+    collections::BTreeSet,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use sea_orm::{
+    DatabaseConnection, DbErr,
+    sqlx::{self, Database, Executor as _, Pool},
+};
+use tokio::time::{sleep, timeout};
+
+use super::{classify::is_read_only, pool::address};
+
+/// Returns a row if the server is read-only. Ignores session settings, which the application has chosen.
+#[cfg(feature = "postgres")]
+pub(crate) const POSTGRES_READ_ONLY: &str = "SELECT 1 FROM pg_settings
+    WHERE name = 'default_transaction_read_only' AND (reset_val = 'on' OR pg_is_in_recovery())";
+/// Recent versions of MariaDB report `read_only` as a name instead of a number.
+#[cfg(feature = "mysql")]
+const MYSQL_READ_ONLY: &str =
+    "SELECT 1 FROM DUAL WHERE CONCAT(@@global.read_only) NOT IN ('0', 'OFF') OR @@global.innodb_read_only";
+
+/// Lets failed operations return their connections, and limits the rate of reconnects while there is no primary.
+const SWEEP_DELAY: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Probe<DB> =
+    fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<Vec<<DB as Database>::Row>, sqlx::Error>>;
+
+/// Starts closing the pool's connections to read-only servers, if such a server may have caused `error`.
+pub(crate) fn reconnect_if_read_only(db: &DatabaseConnection, error: &DbErr) {
+    if !is_read_only(error) {
+        return;
+    }
+    #[cfg(feature = "postgres")]
+    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
+        start_sweep(db.get_postgres_connection_pool(), |connection| connection.fetch_all(POSTGRES_READ_ONLY));
+    }
+    #[cfg(feature = "mysql")]
+    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_)) {
+        start_sweep(db.get_mysql_connection_pool(), |connection| connection.fetch_all(MYSQL_READ_ONLY));
+    }
+}
+
+fn start_sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) {
+    let Some(guard) = SweepGuard::acquire(address(pool)) else { return };
+    let pool = pool.clone();
+    tokio::spawn(async move {
+        let _guard = guard;
+        sleep(SWEEP_DELAY).await;
+        let mut closed = 0_u32;
+        // The pool hands out idle connections in turn. One that is missed causes another error, and another sweep.
+        for _ in 0..pool.size() {
+            let Ok(mut connection) = pool.acquire().await else { break };
+            if !matches!(timeout(PROBE_TIMEOUT, probe(&mut connection)).await, Ok(Ok(rows)) if rows.is_empty()) {
+                connection.close_on_drop();
+                closed += 1;
+            }
+        }
+        if closed > 0 {
+            tracing::warn!(closed, "database server is read-only; reconnecting in case of a failover");
+        }
+    });
+}
+
+/// The addresses of the pools that are being swept.
+static SWEEPING: Mutex<BTreeSet<usize>> = Mutex::new(BTreeSet::new());
+
+struct SweepGuard(usize);
+
+impl SweepGuard {
+    fn acquire(pool: usize) -> Option<Self> {
+        let is_new = SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).insert(pool);
+        is_new.then(|| Self(pool))
+    }
+}
+
+impl Drop for SweepGuard {
+    fn drop(&mut self) {
+        SWEEPING.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.0);
+    }
+}

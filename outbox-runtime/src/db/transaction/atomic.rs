@@ -1,0 +1,152 @@
+//! Makes several statements atomic within a transaction that its owner may commit after an error or a cancellation.
+//!
+//! [`Tx`](crate::Tx) refuses to commit after a cancellation. The commit of a plain `DatabaseTransaction` cannot be
+//! intercepted, so each database needs a mechanism that takes effect without being awaited. SeaORM's savepoints are a
+//! last resort: cancelling their creation rolls back the enclosing transaction, whose `commit` then reports success.
+
+use futures_util::FutureExt as _;
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, TransactionSession, TransactionTrait as _};
+
+use super::{connection::ConnectionRef, liveness::detect_rollback};
+
+const SAVEPOINT: &str = "SAVEPOINT outbox_save";
+/// A deadlock may already have ended the transaction. `SAVEPOINT` is then ignored, but `ROLLBACK TO` fails.
+const MYSQL_SAVEPOINT: &str = "SAVEPOINT outbox_save; ROLLBACK TO SAVEPOINT outbox_save";
+const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT outbox_save";
+const ROLLBACK_TO_SAVEPOINT: &str = "ROLLBACK TO SAVEPOINT outbox_save";
+/// Always fails, which aborts a PostgreSQL transaction so that `COMMIT` stores nothing.
+const ABORT_TRANSACTION: &str = "DO $$ BEGIN RAISE EXCEPTION 'aggregate was partially saved; roll back'; END $$";
+/// PostgreSQL evaluates an open `WITH HOLD` cursor during `COMMIT`. `unnest` keeps the planner from doing so earlier.
+const DECLARE_CURSOR: &str = "DECLARE outbox_unfinished_save NO SCROLL CURSOR WITH HOLD FOR \
+    SELECT CAST(message AS integer) FROM unnest(ARRAY['cannot commit: a save was cancelled']) AS message";
+const CLOSE_CURSOR: &str = "CLOSE outbox_unfinished_save";
+
+/// A group of statements that is committed completely or not at all.
+#[must_use]
+pub(crate) struct AtomicSection<'t> {
+    tx: ConnectionRef<'t>,
+    undo: Undo<'t>,
+}
+
+enum Undo<'t> {
+    /// On PostgreSQL, a failure aborts the whole transaction.
+    Abort,
+    /// Like `Abort`, and `COMMIT` fails until the cursor is closed.
+    FailingCursor,
+    /// MySQL and SQLite continue a transaction after a failed statement, so they roll back to a savepoint.
+    Savepoint(RollbackOnDrop<'t>),
+    /// On MySQL, only dropping one of SeaORM's savepoints can queue a statement behind one that is in flight.
+    ///
+    /// `removed` no longer exists on the server, so its rollback fails. sqlx mistakes the response to a cancelled
+    /// `PREPARE` for the start of a result set, and without that error it would wait forever for the end.
+    DriverSavepoints { removed: DatabaseTransaction, savepoint: DatabaseTransaction },
+}
+
+impl<'t> AtomicSection<'t> {
+    /// Begins a section in a transaction whose owner does not commit it if the section is dropped.
+    pub(crate) async fn begin(tx: ConnectionRef<'t>) -> Result<Self, DbErr> {
+        let sql = match tx.get_database_backend() {
+            DbBackend::Postgres => return Ok(Self { tx, undo: Undo::Abort }),
+            DbBackend::MySql => MYSQL_SAVEPOINT,
+            _ => SAVEPOINT,
+        };
+        tx.execute_unprepared(sql).await?;
+        Ok(Self { tx, undo: Undo::Savepoint(RollbackOnDrop(None)) })
+    }
+
+    /// Begins a section that is rolled back, or prevents the commit, if it is dropped.
+    pub(crate) async fn begin_unguarded(tx: &'t DatabaseTransaction) -> Result<Self, DbErr> {
+        let undo = match tx.get_database_backend() {
+            DbBackend::Postgres => {
+                tx.execute_unprepared(DECLARE_CURSOR).await?;
+                Undo::FailingCursor
+            }
+            DbBackend::MySql => {
+                // The first attempt may receive the error that a dropped section has queued.
+                if tx.execute_unprepared(MYSQL_SAVEPOINT).await.is_err() {
+                    tx.execute_unprepared(MYSQL_SAVEPOINT).await?;
+                }
+                let savepoint = tx.begin().await?;
+                tx.execute_unprepared("SAVEPOINT outbox_marker").await?;
+                let removed = tx.begin().await?;
+                tx.execute_unprepared("ROLLBACK TO SAVEPOINT outbox_marker").await?;
+                Undo::DriverSavepoints { removed, savepoint }
+            }
+            _ => {
+                tx.execute_unprepared(SAVEPOINT).await?;
+                Undo::Savepoint(RollbackOnDrop(Some(tx)))
+            }
+        };
+        Ok(Self { tx: ConnectionRef::unguarded(tx), undo })
+    }
+
+    pub(crate) fn connection(&self) -> ConnectionRef<'t> {
+        self.tx
+    }
+
+    /// Ends the section, and undoes its writes if `roll_back` is set. Fails if the database has ended the transaction.
+    pub(crate) async fn end(self, roll_back: bool) -> Result<(), DbErr> {
+        let Self { tx, undo } = self;
+        match undo {
+            Undo::Abort | Undo::FailingCursor if roll_back => {
+                let _ = tx.execute_unprepared(ABORT_TRANSACTION).await;
+                Ok(())
+            }
+            Undo::Abort => Ok(()),
+            Undo::FailingCursor => tx.execute_unprepared(CLOSE_CURSOR).await.map(drop),
+            Undo::Savepoint(guard) => {
+                let result = end_savepoint(tx, guard, roll_back).await;
+                if result.is_err() {
+                    // Called for its side effect, which lets sqlx end a rolled-back SQLite transaction.
+                    detect_rollback(tx).await;
+                }
+                result
+            }
+            Undo::DriverSavepoints { removed, savepoint } => {
+                drop(removed);
+                discard_queued_error(tx).await;
+                let result = if roll_back {
+                    TransactionSession::rollback(savepoint).await
+                } else {
+                    TransactionSession::commit(savepoint).await
+                };
+                if result.is_err() {
+                    discard_queued_error(tx).await;
+                }
+                result
+            }
+        }
+    }
+}
+
+async fn end_savepoint(tx: ConnectionRef<'_>, guard: RollbackOnDrop<'_>, roll_back: bool) -> Result<(), DbErr> {
+    if roll_back {
+        tx.execute_unprepared(ROLLBACK_TO_SAVEPOINT).await?;
+    }
+    guard.disarm();
+    tx.execute_unprepared(RELEASE_SAVEPOINT).await.map(drop)
+}
+
+/// Receives the error from rolling back a dropped MySQL savepoint, which sqlx reports for the next statement.
+async fn discard_queued_error(tx: ConnectionRef<'_>) {
+    let _ = tx.execute_unprepared("DO 0").await;
+}
+
+/// Rolls a SQLite transaction back to the section's savepoint.
+struct RollbackOnDrop<'t>(Option<&'t DatabaseTransaction>);
+
+impl RollbackOnDrop<'_> {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for RollbackOnDrop<'_> {
+    fn drop(&mut self) {
+        let Some(tx) = self.0 else { return };
+        // The first poll passes a statement to the connection's thread, which runs statements in order.
+        for sql in [ROLLBACK_TO_SAVEPOINT, RELEASE_SAVEPOINT] {
+            let _ = tx.execute_unprepared(sql).now_or_never();
+        }
+    }
+}

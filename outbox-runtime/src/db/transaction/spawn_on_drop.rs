@@ -1,0 +1,45 @@
+//! Protects driver operations that are not cancel safe.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use futures_util::{FutureExt as _, future::BoxFuture};
+use tokio::runtime::Handle;
+
+/// A future that continues in a new task if it is dropped before completion.
+///
+/// Spawning it up front would add two task switches to every operation.
+pub(super) struct SpawnOnDrop<T: Send + 'static> {
+    future: Option<BoxFuture<'static, T>>,
+    runtime: Option<Handle>,
+}
+
+impl<T: Send + 'static> SpawnOnDrop<T> {
+    pub(super) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
+        Self { future: Some(future.boxed()), runtime: Handle::try_current().ok() }
+    }
+}
+
+impl<T: Send + 'static> Future for SpawnOnDrop<T> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<T> {
+        // Take the future out, so that `drop` does not spawn it after a panic.
+        let Some(mut future) = self.future.take() else { return Poll::Pending };
+        let polled = future.as_mut().poll(context);
+        if polled.is_pending() {
+            self.future = Some(future);
+        }
+        polled
+    }
+}
+
+impl<T: Send + 'static> Drop for SpawnOnDrop<T> {
+    fn drop(&mut self) {
+        if let (Some(future), Some(runtime)) = (self.future.take(), &self.runtime) {
+            runtime.spawn(future);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Detects different structs that emit the same event type and version.
+
+use std::{
+    any::{TypeId, type_name},
+    collections::HashMap,
+};
+
+use super::payload::DomainEvent;
+
+/// The registry entry of an event that an aggregate can emit.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct EmittedEvent {
+    event_type: &'static str,
+    version: u16,
+    type_id: TypeId,
+    rust_path: fn() -> &'static str,
+}
+
+inventory::collect!(EmittedEvent);
+
+impl EmittedEvent {
+    pub const fn of<E: DomainEvent>() -> Self {
+        Self { event_type: E::TYPE, version: E::VERSION, type_id: TypeId::of::<E>(), rust_path: type_name::<E> }
+    }
+}
+
+/// Two structs in the program emit the same event type and version, so consumers could not tell them apart.
+///
+/// Several aggregates can emit the same struct, and a struct that is only consumed never conflicts.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{}` and `{}` both emit version {version} of `{event_type}`; use one struct, or change the `type` of one",
+    .rust_paths[0], .rust_paths[1]
+)]
+#[non_exhaustive]
+pub struct DuplicateEventError {
+    /// The event type, such as `order.placed`.
+    pub event_type: &'static str,
+    /// The schema version.
+    pub version: u16,
+    /// The paths of the two structs, in alphabetical order.
+    pub rust_paths: [&'static str; 2],
+}
+
+pub(crate) fn check_emitted_events() -> Result<(), DuplicateEventError> {
+    let mut seen = HashMap::new();
+    // rustdoc links unrelated examples into one program, as modules with this prefix.
+    let events = inventory::iter::<EmittedEvent>().filter(|event| !(event.rust_path)().contains("::__doctest_"));
+    for event in events {
+        let first = *seen.entry((event.event_type, event.version)).or_insert(event);
+        if first.type_id != event.type_id {
+            let mut rust_paths = [(first.rust_path)(), (event.rust_path)()];
+            rust_paths.sort_unstable();
+            return Err(DuplicateEventError { event_type: event.event_type, version: event.version, rust_paths });
+        }
+    }
+    Ok(())
+}

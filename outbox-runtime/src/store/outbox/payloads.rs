@@ -1,0 +1,155 @@
+//! Bounds the bytes that a read of the log transfers and decodes.
+//!
+//! A read selects its payloads with [`PayloadColumns`], which replaces large ones with their size. [`load`] then
+//! fetches those that fit the read's budget. Small events need no second query, and no payload is transferred only to
+//! be cut off.
+//!
+//! MariaDB still reads the omitted payloads on the server. Avoiding that takes a second lookup per row, which makes
+//! scans of small events at least a third slower.
+
+use hashbrown::HashMap;
+use sea_orm::{DatabaseConnection, DbErr, QueryResult};
+use uuid::Uuid;
+
+use crate::{
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+    },
+    event::{Envelope, Headers},
+};
+
+/// The problem of an event that has no log row.
+pub(super) const MISSING: &str = "event is missing from the log";
+
+/// The leading rows of a read.
+#[derive(Debug)]
+pub(crate) struct Page<T> {
+    pub(crate) rows: Vec<T>,
+    /// Whether further rows were dropped because of the byte budget.
+    pub(crate) is_truncated: bool,
+}
+
+/// SQL expressions over log row `e` and its repair.
+pub(super) struct PayloadColumns {
+    /// Two columns: the payload and the headers. Both are empty objects if the event is large.
+    pub(super) content: String,
+    /// The stored size of a large event, and otherwise null. Decoded by [`omitted_bytes`].
+    pub(super) omitted: String,
+}
+
+impl PayloadColumns {
+    /// Returns the columns for a read of up to `rows` rows and `max_bytes` bytes. `repair` is the repair's alias.
+    pub(super) fn new(dialect: Dialect, repair: &str, rows: usize, max_bytes: usize) -> Self {
+        // Powers of two keep the number of prepared statements small.
+        let limit = 1_u32 << (max_bytes / 2 / rows.max(1)).clamp(1, 1 << 16).ilog2();
+        let repair_size = match dialect {
+            Dialect::Postgres => format!("octet_length({repair}.payload::text)"),
+            Dialect::MySql => format!("CAST(length({repair}.payload) AS SIGNED)"),
+            Dialect::Sqlite => format!("length(CAST({repair}.payload AS BLOB))"),
+        };
+        let size = format!("COALESCE({repair_size}, e.size_bytes)");
+        let if_large = format!("CASE WHEN {size} > {limit} THEN");
+        Self {
+            content: format!(
+                "{if_large} '{{}}' ELSE COALESCE({repair}.payload, e.payload) END,
+                 {if_large} '{{}}' ELSE COALESCE(e.headers, '{{}}') END"
+            ),
+            omitted: format!("{if_large} {size} END"),
+        }
+    }
+}
+
+/// Decodes [`PayloadColumns::omitted`].
+pub(super) fn omitted_bytes(row: &QueryResult, index: usize) -> Result<Option<usize>, DbErr> {
+    Ok(row.try_get_by_index::<Option<i64>>(index)?.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX)))
+}
+
+pub(super) fn headers(row: &QueryResult, index: usize) -> Result<Headers, DbErr> {
+    serde_json::from_value(row.try_get_by_index(index)?)
+        .map_err(|error| DbErr::Type(format!("headers are not a map of strings: {error}")))
+}
+
+pub(super) fn schema_version(row: &QueryResult, index: usize) -> Result<u16, DbErr> {
+    let version: i32 = row.try_get_by_index(index)?;
+    u16::try_from(version).map_err(|_| DbErr::Type(format!("invalid schema_version {version}")))
+}
+
+/// A row that was selected with [`PayloadColumns`].
+pub(super) trait PayloadRow: Send {
+    /// Returns the event and its [`omitted_bytes`], or `None` if the row needs no payload.
+    fn event_mut(&mut self) -> Option<(&mut Envelope, Option<usize>)>;
+
+    /// Records that the payload cannot be decoded, or was deleted after the row was selected.
+    fn set_corrupt(&mut self, problem: String);
+}
+
+/// Completes the leading `rows` until their decoded events reach `max_bytes`, and drops the rest. Keeps at least one.
+pub(super) async fn load<T: PayloadRow>(
+    db: &DatabaseConnection,
+    mut rows: Vec<T>,
+    max_bytes: usize,
+) -> Result<Page<T>, StoreError> {
+    let (mut kept, mut left) = (0, max_bytes.max(1));
+    while kept < rows.len() && left > 0 {
+        let (mut large, mut stored) = (HashMap::new(), 0_usize);
+        for row in rows.iter_mut().skip(kept) {
+            kept += 1;
+            match row.event_mut() {
+                Some((envelope, Some(bytes))) => {
+                    let event_id = envelope.context.event_id;
+                    stored = stored.saturating_add(bytes);
+                    large.insert(event_id, row);
+                }
+                Some((envelope, None)) => left = left.saturating_sub(envelope.memory_size()),
+                None => {}
+            }
+            // Decoded JSON can be many times larger than its text, so it is fetched and measured in steps.
+            if stored >= left || stored > max_bytes / 8 {
+                break;
+            }
+        }
+        if !large.is_empty() {
+            left = left.saturating_sub(Box::pin(fetch(db, large)).await?);
+        }
+    }
+    let is_truncated = kept < rows.len();
+    rows.truncate(kept);
+    Ok(Page { rows, is_truncated })
+}
+
+/// Completes the events of `rows` and returns their size in memory.
+async fn fetch<T: PayloadRow>(db: &DatabaseConnection, mut rows: HashMap<Uuid, &mut T>) -> Result<usize, StoreError> {
+    let dialect = Dialect::of(db)?;
+    // A repair may have been stored since the rows were selected, so this reads everything that a repair changes.
+    let sql = format!(
+        "SELECT j.event_id, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
+           COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}')
+         FROM {} j LEFT JOIN outbox_events e ON e.event_id = j.event_id
+         LEFT JOIN outbox_repairs r ON r.event_id = j.event_id WHERE e.event_id IS NOT NULL OR r.kind = 'skip'",
+        dialect.uuid_table("$1")
+    );
+    let statement = dialect.statement(sql, [dialect.list(rows.keys().copied())]);
+    let results = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
+    let mut bytes = 0;
+    for result in results {
+        let Some(row) = rows.remove(&dialect.get_uuid(&result, 0)?) else { continue };
+        let Some((envelope, _)) = row.event_mut() else { continue };
+        match fill(envelope, &result) {
+            Ok(()) => bytes += envelope.memory_size(),
+            Err(error) => row.set_corrupt(error.to_string()),
+        }
+    }
+    for row in rows.into_values() {
+        row.set_corrupt(MISSING.into());
+    }
+    Ok(bytes)
+}
+
+fn fill(envelope: &mut Envelope, row: &QueryResult) -> Result<(), DbErr> {
+    envelope.event_type = row.try_get_by_index(1)?;
+    envelope.schema_version = schema_version(row, 2)?;
+    envelope.payload = row.try_get_by_index(3)?;
+    envelope.context.headers = headers(row, 4)?;
+    Ok(())
+}

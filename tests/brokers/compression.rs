@@ -1,0 +1,31 @@
+//! Kafka's compression codecs.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Envelope, KafkaPublisher, Publisher as _, RawEvent, Source as _, testing::conformance::Broker as _,
+};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::adapters::Kafka;
+use crate::consumer::fixture::event;
+
+/// Uses the mock cluster, which delivers each batch exactly as the producer compressed it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn kafka_supports_all_standard_codecs() {
+    let kafka = Kafka::mock().await;
+    let mut source = kafka.source("billing").await.unwrap();
+    for codec in ["gzip", "snappy", "lz4", "zstd"] {
+        // librdkafka sends a batch uncompressed unless compression makes it smaller.
+        let mut raw = RawEvent::new("ledger.noted", 1, json!({ "note": codec.repeat(1_000) }));
+        raw.context = event(codec, 1).context;
+        let sent: Envelope = raw.into();
+        let mut config = kafka.config();
+        config.set("compression.type", codec);
+        KafkaPublisher::new(config).unwrap().publish(&sent).await.unwrap();
+        let received = timeout(Duration::from_secs(90), source.next()).await.unwrap().unwrap().unwrap();
+        assert_eq!(received.envelope().payload, sent.payload, "{codec}");
+    }
+}

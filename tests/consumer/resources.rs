@@ -1,0 +1,121 @@
+//! Limits on a consumer's connections and memory.
+
+use std::{sync::Arc, time::Duration};
+
+use outbox_runtime::{Consumer, Delivery, Incoming, Source, SourceError, Tx};
+use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
+use tracing_subscriber::util::SubscriberInitExt as _;
+
+use super::fixture::*;
+use crate::support::{Kind, TestDb, each_database};
+
+each_database! {
+    /// First attempts fail, so that retries compete for connections too.
+    async fn consumers_sharing_a_pool_leave_a_connection_free(db: TestDb) {
+        let pool = db.connect_with(4).await;
+        let mut running = Vec::new();
+        for name in ["billing", "loyalty"] {
+            let handler_pool = pool.clone();
+            let consumer = Consumer::builder(pool.clone(), name).retries(fast_retries()).on(
+                async move |_: Added, delivery: Delivery, _: &Tx| {
+                    handler_pool.execute_unprepared("SELECT 1").await?;
+                    if delivery.attempt() == 1 {
+                        Err("first attempt failed")?;
+                    }
+                    Ok(())
+                },
+            );
+            let (broker, source) = Broker::new();
+            for aggregate in 0..25 {
+                broker.deliver(&event(&aggregate.to_string(), 1)).await;
+            }
+            running.push((broker, consumer.status()));
+            tokio::spawn(consumer.run(source));
+        }
+        for (_, status) in &mut running {
+            assert_eq!(until(status, |status| status.applied == 25).await.failures, 25);
+        }
+    }
+}
+
+each_database! {
+    /// Either the handler timeout or the pool's timeout can expire first.
+    async fn error_with_pool_of_one_tells_handler_to_use_tx(db: TestDb) {
+        let mut options = ConnectOptions::new(db.url.as_str());
+        options.max_connections(1).acquire_timeout(Duration::from_secs(2)).connect_lazy(true).sqlx_logging(false);
+        let pool = Database::connect(options).await.unwrap();
+        for (name, limit) in [("short", Duration::from_millis(100)), ("long", Duration::MAX)] {
+            let handler_pool = pool.clone();
+            let consumer = Consumer::builder(pool.clone(), name)
+                .handler_timeout(limit)
+                .retries(fast_retries().max_attempts(1))
+                .on(async move |_: Added, _: Delivery, _: &Tx| {
+                    handler_pool.execute_unprepared("SELECT 1").await?;
+                    Ok(())
+                });
+            let (mut broker, source) = Broker::new();
+            tokio::spawn(consumer.run(source));
+            broker.settle(&event(name, 1)).await;
+            let errors = last_errors(&db.conn, name).await;
+            assert!(errors[0].contains("run queries on `tx` instead of the pool"), "{errors:?}");
+        }
+    }
+}
+
+/// Uses a current-thread runtime because the subscriber is thread-local.
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn excessive_concurrency_and_handler_timeout_log_warnings() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer = Consumer::builder(db.connect_with(4).await, "billing")
+        .concurrency(4)
+        .handler_timeout(Duration::from_millis(10))
+        .on(async |_: Added, _: Delivery, _: &Tx| std::future::pending().await);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    let output = std::fs::read_to_string(log.path()).unwrap();
+    for message in ["would exhaust the connection pool", "handler timed out"] {
+        assert!(output.lines().any(|line| line.contains("WARN") && line.contains(message)), "{output}");
+    }
+}
+
+/// Supplies events of 100 KB, and panics if it is read while `limit` of them are unacknowledged.
+struct LargeEvents {
+    sequences: std::vec::IntoIter<i64>,
+    /// Each unacknowledged delivery holds a clone.
+    token: Arc<()>,
+    limit: usize,
+}
+
+impl Source for LargeEvents {
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        assert!(Arc::strong_count(&self.token) <= self.limit, "consumer read beyond its byte budget");
+        let Some(sequence) = self.sequences.next() else { return Ok(None) };
+        let mut large = event("a", sequence);
+        large.payload["note"] = "x".repeat(100_000).into();
+        let token = Arc::clone(&self.token);
+        Ok(Some(Incoming::new(large, async move || {
+            drop(token);
+            Ok(())
+        })))
+    }
+}
+
+each_database! {
+    /// The events that follow the gap exceed the budget, which must not keep the missing event from being read.
+    async fn byte_budget_limits_reading_without_deadlock(db: TestDb) {
+        make_ledger(&db.conn).await;
+        for (bytes, batch, limit) in [(250_000, 1, 3), (250_000, 8, 3), (1_000, 1, 2), (0, 1, 1)] {
+            let sequences = vec![1, 3, 4, 5, 6, 2, 7, 8].into_iter();
+            let source = LargeEvents { sequences, token: Arc::default(), limit };
+            let name = format!("billing-{bytes}-{batch}");
+            let consumer = Consumer::builder(db.conn.clone(), name).max_buffer_bytes(bytes).batch(batch).on(add::<1>);
+            within(tokio::spawn(consumer.run(source))).await.expect("task panicked").expect("consumer failed");
+            assert_eq!(effects(&db.conn, "a").await, (1..=8).collect::<Vec<_>>());
+            db.run("DELETE FROM ledger").await;
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! A failover in which the old primary stays up as a read-only server.
+
+use std::time::Duration;
+
+use outbox_runtime::{Consumer, Delivery, Envelope, LocalBus, Publisher as _, RawEvent, Relay, Tx, TxPolicy, transact};
+use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use crate::{
+    fixtures::{
+        self,
+        order::{Order, OrderEvent},
+    },
+    support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
+};
+
+const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
+
+/// Returns a pool whose connections are all open.
+async fn full_pool(url: &str) -> DatabaseConnection {
+    let mut options = sea_orm::ConnectOptions::new(url);
+    options.min_connections(10).max_connections(10);
+    Database::connect(options).await.unwrap()
+}
+
+async fn resumes_on_new_primary(kind: Kind) {
+    let old_server = DatabaseServer::start(kind).await;
+    let old = TestDb::empty_on(kind, old_server.url()).await;
+    old.migrate().await;
+    fixtures::create_tables(&old).await;
+    if kind == Kind::MariaDb {
+        // `read_only` does not apply to root.
+        old.run("CREATE USER app; GRANT SELECT, INSERT, UPDATE, DELETE ON *.* TO app").await;
+    }
+    let new_server = old_server.start_copy().await;
+    let new = Database::connect(old.url_at(new_server.address())).await.unwrap();
+    let link = Link::to(old_server.address().to_string()).await;
+    let url = old.url_at(link.address).replace("root@", "app@");
+
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let consumer =
+        Consumer::builder(full_pool(&url).await, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+    let mut consumed = consumer.status();
+    let consumer = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
+    let relay = Relay::builder(full_pool(&url).await, bus.clone()).start().await.unwrap();
+    let (saving, transacting) = (full_pool(&url).await, full_pool(&url).await);
+    consumed.wait_for(|status| status.health().ready).await.unwrap();
+
+    if kind == Kind::Postgres {
+        old.run("ALTER SYSTEM SET default_transaction_read_only = on").await;
+        old.run("SELECT pg_reload_conf()").await;
+    } else {
+        old.run("SET GLOBAL read_only = ON").await;
+    }
+    let health = relay.status().wait_for(|status| !status.health().ready).await.unwrap().health();
+    assert!(health.reason.as_ref().unwrap().contains("read-only"), "{health:?}");
+    let mut waiting: Envelope = RawEvent::new("order.placed", 1, json!({ "total_cents": 1 })).into();
+    waiting.context.aggregate_sequence = 1;
+    let delivery = tokio::spawn(async move { bus.publish(&waiting).await });
+    let health = consumed.wait_for(|status| !status.health().ready).await.unwrap().health();
+    assert!(health.reason.as_ref().unwrap().contains("read-only"), "{health:?}");
+
+    if kind == Kind::Postgres {
+        new.execute_unprepared("SELECT pg_promote()").await.unwrap();
+    } else {
+        // The copy is not a replica, so it lacks the row that the consumer created at startup.
+        new.execute_unprepared("INSERT INTO consumer_rebuild_locks (consumer_name) VALUES ('billing')").await.unwrap();
+    }
+    link.redirect(new_server.address().to_string());
+    let recovery = async {
+        let save = async |tx: &Tx| Order::place(3).save(tx).await;
+        for _ in 0..10 {
+            while Order::place(2).save(&saving).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
+            while transact(&transacting, TxPolicy::default(), save).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+        consumed.wait_for(|status| status.applied == 21 && status.health().ready).await.unwrap();
+        relay.status().wait_for(|status| status.published >= 20 && status.health().ready).await.unwrap();
+    };
+    timeout(RECOVERY_LIMIT, recovery).await.expect("work did not resume on the new primary");
+    assert_eq!(consumed.borrow().failures, 0);
+    assert_eq!(old.rows("outbox_events").await, 0);
+
+    delivery.abort();
+    consumer.abort();
+    relay.stop().await.unwrap();
+    old_server.kill().await;
+    new_server.kill().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn work_resumes_on_promoted_postgres_standby() {
+    resumes_on_new_primary(Kind::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn work_resumes_on_new_mariadb_primary() {
+    resumes_on_new_primary(Kind::MariaDb).await;
+}
