@@ -67,6 +67,12 @@ impl Key {
         path(input, &format!("`{}` must be a path, as in `{example}`", self.name))
     }
 
+    pub(crate) fn ty(&self, input: ParseStream<'_>, example: &str) -> syn::Result<syn::Type> {
+        self.expect_equals(input, example)?;
+        reject_string(input, example)?;
+        input.parse()
+    }
+
     /// Checks that the key has no value.
     pub(crate) fn flag(&self, input: ParseStream<'_>) -> syn::Result<()> {
         if input.peek(Token![=]) || input.peek(syn::token::Paren) {

@@ -101,6 +101,7 @@ use proc_macro::TokenStream;
 /// - A field with `skip_serializing_if` must be an `Option` or have a `default`.
 /// - A field must serialize and deserialize under the same name, or have a matching `alias`.
 /// - Fields must own their data: use `String` instead of `&str`.
+/// - A `u128` or `i128` field needs `#[serde(with = "…")]`, because payload numbers are limited to 64 bits.
 #[proc_macro_derive(DomainEvent, attributes(event, changed))]
 pub fn derive_domain_event(input: TokenStream) -> TokenStream {
     event::derive(input.into()).into()
@@ -138,37 +139,35 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 
 /// Generates an aggregate root for a SeaORM entity. The root holds the row and its unsaved events.
 ///
-/// Place the attribute above or below `#[sea_orm::model]`, or `#[derive(DeriveEntityModel)]` in the older entity
-/// format. If the entity has no `#[sea_orm(…)]` attribute, place it above the derives so that it can detect them.
+/// Apply it to a unit struct and name the entity's module, which can be generated code or belong to another crate:
 ///
 /// ```ignore
-/// #[aggregate(root = Order, name = "order", events(OrderPlaced, OrderPaid))]
-/// #[sea_orm::model]
-/// #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
-/// #[sea_orm(table_name = "orders")]
-/// pub struct Model {
-///     #[sea_orm(primary_key, auto_increment = false)]
-///     pub id: Uuid,
-///     pub total_cents: i64,
-/// }
-/// impl ActiveModelBehavior for ActiveModel {}
+/// #[aggregate(entity = entity::order, events(OrderPlaced, OrderPaid))]
+/// pub struct Order;
 ///
 /// impl Order {
 ///     pub fn place(total_cents: i64) -> Self {
-///         let mut order = Order::new(ActiveModel { id: Set(Uuid::now_v7()), total_cents: Set(total_cents) });
+///         let mut order = Order::new(entity::order::ActiveModel { id: NotSet, total_cents: Set(total_cents) });
 ///         order.emit(OrderPlaced { total_cents });
 ///         order
 ///     }
 /// }
 /// ```
 ///
-/// This generates the root `Order` and the enum `OrderEvent`, which implements `EventSet`.
+/// This makes `Order` the root, implements `Clone` and `Debug` for it, and generates the enum `OrderEvent`, which
+/// implements `EventSet`.
+///
+/// For a handwritten entity, you can instead put `#[aggregate(root = Order, name = "order", …)]` on its `Model`, above
+/// or below SeaORM's attributes. If the model has no `#[sea_orm(…)]` attribute, put it above the derives.
 ///
 /// # Arguments
 ///
-/// - `root = Name` (required): the name of the generated root.
-/// - `name = "…"` (required): the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a
-///   letter followed by letters, digits, `.`, `_` or `-`.
+/// - `entity = path` (required on a unit struct): the module that contains `Entity`, `Model` and `ActiveModel`.
+/// - `key = Type`: replaces `entity` for events that have no entity, and requires `name`. The struct then supports only
+///   the methods of `Append`.
+/// - `root = Name` (required on a `Model`): the name of the generated root.
+/// - `name = "…"`: the aggregate type, which is stored with every event. It has 1 to 64 ASCII characters: a letter
+///   followed by letters, digits, `.`, `_` or `-`. Defaults to the last segment of `entity`. Required on a `Model`.
 /// - `events(A, path::B)`: the events that the root can emit.
 /// - `reads(Retired, split(Old, with = path))`: additional events that the enum decodes. `split` converts an old event
 ///   into zero or more others, with a `fn(Old, &EventContext) -> Result<Vec<NameEvent>, BoxError>`.

@@ -35,6 +35,7 @@ fn mutated_inputs_do_not_panic() {
                         pub struct Model {}
                     ),
                 );
+                crate::aggregate::attribute(args.clone(), &quote! { pub struct Order; });
                 crate::aggregate::attribute(quote!(root = Order), &args);
             } else {
                 crate::event::derive(quote!(

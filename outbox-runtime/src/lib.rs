@@ -13,7 +13,8 @@
 //! - **Consume.** A [`Consumer`] runs your handler in the transaction that records the event in its inbox, so
 //!   duplicates have no effect. Events that cannot be applied yet are parked in the database.
 //!
-//! [`replay`] resends stored events, and [`admin`] inspects and repairs a running system.
+//! A [`Service`] runs a relay and consumers together. [`replay`] resends stored events, and [`admin`] inspects and
+//! repairs a running system.
 //!
 //! # Guarantees
 //!
@@ -26,7 +27,6 @@
 //! ```
 //! use outbox_runtime::prelude::*;
 //! use sea_orm::{Database, Set, entity::prelude::*, sea_query::Query};
-//! use sea_orm_migration::{MigrationTrait, MigratorTrait};
 //!
 //! #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 //! #[event(type = "order.placed", version = 2)]
@@ -62,33 +62,24 @@
 //!     Ok(())
 //! }
 //!
-//! struct Migrator;
-//!
-//! impl MigratorTrait for Migrator {
-//!     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-//!         outbox_runtime::migrations() // Append your own migrations.
-//!     }
-//! }
-//!
 //! #[tokio::main]
 //! async fn main() -> Result<(), BoxError> {
 //!     let db = Database::connect("sqlite::memory:").await?;
-//!     Migrator::up(&db, None).await?;
+//!     outbox_runtime::migrate(&db).await?;
 //!     db.execute_unprepared("CREATE TABLE orders (id integer PRIMARY KEY, cents bigint)").await?;
 //!     db.execute_unprepared("CREATE TABLE bills (cents bigint)").await?;
 //!
 //!     let bus = LocalBus::new(["billing"])?; // An in-process broker.
 //!     let consumer = Consumer::builder(db.clone(), "billing").on(bill);
 //!     let mut status = consumer.status();
-//!     let consumer = tokio::spawn(consumer.run(bus.source("billing")?));
-//!     let relay = Relay::builder(db.clone(), bus).start().await?;
+//!     let consumer = consumer.run(bus.source("billing")?);
+//!     let service = Service::builder().consumer(consumer).relay(Relay::builder(db.clone(), bus)).start().await?;
 //!
 //!     let order = Order::place(4_200).save(&db).await?; // Commits the row and the event together.
 //!     status.wait_for(|status| status.applied == 1).await?;
 //!     println!("billed order {}", order.id);
 //!
-//!     relay.stop().await?; // Drops the bus, which stops the consumer.
-//!     Ok(consumer.await??)
+//!     Ok(service.stop().await?)
 //! }
 //! ```
 //!
@@ -131,6 +122,7 @@ pub mod replay;
 mod retention;
 #[cfg(feature = "testing")]
 pub mod schema;
+mod service;
 mod store;
 mod telemetry;
 #[cfg(feature = "testing")]
@@ -155,8 +147,9 @@ pub use rdkafka;
 #[cfg(feature = "redis")]
 pub use redis;
 
+pub use admin::migrations::{MigrateOptions, migrate};
 pub use aggregate::{
-    Aggregate, AggregateDescriptor, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
+    Aggregate, AggregateDescriptor, Append, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
     MAX_STORED_RESPONSE, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent,
     TxPolicy, save_all, transact, transact_once,
 };
@@ -185,15 +178,16 @@ pub use broker::RedisSource;
 pub use broker::connect_nats;
 pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, TlsConfig, partition_of};
 pub use consumer::{
-    CallError, ConsumeError, Consumer, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction, HandlerError,
-    Handlers, MAX_EFFECT_RESPONSE, NoHandlers, On, OnEffects, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes,
+    CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
+    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, On, OnEffects, OrderPolicy, ReconcileFuture, Reconciler,
+    UnknownTypes, permanent,
 };
 pub use db::{StoreError, Tx, TxError};
 pub use event::{
-    BoxError, CloudEventError, CloudEventMessage, CloudEvents, DecodeError, DomainEvent, DuplicateEventError, Envelope,
-    EventContext, EventDescriptor, EventOf, EventSet, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError, REPLAY_HEADER, RawEvent, Redaction,
-    SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, redacted,
+    BoxError, CAUSATION_HEADER, CORRELATION_HEADER, CloudEventError, CloudEventMessage, CloudEvents, DecodeError,
+    DomainEvent, DuplicateEventError, Envelope, EventContext, EventDescriptor, EventOf, EventSet, HeaderError, Headers,
+    MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload,
+    PayloadError, REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, redacted,
 };
 pub use notify::Notifications;
 #[cfg(feature = "postgres")]
@@ -268,8 +262,9 @@ pub use outbox_macros::EventSet;
 pub use outbox_macros::aggregate;
 pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus};
 pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
-pub use store::{DEFAULT_LANES, MAX_LANES, inbox_migrations, lane_of, migrations, outbox_migrations};
-pub use telemetry::{CAUSATION_HEADER, CORRELATION_HEADER, Health, correlated};
+pub use service::{HealthCheck, Service, ServiceBuilder, ServiceError};
+pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
+pub use telemetry::{Health, correlated, with_headers};
 pub use transport::{
     AckFuture, Acknowledge, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
 };

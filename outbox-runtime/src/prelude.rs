@@ -4,6 +4,6 @@ pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};
 
 pub use crate::{
-    BoxError, Consumer, Delivery, DomainEvent, Effects, Envelope, EventContext, EventSet, HandlerError, LocalBus,
-    Payload, PublishError, Publisher, Relay, Source, Tx, TxPolicy, aggregate, save_all, transact,
+    Append, BoxError, Consumer, Delivery, DomainEvent, Effects, Envelope, EventContext, EventSet, HandlerError,
+    LocalBus, Payload, PublishError, Publisher, Relay, Service, Source, Tx, TxPolicy, aggregate, save_all, transact,
 };

@@ -55,7 +55,7 @@ async fn setup_quarantine(db: &DatabaseConnection) -> Fixture {
     let consumer = Consumer::builder(db.clone(), "billing").retries(policy).on(
         async move |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_sequence() == 1 && event.amount == 1 && !accepts.load(Ordering::SeqCst) {
-                Err("no good")?;
+                anyhow::bail!("no good");
             }
             add(event, delivery, tx).await
         },

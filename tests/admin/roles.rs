@@ -66,6 +66,17 @@ async fn user_can_combine_roles() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn migrate_needs_no_ddl_privilege_when_up_to_date() {
+    on_both_databases(false, async |fixture| {
+        outbox_runtime::migrate(&fixture.login_as_shop().await.db).await.unwrap();
+        let writer = fixture.login_as(&["outbox_writer"]).await;
+        outbox_runtime::MigrateOptions::default().outbox_only().run(&writer.db).await.unwrap();
+    })
+    .await;
+}
+
 fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(Some(error), |error| error.source());
     causes.map(ToString::to_string).collect::<Vec<_>>().join("\n")

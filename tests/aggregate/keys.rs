@@ -1,7 +1,8 @@
-//! Conversion of primary keys to aggregate IDs.
+//! Conversion of primary keys to aggregate IDs, and the choice between insert and update.
 
-use outbox_runtime::SaveError;
-use sea_orm::ActiveValue::NotSet;
+use chrono::DateTime;
+use outbox_runtime::{SaveError, aggregate};
+use sea_orm::{IntoActiveModel as _, NotSet, Set, Unchanged};
 use uuid::Uuid;
 
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
             by_kind::{Kind as ShelfKind, KindShelf},
             by_number::NumberShelf,
         },
-        tally::Tally,
+        tally::{self, Tally},
     },
     support::{Kind, TestDb, each_database},
 };
@@ -134,5 +135,71 @@ each_database! {
         order.emit(OrderRaised { by_cents: 0 });
         assert!(matches!(order.delete(&db.conn).await, Err(SaveError::NotFound { .. })), "the row does not exist");
         assert_eq!(db.stored("orders").await, [0; 4]);
+    }
+}
+
+mod reading {
+    use sea_orm::entity::prelude::*;
+
+    #[sea_orm::model]
+    #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
+    #[sea_orm(table_name = "readings")]
+    pub struct Model {
+        #[sea_orm(primary_key, auto_increment = false, column_type = "Binary(3)")]
+        pub sensor: Vec<u8>,
+        #[sea_orm(primary_key, auto_increment = false)]
+        pub taken_at: DateTimeUtc,
+    }
+
+    impl ActiveModelBehavior for ActiveModel {}
+}
+
+#[aggregate(entity = reading, events(Empty))]
+struct Reading;
+
+each_database! {
+    async fn binary_and_timestamp_keys_convert_to_aggregate_id(db: TestDb) {
+        db.create_table(reading::Entity).await;
+        let taken_at = DateTime::parse_from_rfc3339("2026-03-01T12:00:00Z").unwrap().to_utc();
+        let mut root = Reading::new(reading::ActiveModel { sensor: Set(vec![0, 0x2f, 0xff]), taken_at: Set(taken_at) });
+        let id = "002fff/2026-03-01T12:00:00.000000Z";
+        for sequence in [1, 2] {
+            let saved = root.emit(Empty {}).save(&db.conn).await.unwrap();
+            assert_eq!((saved.aggregate_id.as_str(), saved.events[0].aggregate_sequence), (id, sequence));
+        }
+        let deleted = root.emit(Empty {}).delete(&db.conn).await.unwrap();
+        assert_eq!((deleted.aggregate_id.as_str(), deleted.events[0].aggregate_sequence), (id, 3));
+    }
+}
+
+each_database! {
+    async fn unchanged_key_updates_the_row(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        Tally::open(1, 5).save(&db.conn).await.unwrap();
+        let paid = |id| Tally::new(tally::ActiveModel { id: Unchanged(id), total: NotSet, paid: Set(true) });
+        let saved = paid(1).emit(tally::Paid { total: 5 }).save(&db.conn).await.unwrap();
+        assert_eq!((saved.total, saved.paid, saved.events[0].aggregate_sequence), (5, true, 2));
+        let missing = paid(2).emit(tally::Paid { total: 5 }).save(&db.conn).await;
+        assert!(matches!(missing, Err(SaveError::NotFound { .. })), "{missing:?}");
+        assert_eq!(db.stored("tallies").await, [1, 2, 2, 1]);
+
+        let row = Account::open(1).save(&db.conn).await.unwrap().model.into_active_model();
+        assert_eq!(Account::new(row.clone()).save(&db.conn).await.unwrap().revision, 2);
+        assert!(matches!(Account::new(row).save(&db.conn).await, Err(SaveError::Conflict { .. })));
+
+        let mut cart = Cart::new(Cart::open("c", "ana").save(&db.conn).await.unwrap().model.into_active_model());
+        cart.add("pen");
+        cart.save(&db.conn).await.unwrap();
+        assert_eq!((db.rows("carts").await, db.rows("cart_lines").await), (1, 1));
+    }
+}
+
+each_database! {
+    async fn partly_changed_key_inserts_a_row(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let mut copy = Seat::new(Seat::take("a", 1, "x").save(&db.conn).await.unwrap().model);
+        copy.number = Set(2);
+        assert_eq!(copy.save(&db.conn).await.unwrap().aggregate_id, "a/2");
+        assert_eq!(db.rows("seats").await, 2);
     }
 }

@@ -1,9 +1,11 @@
 //! Tests that a save writes the row, its sequence number and its events in one transaction.
 
+mod append;
 mod cancellation;
 mod concurrency;
 mod hooks;
 mod idempotency;
+mod idioms;
 mod ignored_errors;
 mod keys;
 mod lifecycle;
@@ -16,4 +18,5 @@ mod root_reuse;
 mod round_trips;
 mod savepoint;
 mod sqlite_recovery;
+mod streams;
 mod transact;

@@ -63,6 +63,7 @@ each_case! {
     unacknowledged_event_is_redelivered: Acknowledgement,
     duplicate_does_not_block_later_events: Duplicate,
     arbitrary_text_round_trips: Text,
+    custom_headers_round_trip: Headers,
     oversized_event_is_rejected_without_blocking_others: TooLarge,
     delivery_resumes_after_outage: Outage,
     slow_consumer_receives_every_event: SlowConsumer,

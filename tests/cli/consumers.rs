@@ -35,7 +35,7 @@ each_database! {
             .retries(RetryPolicy::default().max_attempts(1))
             .on(async |event: Added, delivery: Delivery, tx: &Tx| {
                 if event.amount < 5 {
-                    Err("too little")?;
+                    anyhow::bail!("too little");
                 }
                 add(event, delivery, tx).await
             });
@@ -111,7 +111,7 @@ each_database! {
         save_orders(&db, 1, 1).await;
         db.run("DELETE FROM outbox_pending").await;
         let failing = Consumer::builder(db.conn.clone(), "billing")
-            .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::from("no good")));
+            .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::msg("no good")));
         let reset = async |_: &Tx| Ok::<_, HandlerError>(());
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, reset);
         let id = replay.id().to_string();

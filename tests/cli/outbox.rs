@@ -190,11 +190,11 @@ each_database! {
         let conflicting = TestDb::empty(db.kind).await;
         conflicting.run("CREATE TABLE processed_events (theirs integer)").await;
         assert_eq!(outbox(&conflicting, &["migrate"]).await.code, ExitCode::FAILURE);
-        assert!(!outbox(&conflicting, &["doctor"]).await.stdout.contains("outbox_migrations"));
+        assert!(outbox(&conflicting, &["migrate", "--dry-run"]).await.stderr.contains("`processed_events`"));
         assert_eq!(outbox(&conflicting, &["migrate", "--part", "outbox", "--dry-run"]).await.code, ExitCode::SUCCESS);
         let dry_run =
             outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16", "--dry-run", "--json"]).await.json();
-        assert_eq!(dry_run["migrations"], serde_json::json!(["m20261201_000001_outbox_v1"]));
+        assert_eq!(dry_run["migrations"], serde_json::json!(["outbox"]));
         outbox_ok(&db, &["migrate", "--part", "outbox", "--lanes", "16"]).await;
         assert_eq!(db.rows("outbox_lanes").await, 16);
         outbox_ok(&db, &["status"]).await;
@@ -209,10 +209,11 @@ each_database! {
 }
 
 each_database! {
-    async fn migrate_rejects_schema_managed_by_application(db: TestDb) {
-        fixtures::create_tables(&db).await;
-        let failed = outbox(&db, &["migrate"]).await;
-        assert!(failed.stderr.contains("the application's migrator"), "{failed:?}");
+    async fn migrate_shares_its_ledger_with_the_library(kind: Kind) {
+        let db = TestDb::empty(kind).await;
+        outbox_ok(&db, &["migrate", "--part", "outbox"]).await;
+        db.migrate().await;
+        assert_eq!(outbox_ok(&db, &["migrate"]).await.stdout, "The schema is up to date.\n");
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use outbox_runtime::{Consumer, Delivery, Effects, Envelope, Incoming, Tx};
+use outbox_runtime::{Consumer, Delivery, Effects, Envelope, Incoming, Tx, permanent};
 use sea_orm::{ConnectionTrait as _, Statement};
 use tokio::sync::{mpsc, oneshot};
 
@@ -56,7 +56,8 @@ each_database! {
                 record(&seen, &delivery);
                 add(event, delivery, tx).await?;
                 let count = Statement::from_string(outside.get_database_backend(), "SELECT count(*) FROM ledger");
-                let committed: i64 = outside.query_one_raw(count).await?.ok_or("a row")?.try_get_by_index(0)?;
+                let row = outside.query_one_raw(count).await?.ok_or_else(|| anyhow::anyhow!("no row"))?;
+                let committed: i64 = row.try_get_by_index(0)?;
                 assert_eq!(committed, 0, "part of the batch was committed early");
                 Ok(())
             },
@@ -99,6 +100,24 @@ each_database! {
         let counts = counts(&log);
         assert_eq!((counts["a1"], counts["b2"]), (2, 2), "expected one batched and one single attempt: {counts:?}");
         assert!(events.iter().all(|event| counts[&format!("ack {}", name(event))] == 1));
+    }
+}
+
+each_database! {
+    async fn permanent_error_in_batch_quarantines_only_its_event(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
+        let source = prefilled_source(&events, &Log::default()).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").batch(50).on(
+            async |event: Added, delivery: Delivery, tx: &Tx| {
+                let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
+                add(event, delivery, tx).await?;
+                if fails { Err(permanent("invalid").context("billing failed")) } else { Ok(()) }
+            },
+        );
+        within(consumer.run(source)).await.unwrap();
+        assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1]));
+        assert_eq!(parked(&db.conn, "b").await, ["2 quarantined 1", "3 behind_parked 0"]);
     }
 }
 

@@ -226,7 +226,7 @@ async fn handler_transactions_have_idle_timeout() {
             "INSERT INTO limits VALUES ('{sequence} {attempt}', current_setting('idle_in_transaction_session_timeout'))"
         ))
         .await?;
-        if delivery.aggregate_id() == "retried" && attempt == 1 { Err("retry".into()) } else { Ok(()) }
+        if delivery.aggregate_id() == "retried" && attempt == 1 { Err(anyhow::anyhow!("retry")) } else { Ok(()) }
     };
     let run = async |conn: &sea_orm::DatabaseConnection, batch: usize, aggregate: &str| {
         let consumer =

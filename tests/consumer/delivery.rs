@@ -212,7 +212,7 @@ each_database! {
             .on(add::<1>)
             .on(async |event: Added<2>, _: Delivery, _: &Tx| {
                 if event.amount == 2 {
-                    Err("second handler failed")?;
+                    anyhow::bail!("second handler failed");
                 }
                 Ok(())
             });

@@ -37,7 +37,7 @@ each_database! {
             .on(async |_: Added, delivery: Delivery, _: &Tx| {
                 let response: Option<String> = delivery.response("mail")?;
                 if delivery.attempt() < 3 {
-                    return Err("retry".into());
+                    anyhow::bail!("retry");
                 }
                 assert_eq!(response.map(|response| response.len()), Some(MAX_EFFECT_RESPONSE - 2));
                 Ok(())
@@ -79,7 +79,7 @@ each_database! {
                 };
                 match effects.at_least_once("print", print).await {
                     Err(EffectError::ResponseNotStored { reason, .. }) if reason.contains("rejected") => Ok(()),
-                    other => Err(format!("{other:?}").into()),
+                    other => Err(anyhow::anyhow!("{other:?}")),
                 }
             },
         );

@@ -74,7 +74,7 @@ pub fn billing(
             Ok(())
         })
         .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
-            let receipt: Receipt = delivery.response("charge")?.ok_or("not charged")?;
+            let receipt: Receipt = delivery.response("charge")?.ok_or_else(|| anyhow::anyhow!("not charged"))?;
             assert_eq!(receipt.cents, event.amount);
             add(event, delivery, tx).await?;
             before_commit.pass(Point::Commit).await;

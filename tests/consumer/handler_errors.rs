@@ -37,7 +37,7 @@ each_database! {
                 if delivery.aggregate_sequence() == 2 {
                     seen.store(attempt, Ordering::SeqCst);
                     if attempt < 3 {
-                        Err(format!("attempt {attempt} failed"))?;
+                        anyhow::bail!("attempt {attempt} failed");
                     }
                 }
                 Ok(())
@@ -66,7 +66,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_id() == "a" && is_repaired.load(Ordering::SeqCst) == 0 {
-                    Err("no\0good")?;
+                    anyhow::bail!("no\0good");
                 }
                 add(event, delivery, tx).await
             },
@@ -322,7 +322,7 @@ each_database! {
         let forever = outbox_runtime::RetryPolicy::default().delays(std::time::Duration::MAX, std::time::Duration::MAX);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(forever)
-            .on(async |_: Added, _: Delivery, _: &Tx| Err("never".into()));
+            .on(async |_: Added, _: Delivery, _: &Tx| Err(anyhow::anyhow!("never")));
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
@@ -340,7 +340,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if attempts.fetch_add(1, Ordering::SeqCst) == 0 {
-                    Err("not yet")?;
+                    anyhow::bail!("not yet");
                 }
                 add(event, delivery, tx).await
             },

@@ -17,7 +17,10 @@ use crate::support::{Kind, TestDb};
 /// Leaves `tx` idle until the server closes its connection. The next statement on `tx` fails.
 async fn idle_until_disconnected(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {
     let id = "SELECT CAST(CONNECTION_ID() AS signed) AS id";
-    let row = tx.query_one_raw(Statement::from_string(DbBackend::MySql, id)).await?.ok_or("no id")?;
+    let row = tx
+        .query_one_raw(Statement::from_string(DbBackend::MySql, id))
+        .await?
+        .ok_or_else(|| anyhow::anyhow!("no id"))?;
     tx.execute_unprepared("SET SESSION /*M! idle_transaction_timeout */ /*!80000 wait_timeout */ = 1").await?;
     let id: i64 = row.try_get("", "id")?;
     db.until(&format!("SELECT count(*) FROM information_schema.processlist WHERE id = {id}"), 0).await;

@@ -27,7 +27,7 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
         .retries(fast_retries().max_attempts(1))
         .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "a" && !is_repaired.load(Ordering::SeqCst) {
-                Err("not yet")?;
+                anyhow::bail!("not yet");
             }
             add(event, delivery, tx).await
         });
@@ -154,7 +154,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing").join_mid_stream(true).retries(fast_retries()).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 7 && delivery.attempt() < 3 {
-                    Err("not yet")?;
+                    anyhow::bail!("not yet");
                 }
                 add(event, delivery, tx).await
             },

@@ -79,7 +79,7 @@ each_database! {
         let loyalty = Consumer::builder(db.conn.clone(), "loyalty").retries(fast_retries().max_attempts(100)).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if failing.load(Ordering::SeqCst) {
-                    Err("not yet")?;
+                    anyhow::bail!("not yet");
                 }
                 add(event, delivery, tx).await
             },

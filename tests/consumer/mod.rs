@@ -9,6 +9,7 @@ pub mod delivery;
 pub mod effect_journal;
 pub mod effects;
 pub mod handler_errors;
+pub mod handler_types;
 pub mod health;
 pub mod idle;
 pub mod idle_timeout;

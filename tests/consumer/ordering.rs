@@ -79,7 +79,7 @@ each_database! {
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 add(event, delivery.clone(), tx).await?;
                 if delivery.aggregate_sequence() == 5 && delivery.attempt() < 3 {
-                    Err("not yet")?;
+                    anyhow::bail!("not yet");
                 }
                 Ok(())
             },
@@ -109,7 +109,7 @@ each_database! {
             let actions = Arc::clone(&actions);
             OrderPolicy::reconcile(move |gap, _| {
                 let action = if gap.aggregate_id == "a" { actions.lock().unwrap().pop() } else { None };
-                Box::pin(async move { action.ok_or_else(|| "producer unavailable".into()) })
+                Box::pin(async move { action.ok_or_else(|| anyhow::anyhow!("producer unavailable")) })
             })
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing")
@@ -177,7 +177,7 @@ each_database! {
             .on(async |event: Added, delivery: Delivery, tx: &Tx| {
                 let fails = delivery.aggregate_sequence() == 7 && delivery.attempt() < 3;
                 if fails || delivery.aggregate_sequence() == 8 {
-                    Err("no")?;
+                    anyhow::bail!("no");
                 }
                 add(event, delivery, tx).await
             });

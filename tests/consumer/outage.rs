@@ -18,11 +18,11 @@ const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_st
     WHERE datname = current_database() AND pid <> pg_backend_pid()";
 
 each_database! {
-    async fn missing_table_error_mentions_migrator(db: TestDb) {
+    async fn missing_table_error_mentions_migrate(db: TestDb) {
         db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
         let (_broker, source) = Broker::new();
         let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
-        assert!(matches!(&result, Err(error @ ConsumeError::Tables(_)) if error.to_string().contains("Migrator")));
+        assert!(matches!(&result, Err(error @ ConsumeError::Tables(_)) if error.to_string().contains("::migrate")));
     }
 }
 

@@ -20,7 +20,7 @@ each_database! {
                 async move |_: Added, delivery: Delivery, _: &Tx| {
                     handler_pool.execute_unprepared("SELECT 1").await?;
                     if delivery.attempt() == 1 {
-                        Err("first attempt failed")?;
+                        anyhow::bail!("first attempt failed");
                     }
                     Ok(())
                 },

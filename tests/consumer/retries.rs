@@ -23,7 +23,7 @@ fn spawn_failing_consumer(
             if delivery.aggregate_id() == "a" {
                 attempts.fetch_add(1, Ordering::SeqCst);
                 gate.pass(&delivery).await;
-                Err("injected failure")?;
+                anyhow::bail!("injected failure");
             }
             add(event, delivery, tx).await
         },
@@ -98,7 +98,7 @@ each_database! {
                 let amount = event.amount;
                 effects.idempotent(&format!("charge-{amount}"), async |_| Ok(amount)).await?;
                 effect_gate.pass(&delivery).await;
-                if delivery.attempt() == 1 { Err("first attempt failed".into()) } else { Ok(()) }
+                if delivery.attempt() == 1 { Err(anyhow::anyhow!("first attempt failed")) } else { Ok(()) }
             })
             .on(async |event: Added, delivery: Delivery, tx: &Tx| {
                 let charged: Option<i64> = delivery.response(&format!("charge-{}", event.amount))?;

@@ -27,7 +27,7 @@ each_database! {
                     let fails = delivery.aggregate_sequence() % 3 == 0 && delivery.attempt() == 1;
                     add(event, delivery, tx).await?;
                     if fails {
-                        Err("first attempt failed")?;
+                        anyhow::bail!("first attempt failed");
                     }
                     Ok(())
                 });

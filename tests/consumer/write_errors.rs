@@ -12,7 +12,7 @@ each_database! {
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 assert_eq!(delivery.headers()["note"], "a\0b\\u0000c");
                 if delivery.attempt() < 3 {
-                    return Err("not yet".into());
+                    anyhow::bail!("not yet");
                 }
                 add(event, delivery, tx).await
             },
@@ -147,7 +147,7 @@ async fn event_too_large_to_park_does_not_block_other_aggregates() {
     make_ledger(&db.conn).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).retries(fast_retries()).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
-            if delivery.aggregate_id() == "a" { Err("no".into()) } else { add(event, delivery, tx).await }
+            if delivery.aggregate_id() == "a" { Err(anyhow::anyhow!("no")) } else { add(event, delivery, tx).await }
         },
     );
     let mut status = consumer.status();

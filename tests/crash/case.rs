@@ -222,9 +222,9 @@ impl Pipeline {
         };
         match scenario {
             Scenario::Point(FaultPoint::DuringMigration) => {
-                // On every database the outbox migration has at least 18 statements, and both together at least 29.
+                // On every database the outbox migration has at least 17 statements, and both together at least 28.
                 // The first kill leaves both unrecorded, so the second can hit either.
-                for statements in [18, 29] {
+                for statements in [16, 28] {
                     let faults = format!("{}@{}", FaultPoint::DuringMigration, 1 + pause(0, 0).await % statements);
                     let mut child = self.child(Role::Migrator, 0, &[("FAULTS", &faults)], None);
                     child.read_to_end().await;

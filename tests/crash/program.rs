@@ -16,7 +16,6 @@ use rand::Rng as _;
 use sea_orm::{
     ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, Statement, sqlx::sqlite::SqliteJournalMode,
 };
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use uuid::Uuid;
 
 use crate::{
@@ -91,7 +90,7 @@ async fn run(role: &str) {
         "writer" => Box::pin(write(&producer)).await,
         "relay" => relay(producer, publisher().await).await,
         "migrator" => {
-            Migrator::up(&producer, None).await.unwrap();
+            outbox_runtime::migrate(&producer).await.unwrap();
             notify_parent("done");
         }
         "replayer" => replay(producer, publisher().await).await,
@@ -138,13 +137,6 @@ async fn claimed_lanes(db: &DatabaseConnection) -> i64 {
     let lanes = "SELECT count(*) FROM outbox_lanes WHERE claimed_by IS NOT NULL";
     let found = db.query_one_raw(Statement::from_string(db.get_database_backend(), lanes)).await;
     found.ok().flatten().map_or(0, |row| row.try_get_by_index(0).unwrap())
-}
-
-struct Migrator;
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
 }
 
 async fn publisher() -> BoxPublisher {
@@ -289,7 +281,7 @@ async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(),
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id, sequence) VALUES ('{id}', {sequence})")).await?;
     // The failure parks this event and blocks later events of its aggregate.
     if sequence % failure_interval == 2 && delivery.attempt() == 1 {
-        Err("injected failure on first attempt".into())
+        Err(anyhow::anyhow!("injected failure on first attempt"))
     } else {
         Ok(())
     }

@@ -79,7 +79,7 @@ fn start_consumers(db: &DatabaseConnection, bus: &LocalBus) -> [RunningConsumer;
                 record_effect(name, &delivery, tx).await?;
                 // Every seventh event fails its first attempt after writing its effect.
                 if delivery.aggregate_sequence() % 7 == 3 && delivery.attempt() == 1 {
-                    return Err("first attempt fails".into());
+                    anyhow::bail!("first attempt fails");
                 }
                 Ok(())
             });

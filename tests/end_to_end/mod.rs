@@ -2,8 +2,10 @@
 
 mod chain;
 mod failover;
+mod headers;
 mod invariants;
 mod pooler;
 mod reference;
+mod service;
 mod state_machine;
 mod trace;

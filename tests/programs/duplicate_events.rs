@@ -1,7 +1,7 @@
 //! Two structs that emit the same event type and version.
 #![allow(unreachable_pub, clippy::unwrap_used)]
 
-use outbox_runtime::{LocalBus, Relay, RelayError};
+use outbox_runtime::{LocalBus, MigrateError, Relay, RelayError};
 
 macro_rules! emitter {
     ($module:ident, $name:tt) => {
@@ -36,4 +36,11 @@ async fn relay_names_both_structs() {
     assert!(matches!(error, RelayError::DuplicateEvent(_)), "{error:?}");
     let expected = "`duplicate_events::order::Created` and `duplicate_events::user::Created` both emit version 1 of";
     assert!(error.to_string().starts_with(expected), "{error}");
+}
+
+#[tokio::test]
+async fn migrate_reports_the_duplicate() {
+    let db = sea_orm::Database::connect("sqlite::memory:").await.unwrap();
+    let error = outbox_runtime::migrate(&db).await.unwrap_err();
+    assert!(matches!(error, MigrateError::DuplicateEvent(_)), "{error:?}");
 }

@@ -196,7 +196,7 @@ each_database! {
         let accepts = Arc::clone(&is_fixed);
         let failing = async move |change: Change, delivery: Delivery, tx: &Tx| {
             if matches!(&change, Change::Raised(raised) if raised.by_cents == 2) && !accepts.load(Ordering::SeqCst) {
-                return Err(HandlerError::from("no good"));
+                return Err(HandlerError::msg("no good"));
             }
             book(change, delivery, tx).await
         };
@@ -225,7 +225,7 @@ each_database! {
     async fn continue_policy_parks_failing_events(db: TestDb) {
         let (ids, _) = shop(&db, 2, 3).await;
         let failing = async |change: Change, delivery: Delivery, tx: &Tx| match change {
-            Change::Raised(raised) if raised.by_cents == 1 => Err(HandlerError::from("no good")),
+            Change::Raised(raised) if raised.by_cents == 1 => Err(HandlerError::msg("no good")),
             change => book(change, delivery, tx).await,
         };
         let outcome = within(rebuild!(db.conn, failing).on_rejected(OnBadEvent::Continue).run()).await.unwrap();

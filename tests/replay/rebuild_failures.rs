@@ -32,7 +32,7 @@ macro_rules! failing_at {
     ($db:expr, $sequence:expr) => {
         Consumer::builder($db.conn.clone(), "billing").on(async |change: Change, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_sequence() == $sequence {
-                return Err(HandlerError::from("no good"));
+                return Err(HandlerError::msg("no good"));
             }
             book(change, delivery, tx).await
         })
@@ -137,7 +137,7 @@ each_database! {
         within(replay.run()).await.unwrap();
         db.run("UPDATE outbox_replays SET state = 'running'").await;
         end_leases(&db).await;
-        let reset = async |_: &Tx| Err(HandlerError::from("reset must not run again"));
+        let reset = async |_: &Tx| Err(HandlerError::msg("reset must not run again"));
         let resume = || Replay::resume_rebuild(db.conn.clone(), id, billing!(db), reset).run();
         assert!(!within(resume()).await.unwrap().was_stopped);
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
@@ -254,7 +254,7 @@ each_database! {
         // A failed reset is rolled back, and the consumer keeps running.
         let reset = async |tx: &Tx| {
             tx.execute_unprepared("DELETE FROM ledger").await?;
-            Err(HandlerError::from("no such table"))
+            Err(HandlerError::msg("no such table"))
         };
         let result = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset).run().await;
         assert!(matches!(result, Err(ReplayError::Reset(_))), "{result:?}");

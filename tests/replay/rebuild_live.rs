@@ -33,7 +33,7 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        let reset = async |_: &Tx| Err(HandlerError::from("not today"));
+        let reset = async |_: &Tx| Err(HandlerError::msg("not today"));
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), reset);
         let id = replay.id();
         let result = within(replay.run()).await;
@@ -116,7 +116,7 @@ each_database! {
             broker.settle(event).await;
         }
         let failing = Consumer::builder(db.conn.clone(), "billing")
-            .on(async |_: shop::Change, _: Delivery, _: &Tx| Err(HandlerError::from("no good")));
+            .on(async |_: shop::Change, _: Delivery, _: &Tx| Err(HandlerError::msg("no good")));
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
@@ -141,7 +141,7 @@ each_database! {
         let failing = Consumer::builder(db.conn.clone(), "billing").on(
             async |change: shop::Change, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 4 {
-                    return Err(HandlerError::from("no good"));
+                    return Err(HandlerError::msg("no good"));
                 }
                 book(change, delivery, tx).await
             },
@@ -162,7 +162,7 @@ each_database! {
     async fn repairs_survive_rebuild(db: TestDb) {
         let (ids, live) = shop(&db, 1, 5).await;
         let failing = async |change: shop::Change, delivery: Delivery, tx: &Tx| match change {
-            shop::Change::Raised(raised) if raised.by_cents <= 2 => Err(HandlerError::from("no good")),
+            shop::Change::Raised(raised) if raised.by_cents <= 2 => Err(HandlerError::msg("no good")),
             change => book(change, delivery, tx).await,
         };
         let once = outbox_runtime::RetryPolicy::default().max_attempts(1);

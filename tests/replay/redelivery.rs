@@ -71,7 +71,7 @@ each_database! {
         let failing_at = |sequence: i64| {
             async move |change: Change, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == sequence {
-                    return Err(HandlerError::from("no good"));
+                    return Err(HandlerError::msg("no good"));
                 }
                 book(change, delivery, tx).await
             }

@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
+use crate::support::{Kind, TestDb};
+
 fn book_dir() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../book/src")
 }
@@ -55,4 +57,31 @@ fn every_page_is_included_in_doctests() {
     let is_missing = |page: &String| !compiled.contains(&format!("book/src/{page}\""));
     let missing: Vec<String> = pages().into_keys().filter(|page| page != "SUMMARY.md").filter(is_missing).collect();
     assert!(missing.is_empty(), "not in tests/src/lib.rs: {missing:?}");
+}
+
+/// The example is formatted, compiled and run by other stages, so the chapter's diff must match it exactly.
+#[test]
+fn adoption_takes_at_most_40_lines_and_wiring_at_most_15() {
+    let page = &pages()["adding-to-an-existing-service.md"];
+    let block = |fence| page.split_once(fence).unwrap().1.split_once("```").unwrap().0;
+    let diff = block("```diff\n");
+    for (file, other_side) in [("before.rs", '+'), ("after.rs", '-')] {
+        let source = fs::read_to_string(book_dir().join("../../examples/axum-service/src").join(file)).unwrap();
+        let (_module_docs, code) = source.split_once("\n\n").unwrap();
+        let shown = diff.lines().filter(|line| !line.starts_with(other_side)).map(|line| line.get(1..).unwrap_or(""));
+        assert_eq!(shown.collect::<Vec<_>>(), code.lines().collect::<Vec<_>>(), "{file}");
+    }
+    let added = |diff: &str| diff.lines().filter(|line| line.starts_with('+')).count();
+    let total = block("```toml\n").lines().count() + added(diff);
+    let wiring = added(diff.split_once("async fn serve(").unwrap().1);
+    assert!(total <= 40 && wiring <= 15, "{total} added lines, of which {wiring} are wiring");
+}
+
+#[tokio::test]
+async fn loco_configuration_ignores_every_table() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let sql = "SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT LIKE 'sqlite_%' ORDER BY name";
+    let page = &pages()["adding-to-an-existing-service.md"];
+    let ignored = page.split("\"\"\"").nth(1).unwrap().replace(['\\', '\n', ' '], "");
+    assert_eq!(ignored, db.texts(sql).await.join(","));
 }

@@ -19,7 +19,7 @@ const LAYERS: [&[&str]; 13] = [
     &["transport"],
     &["broker"],
     &["aggregate", "relay", "consumer"],
-    &["replay"],
+    &["replay", "service"],
     &["admin"],
     &["schema"],
     &["cli", "testing", "prelude", "__private"],

@@ -113,7 +113,7 @@ async fn every_table_and_column_is_documented() {
     let columns = db
         .texts(
             "SELECT t.name || ' ' || c.name FROM sqlite_master t JOIN pragma_table_info(t.name) c \
-             WHERE t.type IN ('table', 'view') AND t.name NOT LIKE 'sqlite_%' AND t.name <> 'seaql_migrations'",
+             WHERE t.type IN ('table', 'view') AND t.name NOT LIKE 'sqlite_%'",
         )
         .await;
     assert!(columns.len() > 100, "{columns:?}");

@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
 FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized simulation model
-  features benchmarks plain)
+  features entities benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -176,6 +176,12 @@ stage_features() {
     echo "$example"
     cargo clippy --quiet -p "${example#*/}" -- -D warnings
   done
+}
+
+stage_entities() {
+  require_crate sea-orm-cli@2.0.4 --bin sea-orm-cli --no-default-features --features codegen,sqlx-sqlite,runtime-tokio
+  stage_build
+  TMPDIR=$SCRATCH tests/scripts/entities "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
 }
 
 # Checks that the benchmarks run. Their figures are meaningless in a debug build.

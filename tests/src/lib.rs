@@ -7,6 +7,9 @@ struct Readme;
 #[doc = include_str!("../../book/src/getting-started.md")]
 struct GettingStarted;
 
+#[doc = include_str!("../../book/src/adding-to-an-existing-service.md")]
+struct AddingToAnExistingService;
+
 #[doc = include_str!("../../book/src/guarantees.md")]
 struct Guarantees;
 
@@ -21,6 +24,9 @@ struct DefiningEvents;
 
 #[doc = include_str!("../../book/src/aggregates.md")]
 struct Aggregates;
+
+#[doc = include_str!("../../book/src/headers.md")]
+struct Headers;
 
 #[doc = include_str!("../../book/src/idempotent-requests.md")]
 struct IdempotentRequests;

@@ -1,8 +1,7 @@
 //! MariaDB specifics: no `RETURNING`, non-transactional DDL, case-insensitive collations and deadlock rollbacks.
 
-use outbox_runtime::{SaveError, Tx, migrations, prelude::*};
+use outbox_runtime::{SaveError, Tx, prelude::*};
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, TransactionTrait as _};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::sync::oneshot;
 
 use crate::{
@@ -94,28 +93,23 @@ async fn timestamps_are_utc_regardless_of_session_time_zone() {
     assert!(db.count(skew_seconds).await < 60);
 }
 
-struct Migrator;
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        migrations()
-    }
-}
-
 /// DDL commits implicitly, so an interrupted migration leaves a partial schema.
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn interrupted_migration_can_be_rerun() {
     let db = TestDb::new(Kind::MariaDb).await;
-    db.run("DELETE FROM seaql_migrations").await;
+    db.run("DELETE FROM outbox_meta").await;
+    db.run("DELETE FROM consumer_meta").await;
     db.run("DROP VIEW outbox_status").await;
     db.run("DROP TABLE consumer_parked").await;
     db.run("DELETE FROM outbox_lanes WHERE lane > 40").await;
-    db.run("UPDATE outbox_lanes SET fence = 7 WHERE lane = 3").await;
-    Migrator::up(&db.conn, None).await.unwrap();
+    outbox_runtime::migrate(&db.conn).await.unwrap();
     assert_eq!(
         (db.rows("outbox_lanes").await, db.rows("consumer_parked").await, db.rows("outbox_status").await),
         (64, 0, 0)
     );
+    db.run("UPDATE outbox_lanes SET fence = 7 WHERE lane = 3").await;
+    db.migrate().await;
     assert_eq!(db.count("SELECT max(fence) FROM outbox_lanes").await, 7, "the rerun must not reset fences");
 }
 

@@ -1,13 +1,24 @@
-//! Applying and reverting the library's migrations alongside those of the application.
+//! Creating and dropping the library's tables alongside those of the application.
 
-use outbox_runtime::{SaveError, inbox_migrations, migrations, outbox_migrations, prelude::*};
-use sea_orm::{ConnectionTrait as _, DbErr};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use outbox_runtime::{
+    MigrateError, MigrateOptions, SaveError,
+    admin::{self, Schema},
+    migrate,
+    prelude::*,
+    testing::fault::{Fault, FaultPoint, arm},
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 use sea_orm_migration::{MigrationName, MigrationTrait, MigratorTrait, SchemaManager};
 
 use crate::{
+    cli::outbox::outbox_ok,
+    consumer::fixture::within,
     fixtures,
     fixtures::tally::Tally,
-    support::{Failed, Kind, TestDb, each_database},
+    support::{Failed, Kind, TestDb, each_database, pooler::Pooler},
 };
 
 /// An application migration.
@@ -27,29 +38,10 @@ impl MigrationTrait for CreateUsers {
     }
 }
 
-struct WithoutOutbox;
-impl MigratorTrait for WithoutOutbox {
+struct Migrator;
+impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
         vec![Box::new(CreateUsers)]
-    }
-}
-
-/// Adds the library's migrations to the front of an existing list, as the book recommends.
-struct WithOutbox;
-impl MigratorTrait for WithOutbox {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        let mut all = migrations();
-        all.push(Box::new(CreateUsers));
-        all
-    }
-}
-
-struct WithLanes<const LANES: u16>;
-impl<const LANES: u16> MigratorTrait for WithLanes<LANES> {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        let mut all = outbox_migrations(LANES);
-        all.extend(inbox_migrations());
-        all
     }
 }
 
@@ -89,89 +81,155 @@ each_database! {
 }
 
 each_database! {
-    async fn migrations_can_be_reverted_and_reapplied(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        WithLanes::<64>::status(&db.conn).await.unwrap();
-        assert_eq!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
-        WithLanes::<64>::up(&db.conn, None).await.unwrap();
+    async fn tables_can_be_dropped_and_recreated(db: TestDb) {
         let created = library_tables(&db).await;
-        assert!(
-            created.contains(&"outbox_events".into()) && created.contains(&"processed_events".into()),
-            "{created:?}"
-        );
-        assert!(WithLanes::<64>::get_pending_migrations(&db.conn).await.unwrap().is_empty());
-        WithLanes::<64>::up(&db.conn, None).await.unwrap();
-        WithLanes::<64>::status(&db.conn).await.unwrap();
-        fixtures::create_tables(&db).await;
-        Tally::open(1, 0).save(&db.conn).await.unwrap();
-        db.run("DROP TABLE tallies").await;
-
-        WithLanes::<64>::down(&db.conn, Some(u32::try_from(inbox_migrations().len()).unwrap())).await.unwrap();
-        assert!(!library_tables(&db).await.contains(&"processed_events".into()));
-        assert!(library_tables(&db).await.contains(&"outbox_events".into()));
-        WithLanes::<64>::down(&db.conn, None).await.unwrap();
-        assert!(
-            library_tables(&db)
-                .await
-                .iter()
-                .all(|table| !table.starts_with("outbox") && !table.starts_with("consumer"))
-        );
-        WithLanes::<64>::up(&db.conn, None).await.unwrap();
-        let recreated = library_tables(&db).await;
-        assert!(created.iter().all(|table| recreated.contains(table)), "{recreated:?}");
+        admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap();
+        assert_eq!(MigrateOptions::default().pending(&db.conn).await.unwrap(), [Schema::Inbox]);
+        for _ in 0..2 {
+            admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
+            assert_eq!(library_tables(&db).await, Vec::<String>::new());
+        }
+        db.migrate().await;
+        assert_eq!(library_tables(&db).await, created);
         assert_eq!(db.stored("outbox_lanes").await, [64, 0, 0, 0]);
     }
 }
 
 each_database! {
-    async fn migrations_can_be_listed_before_applied_ones(kind: Kind) {
+    async fn application_migrator_is_unaffected(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        WithoutOutbox::up(&db.conn, None).await.unwrap();
+        Migrator::up(&db.conn, None).await.unwrap();
         db.run("INSERT INTO users VALUES (1)").await;
-        assert_eq!(WithOutbox::get_pending_migrations(&db.conn).await.unwrap().len(), migrations().len());
-        WithOutbox::up(&db.conn, None).await.unwrap();
-        assert!(WithOutbox::get_pending_migrations(&db.conn).await.unwrap().is_empty());
-        assert_eq!((db.rows("users").await, db.rows("outbox_lanes").await), (1, 64));
-        WithOutbox::down(&db.conn, None).await.unwrap();
-        assert_eq!(library_tables(&db).await, Vec::<String>::new());
-        WithOutbox::up(&db.conn, None).await.unwrap();
-        assert_eq!((db.rows("users").await, db.rows("outbox_lanes").await), (0, 64));
+        db.migrate().await;
+        Migrator::up(&db.conn, None).await.unwrap();
+        assert_eq!((db.rows("users").await, db.rows("seaql_migrations").await), (1, 1));
+        let created = library_tables(&db).await;
+        Migrator::down(&db.conn, None).await.unwrap();
+        assert_eq!(library_tables(&db).await, created);
     }
 }
 
-async fn assert_lane_count_rejected<M: MigratorTrait>(db: &TestDb) {
-    let result = M::up(&db.conn, None).await;
-    assert!(matches!(&result, Err(DbErr::Migration(text)) if text.contains("between 1 and 1024")), "{result:?}");
-    assert_eq!(library_tables(db).await, Vec::<String>::new());
-    assert_eq!(M::get_applied_migrations(&db.conn).await.unwrap().len(), 0);
+async fn assert_migrated_once(db: &TestDb, pools: [DatabaseConnection; 3]) {
+    let changed = try_join_all(pools.iter().map(|pool| MigrateOptions::default().run(pool))).await.unwrap();
+    assert_eq!(changed.concat(), [Schema::Outbox, Schema::Inbox]);
+    assert_eq!(db.rows("outbox_lanes").await, 64);
+    // This needs the lock, so none of the pools has kept it.
+    within(admin::drop_tables(&db.conn, Schema::Inbox)).await.unwrap();
+}
+
+each_database! {
+    async fn replicas_with_one_connection_start_together(kind: Kind) {
+        let db = TestDb::empty(kind).await;
+        assert_migrated_once(&db, [db.connect_with(1).await, db.connect_with(1).await, db.connect_with(1).await]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn replicas_start_together_behind_a_pooler() {
+    let db = TestDb::empty(Kind::Postgres).await;
+    let pooler = Pooler::in_transaction_mode(&db, 2);
+    let pools = [pooler.connect(&db, 1).await, pooler.connect(&db, 1).await, pooler.connect(&db, 1).await];
+    assert_migrated_once(&db, pools).await;
+}
+
+each_database! {
+    ignore = "arms a process-wide fault";
+    async fn cancelled_migration_finishes_and_releases_the_lock(kind: Kind) {
+        let db = TestDb::empty(kind).await;
+        let pool = db.connect_with(1).await;
+        let mut fault = arm(FaultPoint::DuringMigration, Fault::Delay(Duration::from_millis(100)), 3);
+        tokio::select! {
+            biased;
+            () = fault.reached() => {}
+            result = migrate(&pool) => panic!("not cancelled: {result:?}"),
+        }
+        assert!(within(MigrateOptions::default().run(&db.conn)).await.unwrap().is_empty());
+        within(admin::drop_tables(&db.conn, Schema::Inbox)).await.unwrap();
+        within(migrate(&pool)).await.unwrap();
+    }
+}
+
+each_database! {
+    async fn up_to_date_schema_is_only_read(db: TestDb) {
+        let (pool, statements) = db.connect_recording().await;
+        migrate(&pool).await.unwrap();
+        let sql: Vec<_> = statements.try_iter().map(|statement| statement.sql).collect();
+        assert!(sql.len() == 2 && sql.iter().all(|sql| sql.starts_with("SELECT") && sql.ends_with("_meta")), "{sql:?}");
+    }
+}
+
+async fn assert_conflict(db: &TestDb, expected: &str) {
+    let before = library_tables(db).await;
+    let error = migrate(&db.conn).await.unwrap_err();
+    assert!(matches!(error, MigrateError::NameConflict { name } if name == expected), "{error:?}");
+    let message = DbErr::from(error).to_string();
+    assert!(message.contains(expected) && message.contains("rename"), "{message}");
+    assert_eq!(library_tables(db).await, before);
+}
+
+each_database! {
+    async fn unrelated_table_is_reported_until_it_is_renamed(kind: Kind) {
+        let db = TestDb::empty(kind).await;
+        db.run("CREATE VIEW outbox_status AS SELECT 1 AS state").await;
+        assert_conflict(&db, "outbox_status").await;
+        db.run("DROP VIEW outbox_status").await;
+        for table in ["processed_events", "consumer_meta", "consumer_effects"] {
+            db.run(&format!("CREATE TABLE {table} (schema_version integer)")).await;
+            db.run(&format!("INSERT INTO {table} VALUES (1)")).await;
+            assert_conflict(&db, table).await;
+            admin::drop_tables(&db.conn, Schema::Inbox).await.unwrap_err();
+            db.run(&format!("ALTER TABLE {table} RENAME TO old_{table}")).await;
+        }
+        db.migrate().await;
+        assert_eq!((db.rows("old_processed_events").await, db.rows("processed_events").await), (1, 0));
+    }
+}
+
+each_database! {
+    async fn printed_sql_creates_an_up_to_date_schema(kind: Kind) {
+        let (first, second) = (TestDb::empty(kind).await, TestDb::empty(kind).await);
+        let dialect = first.by_kind("sqlite", "postgres", "mysql");
+        let mut unreachable = first.share();
+        unreachable.url = String::new();
+        let sql = outbox_ok(&unreachable, &["migrate", "--sql", dialect, "--lanes", "8"]).await.stdout;
+        assert_eq!(sql, MigrateOptions::default().lanes(8).sql(first.conn.get_database_backend()).unwrap());
+        for db in [&first, &second] {
+            db.run(&sql).await;
+            assert!(MigrateOptions::default().run(&db.conn).await.unwrap().is_empty());
+            fixtures::create_tables(db).await;
+            Tally::open(1, 0).save(&db.conn).await.unwrap();
+            assert_eq!((db.rows("outbox_lanes").await, db.rows("outbox_events").await), (8, 1));
+        }
+        assert_ne!(admin::producer_id(&first.conn).await.unwrap(), admin::producer_id(&second.conn).await.unwrap());
+    }
 }
 
 each_database! {
     async fn invalid_lane_count_is_rejected_without_creating_tables(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        assert_lane_count_rejected::<WithLanes<0>>(&db).await;
-        assert_lane_count_rejected::<WithLanes<1025>>(&db).await;
-        assert_lane_count_rejected::<WithLanes<{ u16::MAX }>>(&db).await;
-        WithLanes::<1>::up(&db.conn, None).await.unwrap();
-        assert_eq!(db.rows("outbox_lanes").await, 1);
+        for lanes in [0, 1025, u16::MAX] {
+            let options = MigrateOptions::default().lanes(lanes);
+            let error = options.run(&db.conn).await.unwrap_err();
+            assert!(error.to_string().contains("between 1 and 1024"), "{error}");
+            assert!(matches!(options.sql(db.conn.get_database_backend()), Err(MigrateError::InvalidLanes { .. })));
+            assert_eq!(library_tables(&db).await, Vec::<String>::new());
+        }
     }
 }
 
 each_database! {
     async fn lane_count_is_stored_and_lanes_start_at_zero(kind: Kind) {
         let db = TestDb::empty(kind).await;
-        async fn assert_lanes<M: MigratorTrait>(db: &TestDb, lanes: i64) {
-            M::up(&db.conn, None).await.unwrap();
+        for lanes in [1, 16, 1024, 7] {
+            admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
+            MigrateOptions::default().lanes(lanes).run(&db.conn).await.unwrap();
+            let lanes = i64::from(lanes);
             assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, lanes);
             assert_eq!(db.rows("outbox_lanes").await, lanes);
             assert_eq!(db.count("SELECT CAST(min(lane) AS bigint) FROM outbox_lanes").await, 0);
             assert_eq!(db.count("SELECT CAST(max(lane) AS bigint) FROM outbox_lanes").await, lanes - 1);
-            M::down(&db.conn, None).await.unwrap();
         }
-        assert_lanes::<WithLanes<1>>(&db, 1).await;
-        assert_lanes::<WithLanes<16>>(&db, 16).await;
-        assert_lanes::<WithLanes<1024>>(&db, 1024).await;
-        WithLanes::<7>::up(&db.conn, None).await.unwrap();
         fixtures::create_tables(&db).await;
         for id in 0..50 {
             Tally::open(id, 0).save(&db.conn).await.unwrap();
@@ -209,35 +267,42 @@ async fn o9_schema_stores_no_transaction_ids_or_snapshots() {
     assert_eq!(defaults, 0);
 }
 
-/// DDL commits immediately, so a crash can leave a migration applied but missing from the ledger.
 #[tokio::test]
-#[ignore = "requires MariaDB"]
-async fn every_migration_can_be_repeated_on_mariadb() {
+#[ignore = "requires MariaDB; arms a process-wide fault"]
+async fn resumed_migration_does_not_adopt_an_unrelated_table_on_mariadb() {
     let db = TestDb::empty(Kind::MariaDb).await;
-    let manager = SchemaManager::new(&db.conn);
-    for migration in migrations() {
-        for _ in 0..2 {
-            migration.up(&manager).await.unwrap_or_else(|error| panic!("{} up: {error}", migration.name()));
-        }
-    }
-    for migration in migrations().iter().rev() {
-        for _ in 0..2 {
-            migration.down(&manager).await.unwrap_or_else(|error| panic!("{} down: {error}", migration.name()));
-        }
-    }
-    assert!(library_tables(&db).await.is_empty());
+    let _fault = arm(FaultPoint::DuringMigration, Fault::Error, 3);
+    let failed = db.connect_with(1).await;
+    migrate(&failed).await.unwrap_err();
+    db.run("CREATE TABLE outbox_audit (id integer)").await;
+    within(assert_conflict(&db, "outbox_audit")).await;
+    db.run("ALTER TABLE outbox_audit RENAME TO old_audit").await;
+    db.migrate().await;
+    assert_eq!(db.count("SELECT count(audit_id) FROM outbox_audit").await, 0);
 }
 
 #[tokio::test]
 #[ignore = "requires MariaDB"]
 async fn rerun_with_another_lane_count_keeps_lanes_consistent_on_mariadb() {
     let db = TestDb::new(Kind::MariaDb).await;
-    let manager = SchemaManager::new(&db.conn);
     // Simulate a crash after the lanes were inserted. The first run that completes fixes the count.
     db.run("DELETE FROM outbox_meta").await;
     for lanes in [16, 32, 8] {
-        outbox_migrations(lanes)[0].up(&manager).await.unwrap();
+        MigrateOptions::default().lanes(lanes).run(&db.conn).await.unwrap();
         assert_eq!(db.count("SELECT CAST(lanes AS bigint) FROM outbox_meta").await, 16);
         assert_eq!(db.rows("outbox_lanes").await, 16);
+    }
+}
+
+each_database! {
+    async fn dropped_tables_are_recreated_despite_leftover_view(db: TestDb) {
+        let tables = library_tables(&db).await;
+        // Like `Migrator::fresh`, which Loco uses to reset a database, this leaves the view except on PostgreSQL.
+        for table in tables.iter().filter(|name| *name != "outbox_status") {
+            db.run(&format!("DROP TABLE {table} {}", db.by_kind("", "CASCADE", "CASCADE"))).await;
+        }
+        migrate(&db.conn).await.unwrap();
+        assert_eq!(library_tables(&db).await, tables);
+        assert_eq!(db.rows("outbox_status").await, 0);
     }
 }

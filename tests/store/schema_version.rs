@@ -3,12 +3,11 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    ConsumeError, Consumer, RelayError, StoreError, Tx, migrations,
+    ConsumeError, Consumer, MigrateOptions, RelayError, StoreError, Tx,
     replay::{Replay, ReplayError, Selection},
     testing::fault::{Fault, FaultPoint, arm},
 };
 use sea_orm::ConnectionTrait as _;
-use sea_orm_migration::SchemaManager;
 
 use crate::{
     cli::outbox::{outbox, outbox_ok},
@@ -59,7 +58,7 @@ each_database! {
             let error = consumer_error(&db).await;
             let ConsumeError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
             assert_mismatch(&cause.to_string(), "inbox", version);
-            assert!(!error.to_string().contains("Migrator"), "{error}");
+            assert!(!error.to_string().contains("::migrate"), "{error}");
             assert_eq!(db.rows("consumer_rebuild_locks").await, 0);
         }
     }
@@ -138,12 +137,12 @@ each_database! {
 #[ignore = "requires MariaDB; arms a process-wide fault"]
 async fn interrupted_migration_fails_the_check_on_mariadb() {
     let db = TestDb::empty(Kind::MariaDb).await;
-    let manager = SchemaManager::new(&db.conn);
-    for (migration, meta_table) in migrations().iter().zip(["outbox_meta", "consumer_meta"]) {
+    let both = MigrateOptions::default();
+    for (options, meta_table) in [(both.outbox_only(), "outbox_meta"), (both.inbox_only(), "consumer_meta")] {
         let mut statements = 1;
         loop {
             let _fault = arm(FaultPoint::DuringMigration, Fault::Error, statements);
-            migration.up(&manager).await.unwrap_err();
+            options.run(&db.conn).await.unwrap_err();
             statements += 1;
             if db.rows(meta_table).await == 1 {
                 break;
@@ -154,7 +153,8 @@ async fn interrupted_migration_fails_the_check_on_mariadb() {
                 assert!(matches!(consumer_error(&db).await, ConsumeError::Tables(StoreError::NotMigrated)));
             }
         }
-        let _fault = arm(FaultPoint::DuringMigration, Fault::Error, statements);
-        migration.up(&manager).await.expect("the version is written by the last statement");
+        let total = options.sql(sea_orm::DbBackend::MySql).unwrap().matches(";\n").count();
+        assert_eq!(statements as usize, total + 1, "the version is written by the last statement");
+        assert!(options.run(&db.conn).await.unwrap().is_empty());
     }
 }

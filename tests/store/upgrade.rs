@@ -7,9 +7,8 @@ use std::time::Duration;
 use outbox_runtime::{
     Consumer, Delivery, LocalBus, RetryPolicy, Tx,
     admin::repair::{self, Target},
-    lane_of, migrations,
+    lane_of,
 };
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 use crate::{
     drill::until,
@@ -17,15 +16,6 @@ use crate::{
     relay::fast_relay,
     support::{Kind, TestDb, each_database, publisher::Recorder},
 };
-
-/// Runs only the migrations released in 0.1.0.
-struct FirstRelease;
-impl MigratorTrait for FirstRelease {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        let names = ["m20261201_000001_outbox_v1", "m20261201_000002_inbox_v1"];
-        migrations().into_iter().filter(|migration| names.contains(&migration.name())).collect()
-    }
-}
 
 /// An event: ID suffix, aggregate, sequence, whether it is pending, and whether it is held.
 struct Row(u32, &'static str, i64, bool, bool);
@@ -166,8 +156,7 @@ async fn drain_inbox(db: &TestDb) {
 
 each_database! {
     async fn rows_written_by_0_1_0_are_published_and_consumed(kind: Kind) {
-        let db = TestDb::empty(kind).await;
-        FirstRelease::up(&db.conn, None).await.unwrap();
+        let db = TestDb::new(kind).await;
         write_outbox(&db).await;
         write_inbox(&db).await;
         db.migrate().await;

@@ -7,12 +7,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::migrations;
+use outbox_runtime::MigrateOptions;
 use sea_orm::{
     ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, EntityTrait, Schema, Statement,
     sqlx::sqlite::SqliteJournalMode,
 };
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -29,13 +28,6 @@ pub struct TestDb {
     pub kind: Kind,
     pub url: String,
     _dir: Option<tempfile::TempDir>,
-}
-
-struct Migrator;
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        migrations()
-    }
 }
 
 /// Returns a server address exported by `tests/run`.
@@ -102,7 +94,7 @@ impl TestDb {
     }
 
     pub async fn migrate(&self) {
-        Migrator::up(&self.conn, None).await.expect("failed to run migrations");
+        outbox_runtime::migrate(&self.conn).await.expect("failed to run migrations");
     }
 
     /// Returns another handle to the same database and pool.
@@ -112,14 +104,8 @@ impl TestDb {
 
     /// Creates a database with the outbox tables and a single lane.
     pub async fn with_one_lane(kind: Kind) -> Self {
-        struct OneLane;
-        impl MigratorTrait for OneLane {
-            fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-                outbox_runtime::outbox_migrations(1)
-            }
-        }
         let db = Self::empty(kind).await;
-        OneLane::up(&db.conn, None).await.expect("failed to run migrations");
+        MigrateOptions::default().outbox_only().lanes(1).run(&db.conn).await.expect("failed to run migrations");
         db
     }
 
@@ -159,7 +145,7 @@ impl TestDb {
         self.run(&format!("CREATE SCHEMA {name}")).await;
         let url = format!("{}?options[search_path]={name}", self.url);
         let conn = connect(&url, connections).await;
-        Migrator::up(&conn, None).await.expect("failed to run migrations");
+        outbox_runtime::migrate(&conn).await.expect("failed to run migrations");
         Self { conn, kind: self.kind, url, _dir: None }
     }
 

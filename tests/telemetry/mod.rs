@@ -1,3 +1,4 @@
 //! Alerts, dashboards and runbooks.
 
 pub mod alerts;
+mod quiet;

@@ -52,5 +52,7 @@ pub mod shadowed_names;
 pub mod strict_lints;
 #[path = "pass/string_key.rs"]
 pub mod string_key;
+#[path = "pass/unit_struct.rs"]
+pub mod unit_struct;
 #[path = "pass/version.rs"]
 pub mod version;

@@ -3,6 +3,7 @@
 //! Diagnostics are compared verbatim, so they depend on the compiler version. Update them with
 //! `TRYBUILD=overwrite cargo test -p outbox-ui-tests`.
 
+mod foreign_entity;
 mod properties;
 mod upcast;
 

@@ -19,7 +19,6 @@ mod spool;
 
 use outbox_runtime::prelude::*;
 use sea_orm::{Database, QueryOrder as _, Schema, Set, entity::prelude::*};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::spool::Spool;
@@ -73,20 +72,12 @@ async fn record_location(event: ParcelEvent, delivery: Delivery, tx: &Tx) -> Res
     Ok(())
 }
 
-struct Migrator;
-
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
-
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Migrator::up(&db, None).await?;
+    outbox_runtime::migrate(&db).await?;
     let schema = Schema::new(db.get_database_backend());
     db.execute(&schema.create_table_from_entity(Entity)).await?;
     db.execute(&schema.create_table_from_entity(track::Entity)).await?;

@@ -19,7 +19,6 @@ use std::{collections::BTreeSet, time::Duration};
 use outbox_runtime::{CallError, RetryPolicy, prelude::*};
 use reqwest::Client;
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::gateway::Gateway;
@@ -69,20 +68,12 @@ async fn store_receipt(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(),
     Ok(())
 }
 
-struct Migrator;
-
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
-
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Migrator::up(&db, None).await?;
+    outbox_runtime::migrate(&db).await?;
     db.execute(&Schema::new(db.get_database_backend()).create_table_from_entity(Entity)).await?;
 
     let (gateway, client) = (Gateway::default(), Client::new());

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use outbox_runtime::prelude::*;
 use sea_orm::{ConnectOptions, Database, Schema, Set, entity::prelude::*, sqlx::sqlite::SqliteJournalMode};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 use crate::{
     fault::{Fault, INVALID_TOWN},
@@ -56,14 +55,6 @@ pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
     }
 }
 
-struct Migrator;
-
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
-
 /// Connects and creates any missing tables.
 pub async fn open(url: &str) -> Result<DatabaseConnection, DbErr> {
     let mut options = ConnectOptions::new(url);
@@ -71,7 +62,7 @@ pub async fn open(url: &str) -> Result<DatabaseConnection, DbErr> {
     options.max_connections(if url.starts_with("sqlite:") { 1 } else { 24 }).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| options.journal_mode(SqliteJournalMode::Wal));
     let db = Database::connect(options).await?;
-    Migrator::up(&db, None).await?;
+    outbox_runtime::migrate(&db).await?;
     // A real application would use a migration here.
     let schema = Schema::new(db.get_database_backend());
     db.execute(schema.create_table_from_entity(Entity).if_not_exists()).await?;

@@ -45,10 +45,8 @@ async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerE
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("billing", Entity).await?, service::nats().await?);
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
-    Consumer::builder(db, "billing")
-        .on(bill)
-        .run_until(NatsSource::new(nats, "billing"), service::shutdown_signal())
-        .await?;
-    Ok(relay.stop().await?)
+    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
+    let consumer = Consumer::builder(db, "billing").on(bill).run(NatsSource::new(nats, "billing"));
+    let service = Service::builder().relay(relay).consumer(consumer).start().await?;
+    service.run_until(service::shutdown_signal()).await?
 }

@@ -47,10 +47,8 @@ pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("inventory", Entity).await?, service::nats().await?);
     let rows = ITEMS.map(|(item, _)| ActiveModel { item: Set(item.into()), pieces: Set(INITIAL_STOCK) });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
-    Consumer::builder(db, "inventory")
-        .on(reserve)
-        .run_until(NatsSource::new(nats, "inventory"), service::shutdown_signal())
-        .await?;
-    Ok(relay.stop().await?)
+    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
+    let consumer = Consumer::builder(db, "inventory").on(reserve).run(NatsSource::new(nats, "inventory"));
+    let service = Service::builder().relay(relay).consumer(consumer).start().await?;
+    service.run_until(service::shutdown_signal()).await?
 }

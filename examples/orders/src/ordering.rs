@@ -142,14 +142,12 @@ async fn update_status(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(),
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("ordering", Entity).await?, service::nats().await?);
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone())).start().await?;
-    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status);
+    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
+    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status).run(NatsSource::new(nats, "ordering"));
     let app = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;
-    tokio::select! {
-        result = consumer.run_until(NatsSource::new(nats, "ordering"), service::shutdown_signal()) => result?,
-        result = async { axum::serve(listener, app).await } => result?,
-    }
-    Ok(relay.stop().await?)
+    let service = Service::builder().relay(relay).consumer(consumer).start().await?;
+    let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(service::shutdown_signal().await) });
+    Ok(service.run_until(server).await??)
 }

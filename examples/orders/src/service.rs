@@ -7,15 +7,7 @@ use outbox_runtime::{
     async_nats::{self, jetstream},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, EntityTrait, Schema};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::signal::unix::{SignalKind, signal};
-
-struct Migrator;
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
 
 /// Connects to the service's schema and creates the outbox, inbox and aggregate tables if they do not exist.
 pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<DatabaseConnection, BoxError> {
@@ -26,7 +18,7 @@ pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<Data
     options.set_schema_search_path(&schema).max_connections(24).sqlx_logging(false);
     let db = Database::connect(options).await?;
     db.execute_unprepared(&format!("CREATE SCHEMA IF NOT EXISTS {schema}")).await?;
-    Migrator::up(&db, None).await?;
+    outbox_runtime::migrate(&db).await?;
     // A real application would use a migration here.
     let table = Schema::new(db.get_database_backend()).create_table_from_entity(aggregate).if_not_exists().take();
     db.execute(&table).await?;

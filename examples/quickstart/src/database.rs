@@ -4,6 +4,7 @@ use std::{fs, io, time::Duration};
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
+use outbox_runtime::admin;
 use sea_orm::{
     ConnectOptions, Database, DatabaseConnection, DbErr, Schema,
     sea_query::{Table, TableCreateStatement},
@@ -21,7 +22,11 @@ pub async fn open(url: &str, fresh: bool) -> Result<DatabaseConnection> {
     let db = connect(url).await.with_context(|| format!("failed to connect to {}", display_url(url)))?;
     if fresh {
         Migrator::down(&db, None).await.context("failed to drop tables")?;
+        for schema in [admin::Schema::Outbox, admin::Schema::Inbox] {
+            admin::drop_tables(&db, schema).await.context("failed to drop tables")?;
+        }
     }
+    outbox_runtime::migrate(&db).await.context("failed to create the outbox and inbox")?;
     Migrator::up(&db, None).await.context("failed to apply migrations")?;
     Ok(db)
 }
@@ -72,9 +77,7 @@ struct Migrator;
 
 impl MigratorTrait for Migrator {
     fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        let mut migrations = outbox_runtime::migrations();
-        migrations.push(Box::new(CreateTables));
-        migrations
+        vec![Box::new(CreateTables)]
     }
 }
 

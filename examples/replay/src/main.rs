@@ -22,7 +22,6 @@ use outbox_runtime::{
     replay::{Replay, Selection},
 };
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 use tokio::time::timeout;
 use tracing_subscriber::filter::LevelFilter;
 
@@ -74,20 +73,12 @@ async fn expected_balances(db: &DatabaseConnection) -> Result<BTreeMap<i64, i64>
     Ok(Entity::find().all(db).await?.into_iter().map(|account| (account.id, account.cents)).collect())
 }
 
-struct Migrator;
-
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
-
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
     let db = Database::connect("sqlite::memory:").await?;
-    Migrator::up(&db, None).await?;
+    outbox_runtime::migrate(&db).await?;
     let schema = Schema::new(db.get_database_backend());
     db.execute(&schema.create_table_from_entity(Entity)).await?;
     db.execute(&schema.create_table_from_entity(balance::Entity)).await?;

@@ -10,7 +10,6 @@ use outbox_runtime::{RetryPolicy, prelude::*};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbErr, Schema, Set, Statement, entity::prelude::*, sea_query::Value,
 };
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "loan.begun", version = 1)]
@@ -71,17 +70,9 @@ impl Loan {
     }
 }
 
-struct Migrator;
-
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_runtime::migrations()
-    }
-}
-
 /// Creates any missing tables.
 pub async fn migrate(db: &DatabaseConnection) -> Result<(), DbErr> {
-    Migrator::up(db, None).await?;
+    outbox_runtime::migrate(db).await?;
     let schema = Schema::new(db.get_database_backend());
     db.execute(schema.create_table_from_entity(Entity).if_not_exists()).await?;
     db.execute_unprepared("CREATE TABLE IF NOT EXISTS readers (name TEXT PRIMARY KEY, books INTEGER NOT NULL)").await?;

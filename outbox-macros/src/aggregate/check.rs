@@ -3,10 +3,12 @@
 use heck::ToUpperCamelCase as _;
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{ToTokens as _, format_ident, quote};
-use syn::{Generics, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _};
+use syn::{
+    Attribute, Generics, ItemStruct, LitStr, Path, PathArguments, Type, TypePath, Visibility, ext::IdentExt as _,
+};
 
 use super::{
-    entity::Entity,
+    entity::Target,
     parse::{Args, ReadEntry},
 };
 use crate::{
@@ -23,6 +25,12 @@ const SEA_ORM_NAMES: [&str; 8] =
 /// A validated aggregate. Invalid parts are omitted or replaced by defaults.
 #[derive(Debug)]
 pub(super) struct Aggregate {
+    /// The prefix of the entity's types, such as `entity::order::`. Empty if the attribute is on the model.
+    pub(super) module: TokenStream,
+    /// The type of the aggregate's ID, if it has no entity.
+    pub(super) key: Option<Type>,
+    /// The user's attributes on the root.
+    pub(super) attributes: Vec<Attribute>,
     pub(super) vis: Visibility,
     pub(super) root: Ident,
     pub(super) name: String,
@@ -42,14 +50,28 @@ pub(super) enum RowKind {
     Nested,
 }
 
-/// Validates the arguments. Returns `None` if `root` is missing or invalid.
-pub(super) fn check(entity: Entity, args: Args, errors: &Diagnostics) -> Option<Aggregate> {
-    check_required_keys(&args, errors);
+/// Validates the arguments. Returns `None` if the root's name or its entity is unknown.
+pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Option<Aggregate> {
+    let is_rootless = matches!(target, Target::Root(_)) && args.entity.is_none() && args.seen_keys.contains(&"key");
+    if let Some(key) = args.key.take_if(|_| !is_rootless) {
+        errors.push_spanned(key, "the entity's primary key is already the aggregate's key; remove `key`");
+    }
+    let (vis, attributes, module, root) = match target {
+        Target::Root(item) => {
+            let attributes = check_unit_struct(item, &args, errors);
+            let module = if is_rootless { check_rootless(&args, errors) } else { entity_module(&mut args, errors) };
+            (&item.vis, attributes, module, Some(item.ident.clone()))
+        }
+        Target::Model(vis) => {
+            check_model_keys(&args, errors);
+            let is_root_valid = check_root(args.root.as_ref(), errors);
+            (vis, Vec::new(), Some(TokenStream::new()), args.root.take().filter(|_| is_root_valid))
+        }
+    };
     check_names(&args, errors);
-    let is_root_valid = check_root(args.root.as_ref(), errors);
     let row = row_kind(&args, errors);
     let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
-    let root = args.root.filter(|_| is_root_valid)?;
+    let (module, root) = (module?, root?);
     let mut builder = EventSetBuilder::new(&root);
     let mut events = Vec::new();
     for path in args.events {
@@ -65,7 +87,10 @@ pub(super) fn check(entity: Entity, args: Args, errors: &Diagnostics) -> Option<
     }
     let name = args.name.map(|name| name.value()).unwrap_or_default();
     Some(Aggregate {
-        vis: entity.vis,
+        module,
+        key: args.key,
+        attributes,
+        vis: vis.clone(),
         root,
         sequence_name: args.formerly.map_or_else(|| name.clone(), |formerly| formerly.value()),
         name,
@@ -76,10 +101,70 @@ pub(super) fn check(entity: Entity, args: Args, errors: &Diagnostics) -> Option<
     })
 }
 
-fn check_required_keys(args: &Args, errors: &Diagnostics) {
+/// Validates the struct that becomes the root, and returns the attributes to keep.
+fn check_unit_struct(item: &ItemStruct, args: &Args, errors: &Diagnostics) -> Vec<Attribute> {
+    if let Some(root) = &args.root {
+        errors.push_spanned(root, format!("`{}` is already the root; remove `root`", item.ident));
+    }
+    if !item.generics.params.is_empty() {
+        errors.push_spanned(&item.generics, "aggregate roots cannot be generic");
+    }
+    let (derives, attributes): (Vec<_>, Vec<_>) =
+        item.attrs.iter().cloned().partition(|attribute| attribute.path().is_ident("derive"));
+    for derive in derives {
+        errors
+            .push_spanned(derive, "aggregate roots cannot derive traits; `Clone` and `Debug` are already implemented");
+    }
+    attributes
+}
+
+/// Returns the prefix of the entity's types, and defaults `name` to the name of the entity's module.
+///
+/// `sea-orm-cli` names the module after the table, so the default survives regeneration and renaming the root.
+fn entity_module(args: &mut Args, errors: &Diagnostics) -> Option<TokenStream> {
+    if !args.seen_keys.contains(&"entity") {
+        let message = "missing `entity`: add the entity's module, as in `entity = entity::order`, or `key = String` \
+                       for events without an entity";
+        errors.push_at(Span::call_site(), message);
+    }
+    let path = args.entity.as_ref()?;
+    let last = &path.segments.last()?.ident;
+    let name = last.unraw().to_string();
+    let has_arguments = path.segments.iter().any(|segment| !matches!(segment.arguments, PathArguments::None));
+    if has_arguments || name.starts_with(char::is_uppercase) {
+        errors.push_spanned(path, "`entity` must be the entity's module, not a type, as in `entity = entity::order`");
+        return None;
+    }
+    if matches!(name.as_str(), "self" | "super" | "crate") {
+        require_name(args, errors);
+    } else if !args.seen_keys.contains(&"name") {
+        args.name = Some(LitStr::new(&name, last.span()));
+    }
+    Some(quote!(#path::))
+}
+
+/// Validates an aggregate without an entity. Returns an empty prefix, or `None` if `key` is invalid.
+fn check_rootless(args: &Args, errors: &Diagnostics) -> Option<TokenStream> {
+    require_name(args, errors);
+    let key = args.key.as_ref()?;
+    if args.nested || args.version.is_some() {
+        errors
+            .push_spanned(key, "`version` and `nested` require an entity; remove them, or replace `key` with `entity`");
+    }
+    Some(TokenStream::new())
+}
+
+fn check_model_keys(args: &Args, errors: &Diagnostics) {
+    if let Some(entity) = &args.entity {
+        errors.push_spanned(entity, "`entity` cannot be used on a `Model`; remove it, or annotate a unit struct");
+    }
     if !args.seen_keys.contains(&"root") {
         errors.push_at(Span::call_site(), "missing `root`: add the name of the type to generate, as in `root = Order`");
     }
+    require_name(args, errors);
+}
+
+fn require_name(args: &Args, errors: &Diagnostics) {
     if !args.seen_keys.contains(&"name") {
         let message = "missing `name`: add the aggregate type to store with each event, as in `name = \"order\"`";
         errors.push_at(Span::call_site(), message);

@@ -1,29 +1,39 @@
-//! Checks that `#[aggregate]` is applied to a SeaORM entity. Validating the fields is left to SeaORM.
+//! Checks that `#[aggregate]` is applied to a unit struct or a SeaORM entity. SeaORM validates the fields.
 
 use proc_macro2::{Ident, TokenStream};
 use syn::{
-    Attribute, ItemStruct, Meta, Path, Token, Visibility,
+    Attribute, Fields, ItemStruct, Meta, Path, Token, Visibility,
     ext::IdentExt as _,
     parse::{ParseStream, Parser as _},
     punctuated::Punctuated,
 };
 
 /// The name that SeaORM requires for an entity struct.
-pub(super) const MODEL: &str = "Model";
+const MODEL: &str = "Model";
 /// The copy of [`MODEL`] with relations that `#[sea_orm::model]` generates.
-pub(super) const MODEL_EX: &str = "ModelEx";
+const MODEL_EX: &str = "ModelEx";
 
 const ENTITY_DERIVES: [&str; 3] = ["DeriveEntityModel", "DeriveModel", "DeriveActiveModel"];
 /// SeaORM's attribute macros, which may be used without the `sea_orm::` prefix.
 const ENTITY_ATTRIBUTES: [&str; 2] = ["model", "compact_model"];
 
+/// The item that `#[aggregate]` is applied to.
 #[derive(Debug)]
-pub(super) struct Entity {
-    pub(super) vis: Visibility,
-    pub(super) ident: Ident,
+pub(super) enum Target {
+    /// A unit struct, which is replaced by the root.
+    Root(Box<ItemStruct>),
+    /// An entity's model, next to which the root is generated.
+    Model(Visibility),
 }
 
-pub(super) fn parse(item: TokenStream) -> syn::Result<Entity> {
+/// Returns `None` for [`MODEL_EX`], to which an enclosing `#[sea_orm::model]` copies the attribute.
+pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
+    if let Ok(item) = syn::parse2::<ItemStruct>(item.clone())
+        && matches!(item.fields, Fields::Unit)
+        && item.ident != MODEL
+    {
+        return Ok(Some(Target::Root(Box::new(item))));
+    }
     let may_be_entity = may_be_entity(item.clone());
     let parser = |input: ParseStream<'_>| {
         input.call(Attribute::parse_outer)?;
@@ -33,7 +43,8 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Entity> {
         let ident = if input.peek(syn::Ident) { input.parse()? } else { keyword };
         input.parse::<TokenStream>()?;
         if !is_struct || (ident != MODEL && ident != MODEL_EX) {
-            let message = "`#[aggregate]` must be applied to a SeaORM entity struct named `Model`";
+            let message = "`#[aggregate]` must be applied to a unit struct, such as `struct Order;`, or to a SeaORM \
+                           entity struct named `Model`";
             return Err(syn::Error::new(ident.span(), message));
         }
         if ident == MODEL && !may_be_entity {
@@ -41,7 +52,7 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Entity> {
                            or entity derive; if the derive is above `#[aggregate]`, move it below";
             return Err(syn::Error::new(ident.span(), message));
         }
-        Ok(Entity { vis, ident })
+        Ok((ident == MODEL).then_some(Target::Model(vis)))
     };
     parser.parse2(item)
 }

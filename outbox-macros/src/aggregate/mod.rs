@@ -8,23 +8,17 @@ mod parse;
 use proc_macro2::TokenStream;
 use quote::quote;
 
+use self::entity::Target;
 use crate::diagnostics::Diagnostics;
 
 pub(crate) fn attribute(args: TokenStream, item: &TokenStream) -> TokenStream {
     let errors = Diagnostics::new();
-    let generated = match entity::parse(item.clone()) {
-        // An enclosing `#[sea_orm::model]` copies this attribute to `ModelEx`. Expand it only once.
-        Ok(entity) if entity.ident == entity::MODEL_EX => None,
-        Ok(entity) => {
-            let args = parse::args(args, &errors);
-            // Expand the valid parts even after an error, to avoid follow-up errors where the root is used.
-            check::check(entity, args, &errors).map(|aggregate| expand::aggregate(&aggregate))
-        }
-        Err(error) => {
-            errors.push(error);
-            None
-        }
-    };
+    let target = errors.ok_or_push(entity::parse(item.clone())).flatten();
+    // Expand the valid parts even after an error, to avoid follow-up errors where the root is used.
+    let aggregate = target.as_ref().and_then(|target| check::check(target, parse::args(args, &errors), &errors));
+    let generated = aggregate.as_ref().map(expand::aggregate);
+    let is_replaced = generated.is_some() && matches!(target, Some(Target::Root(_)));
+    let item = (!is_replaced).then_some(item);
     let errors = errors.into_compile_errors();
     quote!(#item #errors #generated)
 }

@@ -2,7 +2,7 @@
 
 use proc_macro2::{Ident, TokenStream};
 use syn::{
-    LitStr, Path,
+    LitStr, Path, Type,
     parse::{ParseStream, Parser as _},
 };
 
@@ -12,13 +12,15 @@ use crate::{
     keys::{self, SingleValue},
 };
 
-const KEYS: [&str; 8] = ["root", "name", "events", "reads", "version", "formerly", "nested", "crate"];
+const KEYS: [&str; 10] = ["entity", "key", "root", "name", "events", "reads", "version", "formerly", "nested", "crate"];
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
 /// The parsed arguments, before validation.
 #[derive(Debug, Default)]
 pub(super) struct Args {
+    pub(super) entity: Option<Path>,
+    pub(super) key: Option<Type>,
     pub(super) root: Option<Ident>,
     pub(super) name: Option<LitStr>,
     pub(super) events: Vec<Path>,
@@ -39,6 +41,7 @@ pub(super) enum ReadEntry {
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
+    let (mut entity, mut key_type) = (SingleValue::default(), SingleValue::default());
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut version, mut formerly, mut nested, mut krate) =
@@ -46,6 +49,8 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     let parser = |input: ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
+                "entity" => entity.set(key, key.path(input, "entity = entity::order")?, errors),
+                "key" => key_type.set(key, key.ty(input, "key = String")?, errors),
                 "root" => root.set(key, key.ident(input, "root = Order")?, errors),
                 "name" => name.set(key, key.string(input, r#"name = "order""#)?, errors),
                 "events" => events.set(key, key.list(input, EVENTS_EXAMPLE, |list| event_list(list, errors))?, errors),
@@ -60,6 +65,8 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
     };
     let seen_keys = errors.ok_or_push(parser.parse2(tokens));
     Args {
+        entity: entity.into_inner(),
+        key: key_type.into_inner(),
         root: root.into_inner(),
         name: name.into_inner(),
         events: events.into_inner().unwrap_or_default(),

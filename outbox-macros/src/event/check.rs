@@ -124,6 +124,7 @@ fn check_struct(input: &DeriveInput, is_retired: bool, errors: &Diagnostics) -> 
                     is_borrowed |= round_trip::reject_borrowed(&field.attrs, &field.ty, errors);
                     // A retired event's payloads may have been stored when the field was still always serialized.
                     if !is_retired {
+                        round_trip::reject_wide_integer(&input.attrs, field, errors);
                         omissible_types.extend(round_trip::check_omissible(&input.attrs, field, errors).cloned());
                     }
                 }

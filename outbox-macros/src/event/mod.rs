@@ -66,6 +66,9 @@ mod tests {
             quote!(#[serde(rename(serialize = "a", deserialize = "b"), alias = "a")] token: String),
             quote!(#[serde(rename(serialize = "a"), skip_deserializing)] token: String),
             quote!(#[serde(skip)] token: &'static str),
+            quote!(#[serde(with = "as_text")] token: u128),
+            quote!(token: AsText<u128>),
+            quote!(token: BTreeMap<u128, u64>),
             quote!(token: std::borrow::Cow<'static, str>),
         ] {
             let expanded = expand_event(&quote!(), &field);
@@ -78,6 +81,8 @@ mod tests {
         for field in [
             quote!(#[serde(rename(serialize = "a"))] token: String),
             quote!(#[serde(skip_serializing_if = "Option::is_none", with = "short")] token: Option<String>),
+            quote!(token: u128),
+            quote!(token: BTreeMap<String, Vec<(u8, [i128; 2])>>),
             quote!(token: Option<&'static [u8]>),
         ] {
             let expanded = expand_event(&quote!(), &field);

@@ -118,3 +118,42 @@ fn find_borrowed(ty: &Type) -> Option<(&TypeReference, &'static str)> {
         _ => None,
     }
 }
+
+/// Rejects a field that is serialized as a 128-bit number, because saving would fail once a value exceeds 64 bits.
+pub(super) fn reject_wide_integer(container_attributes: &[Attribute], field: &Field, errors: &Diagnostics) {
+    if find_serde_key(&field.attrs, &["skip", "skip_serializing", "with", "serialize_with"]).is_none()
+        && find_serde_key(container_attributes, &["into"]).is_none()
+        && let Some(integer) = find_wide_integer(&field.ty)
+    {
+        errors.push_spanned(
+            integer,
+            format!(
+                "`{integer}` cannot be stored, because payload numbers are limited to 64 bits; use a smaller integer, \
+                 or serialize it as a string with `#[serde(with = \"…\")]`"
+            ),
+        );
+    }
+}
+
+/// Searches standard containers only, because other generic types may serialize their parameters as text.
+fn find_wide_integer(ty: &Type) -> Option<&Ident> {
+    match ungroup(ty) {
+        Type::Array(array) => find_wide_integer(&array.elem),
+        Type::Slice(slice) => find_wide_integer(&slice.elem),
+        Type::Tuple(tuple) => tuple.elems.iter().find_map(find_wide_integer),
+        Type::Path(ty) => {
+            let last = ty.path.segments.last()?;
+            let position = match last.ident.to_string().as_str() {
+                "u128" | "i128" | "NonZeroU128" | "NonZeroI128" => return Some(&last.ident),
+                "Option" | "Box" | "Arc" | "NonZero" | "Vec" | "VecDeque" | "BTreeSet" | "HashSet" => 0,
+                // Map keys are serialized as strings.
+                "BTreeMap" | "HashMap" => 1,
+                _ => return None,
+            };
+            let PathArguments::AngleBracketed(arguments) = &last.arguments else { return None };
+            let GenericArgument::Type(inner) = arguments.args.iter().nth(position)? else { return None };
+            find_wide_integer(inner)
+        }
+        _ => None,
+    }
+}

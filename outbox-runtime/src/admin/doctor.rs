@@ -143,7 +143,7 @@ fn finding(subject: &'static str, severity: Severity, found: impl Into<String>, 
 /// Returns `None` if `schema` has the required version.
 async fn check_version(db: &DatabaseConnection, schema: Schema) -> Result<Option<Finding>, StoreError> {
     let name = schema.name();
-    let migrate = "run your migrations with this version of the library";
+    let migrate = "run `outbox migrate` with this version of the library";
     Ok(Some(match StoreError::unless_denied(schema.check(db).await) {
         Ok(Some(())) => return Ok(None),
         Ok(None) => {

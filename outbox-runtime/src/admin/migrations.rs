@@ -1,29 +1,149 @@
-//! Schema version checks, and migrations for databases that no application migrator manages.
+//! Creates, checks and drops the outbox and inbox tables.
 
-use sea_orm::{DatabaseConnection, DbErr, DynIden, sea_query::IntoIden as _};
-use sea_orm_migration::{MigrationTrait, MigratorTraitSelf};
+use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
-    db::StoreError,
+    db::{Dialect, StoreError, is_outage, is_permission_denied},
+    event::check_emitted_events,
     store::{
-        migrations::{DEFAULT_LANES, Schema, inbox_migrations, outbox_migrations},
-        stats::{doctor, overview},
+        migrations::{
+            DEFAULT_LANES, MAX_LANES, Schema,
+            apply::{self, Action, MigrateError},
+            script,
+        },
+        stats::overview,
     },
 };
 
-/// An error from [`migrate`] or [`pending_migrations`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum MigrateError {
-    /// The tables exist, but were not created by [`migrate`].
-    #[error("cannot migrate tables that were created by the application's migrator; run that migrator instead")]
-    ExternallyManaged,
-    /// A migration failed, or the migration history could not be read.
-    #[error(transparent)]
-    Migration(#[from] DbErr),
-    /// The schema could not be inspected, or no migration leads from its version to the required one.
-    #[error(transparent)]
-    Store(#[from] StoreError),
+/// Creates the outbox and inbox tables, unless they are up to date. Call it at every startup.
+///
+/// It is independent of your application's migrator, and shares its ledger with `outbox migrate`. If the tables are up
+/// to date, it only reads `outbox_meta` and `consumer_meta`. Otherwise it takes a lock, so any number of instances can
+/// start together. It waits five minutes for the lock, or on SQLite for the connection's busy timeout.
+///
+/// Use [`MigrateOptions`] to create one set of tables, choose the number of lanes or get the SQL.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), sea_orm::DbErr> {
+/// let db = sea_orm::Database::connect("sqlite::memory:").await?;
+/// outbox_runtime::migrate(&db).await?;
+/// # Ok(()) }
+/// ```
+///
+/// # Errors
+/// Returns [`MigrateError`] if an unrelated table has one of the names, if the schema has an unsupported version, if
+/// two structs emit the same event, or if a statement fails. After an error or a crash, it is safe to call again.
+///
+/// # Cancel safety
+/// This function is cancel safe. A migration that has started finishes in a background task.
+pub async fn migrate(db: &DatabaseConnection) -> Result<(), MigrateError> {
+    MigrateOptions::default().run(db).await.map(drop)
+}
+
+/// Options for [`migrate`]. The default is both sets of tables and [`DEFAULT_LANES`] lanes.
+///
+/// ```
+/// use outbox_runtime::MigrateOptions;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), sea_orm::DbErr> {
+/// # let db = sea_orm::Database::connect("sqlite::memory:").await?;
+/// MigrateOptions::default().outbox_only().lanes(16).run(&db).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Copy, Debug)]
+#[must_use = "call `run` to migrate the database"]
+pub struct MigrateOptions {
+    schemas: &'static [Schema],
+    lanes: u16,
+}
+
+impl Default for MigrateOptions {
+    fn default() -> Self {
+        Self { schemas: &Schema::ALL, lanes: DEFAULT_LANES }
+    }
+}
+
+impl MigrateOptions {
+    /// Selects only the tables that producers and relays use.
+    pub fn outbox_only(mut self) -> Self {
+        self.schemas = &[Schema::Outbox];
+        self
+    }
+
+    /// Selects only the tables that consumers use.
+    pub fn inbox_only(mut self) -> Self {
+        self.schemas = &[Schema::Inbox];
+        self
+    }
+
+    /// Sets the number of lanes of a new outbox, from 1 to [`MAX_LANES`]. An existing outbox keeps its number.
+    ///
+    /// Relays divide the lanes among themselves, so choose more lanes than you will ever run relays.
+    pub fn lanes(mut self, lanes: u16) -> Self {
+        self.lanes = lanes;
+        self
+    }
+
+    /// Runs [`migrate`] with these options, and returns the schemas that it changed. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails like [`migrate`], or if the number of lanes is out of range.
+    pub async fn run(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
+        self.perform(db, Action::Create { lanes: self.lanes }).await
+    }
+
+    /// Returns the schemas that [`run`](Self::run) would change, without changing the database.
+    ///
+    /// # Errors
+    /// Returns [`MigrateError`] if `run` would reject the options or the database, or if a query fails.
+    pub async fn pending(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
+        self.perform(db, Action::DryRun).await
+    }
+
+    /// Returns a script that creates the tables, for use with another migration tool.
+    ///
+    /// The script records the schema version, so [`migrate`] accepts the result. Each database that runs it gets its
+    /// own producer ID. It does not begin or commit a transaction, and the tool must stop at the first error.
+    ///
+    /// # Errors
+    /// Returns [`MigrateError`] if the number of lanes is out of range or `backend` is not supported.
+    pub fn sql(self, backend: DbBackend) -> Result<String, MigrateError> {
+        self.check_lanes()?;
+        let dialect = match backend {
+            DbBackend::Postgres => Dialect::Postgres,
+            DbBackend::MySql => Dialect::MySql,
+            DbBackend::Sqlite => Dialect::Sqlite,
+            other => return Err(StoreError::Backend(other).into()),
+        };
+        let scripts: Vec<_> = self.schemas.iter().map(|&schema| script::create(schema, dialect, self.lanes)).collect();
+        Ok(scripts.join("\n"))
+    }
+
+    fn check_lanes(self) -> Result<(), MigrateError> {
+        let lanes = self.lanes;
+        if (1..=MAX_LANES).contains(&lanes) { Ok(()) } else { Err(MigrateError::InvalidLanes { lanes }) }
+    }
+
+    async fn perform(self, db: &DatabaseConnection, action: Action) -> Result<Vec<Schema>, MigrateError> {
+        self.check_lanes()?;
+        check_emitted_events()?;
+        let mut pending = Vec::new();
+        for &schema in self.schemas {
+            // Boxed to keep the caller's future small.
+            match Box::pin(schema.check(db)).await {
+                Ok(()) => {}
+                Err(StoreError::Db(error)) if is_outage(&error) || is_permission_denied(&error) => {
+                    return Err(StoreError::Db(error).into());
+                }
+                // The query also fails if the table is unrelated or is being created. Check again under the lock.
+                Err(StoreError::NotMigrated | StoreError::Db(_)) => pending.push(schema),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, action).await }
+    }
 }
 
 /// Checks that `schema` is fully migrated and has the version that this build requires.
@@ -44,90 +164,14 @@ pub async fn installed_schemas(db: &DatabaseConnection) -> Result<Vec<Schema>, S
     Ok(Schema::ALL.into_iter().filter(|schema| tables.iter().any(|table| table.name == schema.main_table())).collect())
 }
 
-/// Applies the pending migrations of `schemas` and returns their names.
+/// Drops the tables of `schema`, if they exist. **This deletes unpublished or parked events.**
 ///
-/// If your application has its own migrator, add [`migrations()`](crate::migrations()) to it instead. `lanes` is only
-/// used when the outbox is created; see [`outbox_migrations`].
-///
-/// # Errors
-/// Returns [`MigrateError::ExternallyManaged`] if another migrator created the tables. If a migration fails, earlier
-/// ones may remain applied.
-pub async fn migrate(db: &DatabaseConnection, schemas: &[Schema], lanes: u16) -> Result<Vec<String>, MigrateError> {
-    let mut applied = Vec::new();
-    for (schema, names) in plan(db, schemas).await? {
-        Migrator { schema, lanes }.up(db, None).await?;
-        applied.extend(names);
-    }
-    Ok(applied)
-}
-
-/// Returns the names of the migrations that [`migrate`] would apply, without changing the database.
+/// Use it to reset a test database or a clone, after stopping its producers, relays and consumers. If cancelled, it may
+/// finish in a background task.
 ///
 /// # Errors
-/// Returns [`MigrateError`] if [`migrate`] would reject the database, or if a query fails.
-pub async fn pending_migrations(db: &DatabaseConnection, schemas: &[Schema]) -> Result<Vec<String>, MigrateError> {
-    Ok(plan(db, schemas).await?.into_iter().flat_map(|(_, names)| names).collect())
-}
-
-/// Validates all `schemas` and returns those that need migrating, with the names of their pending migrations.
-async fn plan(db: &DatabaseConnection, schemas: &[Schema]) -> Result<Vec<(Schema, Vec<String>)>, MigrateError> {
-    let tables = doctor::table_names(db).await?;
-    let mut plan = Vec::new();
-    for &schema in schemas {
-        let has_history = tables.contains(history_table(schema));
-        if tables.contains(schema.main_table()) {
-            if !has_history {
-                return Err(MigrateError::ExternallyManaged);
-            }
-            match schema.check(db).await {
-                Ok(()) | Err(StoreError::NotMigrated) => {}
-                Err(StoreError::SchemaVersion { found, expected, .. }) if found < expected => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        // The names do not depend on the number of lanes.
-        let migrator = Migrator { schema, lanes: DEFAULT_LANES };
-        // `get_pending_migrations` would create a missing history table.
-        let names: Vec<String> = if has_history {
-            migrator.get_pending_migrations(db).await?.iter().map(|migration| migration.name().to_owned()).collect()
-        } else {
-            migrator.migrations().iter().map(|migration| migration.name().to_owned()).collect()
-        };
-        if names.is_empty() {
-            schema.check(db).await?;
-        } else {
-            plan.push((schema, names));
-        }
-    }
-    Ok(plan)
-}
-
-struct Migrator {
-    schema: Schema,
-    lanes: u16,
-}
-
-#[async_trait::async_trait]
-impl MigratorTraitSelf for Migrator {
-    fn migrations(&self) -> Vec<Box<dyn MigrationTrait>> {
-        match self.schema {
-            Schema::Outbox => outbox_migrations(self.lanes),
-            Schema::Inbox => inbox_migrations(),
-        }
-    }
-
-    fn migration_table_name(&self) -> DynIden {
-        history_table(self.schema).into_iden()
-    }
-}
-
-/// Returns the table that records the applied migrations of `schema`.
-///
-/// SeaORM rejects a history with unknown migrations, so the table cannot be shared with the application or with the
-/// other schema.
-fn history_table(schema: Schema) -> &'static str {
-    match schema {
-        Schema::Outbox => "outbox_migrations",
-        Schema::Inbox => "outbox_migrations_inbox",
-    }
+/// Returns [`MigrateError::NameConflict`] instead of dropping an unrelated table. On MySQL and MariaDB, a failure can
+/// leave some of the tables; call it again before you migrate.
+pub async fn drop_tables(db: &DatabaseConnection, schema: Schema) -> Result<(), MigrateError> {
+    apply::run(db, vec![schema], Action::Drop).await.map(drop)
 }

@@ -36,7 +36,7 @@ pub async fn producer_id(db: &DatabaseConnection) -> Result<String, StoreError> 
 /// Replaces the random producer ID that the migration generated. No two outboxes of a consumer may have the same ID.
 ///
 /// The ID can only change before the first event is saved, and changing it requires the privileges of the tables'
-/// owner. Setting the current ID does nothing, so you can call this after the migrations at every startup.
+/// owner. Setting the current ID does nothing, so you can call this after `migrate` at every startup.
 ///
 /// A concurrent first save either commits first, in which case this call fails, or uses the new ID. The save can also
 /// fail if its transaction's snapshot is older than the change.

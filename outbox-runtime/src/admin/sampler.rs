@@ -9,7 +9,11 @@ use metrics::{Label, gauge};
 use sea_orm::DatabaseConnection;
 
 use super::status::backlog;
-use crate::{db::StoreError, store::stats::overview, telemetry::metrics as names};
+use crate::{
+    db::StoreError,
+    store::stats::overview,
+    telemetry::{metrics as names, quiet},
+};
 
 /// Updates the [gauges](crate::metrics) for the backlog, holds, parked events and table sizes.
 ///
@@ -48,6 +52,10 @@ impl Sampler {
     /// # Errors
     /// Returns [`StoreError`] if the database has neither outbox nor inbox tables, or a query fails.
     pub async fn sample(&self) -> Result<(), StoreError> {
+        quiet(self.sample_tables()).await
+    }
+
+    async fn sample_tables(&self) -> Result<(), StoreError> {
         let tables = overview::tables(&self.db).await?;
         let has_table = |name: &str| tables.iter().any(|table| table.name == name);
         if tables.is_empty() {

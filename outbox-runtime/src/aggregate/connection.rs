@@ -1,13 +1,15 @@
 //! The connection types on which roots can be loaded and saved.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseTransaction};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseExecutor, DatabaseTransaction};
 
 use crate::db::Tx;
 
 /// A connection on which a root and its events can be saved atomically. This trait is sealed.
 ///
 /// Saving on a `DatabaseConnection` begins and commits a new transaction. Saving on a [`Tx`] or `DatabaseTransaction`
-/// joins that transaction.
+/// joins that transaction. A `DatabaseExecutor` behaves like the connection that it wraps.
+///
+/// In generic code, use this bound in place of `ConnectionTrait`, which it implies.
 ///
 /// # Using `DatabaseTransaction`
 ///
@@ -41,12 +43,15 @@ use crate::db::Tx;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be used to load or save an aggregate",
-    label = "expected `DatabaseConnection`, `DatabaseTransaction` or `Tx`",
-    note = "the row and its events must be written in one transaction"
+    label = "expected `DatabaseConnection`, `DatabaseTransaction`, `DatabaseExecutor` or `Tx`",
+    note = "the row and its events must be written in one transaction",
+    note = "in generic code, replace the bound `ConnectionTrait` with `outbox_runtime::OutboxConnection`"
 )]
 pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 
-/// An open transaction in which a root's row can be locked. This trait is sealed.
+/// An open transaction in which a root's row can be locked and events can be appended. This trait is sealed.
+///
+/// A `DatabaseExecutor` may wrap a pool, so call `begin` on it first.
 ///
 /// On SQLite, begin the transaction with `SqliteTransactionMode::Immediate`, as [`transact`](crate::transact) does. A
 /// plain `db.begin()` takes the write lock only at its first write. If another connection has written since the
@@ -61,21 +66,22 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 /// # fn main() {}
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` cannot lock an aggregate's row",
+    message = "`{Self}` is not a transaction",
     label = "expected `Tx` or `DatabaseTransaction`",
-    note = "row locks require a transaction: load, modify and save inside \
+    note = "row locks and `append` require a transaction: use \
             `transact(&db, TxPolicy::default(), async |tx| …)`"
 )]
 pub trait OutboxTransaction: OutboxConnection {}
 
 impl OutboxConnection for DatabaseConnection {}
 impl OutboxConnection for DatabaseTransaction {}
+impl OutboxConnection for DatabaseExecutor<'_> {}
 impl OutboxConnection for Tx {}
 impl OutboxTransaction for DatabaseTransaction {}
 impl OutboxTransaction for Tx {}
 
 pub(super) mod sealed {
-    use super::{DatabaseConnection, DatabaseTransaction, Tx};
+    use super::{DatabaseConnection, DatabaseExecutor, DatabaseTransaction, Tx};
 
     /// The concrete type of an `OutboxConnection`.
     #[derive(Debug)]
@@ -96,6 +102,15 @@ pub(super) mod sealed {
     impl Sealed for DatabaseTransaction {
         fn connection_kind(&self) -> ConnectionKind<'_> {
             ConnectionKind::Transaction(self)
+        }
+    }
+    impl Sealed for DatabaseExecutor<'_> {
+        fn connection_kind(&self) -> ConnectionKind<'_> {
+            match self {
+                Self::Connection(db) => ConnectionKind::Pool(db),
+                Self::Transaction(tx) => ConnectionKind::Transaction(tx),
+                Self::OwnedTransaction(tx) => ConnectionKind::Transaction(tx),
+            }
         }
     }
     impl Sealed for Tx {

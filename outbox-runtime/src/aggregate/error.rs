@@ -5,10 +5,11 @@ use uuid::Uuid;
 
 use crate::{
     db::{PERMISSION_HINT, TxError, is_permission_denied, may_be_missing_table},
-    event::PayloadError,
+    event::{HeaderError, PayloadError},
+    telemetry::chain,
 };
 
-/// An error returned by `save`, `save_all` or `delete`.
+/// An error returned by `save`, `save_all`, `delete` or [`append`](crate::Append::append).
 ///
 /// Unless documented otherwise, the root keeps its changes and events, with the same event IDs, and can be saved again.
 ///
@@ -29,7 +30,7 @@ use crate::{
 #[non_exhaustive]
 pub enum SaveError {
     /// A statement or entity hook failed, or the database was unreachable.
-    #[error("failed to save aggregate `{aggregate}`{}", hint(.source))]
+    #[error("failed to save aggregate `{aggregate}`{}{}", reason(.source), hint(.source))]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -55,9 +56,22 @@ pub enum SaveError {
         #[source]
         source: PayloadError,
     },
+    /// A header of an event or of the current scope is invalid. Unless only the scope around the save is at fault,
+    /// remove the event with `retract(event_id)` and emit it again.
+    #[error("invalid headers in event `{event_type}` ({event_id})")]
+    Header {
+        /// The event's type.
+        event_type: &'static str,
+        /// The event's ID.
+        event_id: Uuid,
+        /// The reason the headers are invalid.
+        #[source]
+        source: HeaderError,
+    },
     /// The row to update or delete does not exist.
     #[error(
-        "aggregate `{aggregate}` not found: its row was deleted or never inserted; use `{root}::new` to insert one"
+        "aggregate `{aggregate}` not found: its row was deleted or never inserted; to insert one, use `{root}::new` \
+         with a `Set` or `NotSet` key"
     )]
     NotFound {
         /// The aggregate's name.
@@ -130,6 +144,36 @@ pub enum SaveError {
         /// The reason the key is invalid.
         problem: String,
     },
+    /// Two aggregates have the same `name` but different original names, so `append` would start a second sequence.
+    #[error("cannot append to aggregate `{aggregate}`: `{other}` has the same `name`; give both the same `formerly`")]
+    AmbiguousName {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The Rust path of the other aggregate.
+        other: &'static str,
+    },
+}
+
+/// Returns the error of the database or hook unchanged, so that [`DbErr::sql_err`] works. A missing row becomes
+/// [`DbErr::RecordNotUpdated`], as in SeaORM's `update`, and any other error becomes [`DbErr::Custom`].
+impl From<SaveError> for DbErr {
+    fn from(error: SaveError) -> Self {
+        match error {
+            SaveError::Db { source, .. } => source,
+            SaveError::Tx(error) => error.into(),
+            SaveError::NotFound { .. } => Self::RecordNotUpdated,
+            error => Self::Custom(chain(&error)),
+        }
+    }
+}
+
+/// Returns the message of an error that may come from a hook. Omits the driver's messages, which can quote row data.
+fn reason(error: &DbErr) -> String {
+    match error {
+        DbErr::ConnectionAcquire(_) | DbErr::Conn(_) | DbErr::Exec(_) | DbErr::Query(_) => String::new(),
+        DbErr::Custom(message) => format!(": {message}"),
+        error => format!(": {error}"),
+    }
 }
 
 /// Suggests a remedy. Acquire timeouts are common on SQLite, where SeaORM's pool defaults to one connection.
@@ -138,7 +182,7 @@ fn hint(error: &DbErr) -> &'static str {
         ": no connection available; inside an open transaction, `save(&db)` needs a second connection, so pass the \
          transaction instead"
     } else if may_be_missing_table(error) {
-        "; if the outbox tables are missing, add `outbox_runtime::migrations()` to your `Migrator` and run it"
+        "; if the outbox tables are missing, call `outbox_runtime::migrate` at startup"
     } else if is_permission_denied(error) {
         PERMISSION_HINT
     } else {
@@ -175,4 +219,15 @@ pub enum LoadError {
         #[source]
         source: DbErr,
     },
+}
+
+/// Returns the database's error unchanged. A missing row becomes [`DbErr::RecordNotFound`].
+impl From<LoadError> for DbErr {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Db { source, .. } => source,
+            LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
+            LoadError::SavepointOpen { .. } => Self::Custom(error.to_string()),
+        }
+    }
 }

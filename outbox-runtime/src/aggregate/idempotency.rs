@@ -1,6 +1,6 @@
 //! Deduplicates retried requests by storing their responses under an idempotency key.
 
-use sea_orm::DatabaseConnection;
+use sea_orm::{DatabaseConnection, DbErr};
 use serde::{Serialize, de::DeserializeOwned};
 use sha2::{Digest as _, Sha256};
 
@@ -8,6 +8,7 @@ use super::transact::{TxPolicy, transact};
 use crate::{
     db::{StoreError, Tx, TxError, may_be_missing_table},
     store::outbox::idempotency,
+    telemetry::chain,
 };
 
 /// The maximum length of an idempotency key, in characters.
@@ -69,7 +70,7 @@ impl IdempotencyKey {
 /// PostgreSQL ends the transaction if it is idle for one minute, so that an unresponsive host cannot block retries.
 ///
 /// Every caller, including the first, receives the response deserialized from its stored JSON, which is limited to
-/// [`MAX_STORED_RESPONSE`] bytes. [`outbox_migrations`](crate::outbox_migrations) creates the table. Keys are kept
+/// [`MAX_STORED_RESPONSE`] bytes. [`migrate`](crate::migrate) creates the table. Keys are kept
 /// until you call [`admin::delete_expired_idempotency_keys`](crate::admin::delete_expired_idempotency_keys).
 ///
 /// # Cancel safety
@@ -94,15 +95,11 @@ impl IdempotencyKey {
 ///     })
 ///     .await
 /// }
-/// # struct Migrator;
-/// # impl sea_orm_migration::MigratorTrait for Migrator {
-/// #     fn migrations() -> Vec<Box<dyn sea_orm_migration::MigrationTrait>> { outbox_runtime::migrations() }
-/// # }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), BoxError> {
-/// # use {sea_orm::ConnectionTrait as _, sea_orm_migration::MigratorTrait as _};
+/// # use sea_orm::ConnectionTrait as _;
 /// # let db = sea_orm::Database::connect("sqlite::memory:").await?;
-/// # Migrator::up(&db, None).await?;
+/// # outbox_runtime::migrate(&db).await?;
 /// # db.execute(&sea_orm::Schema::new(db.get_database_backend()).create_table_from_entity(order::Entity)).await?;
 /// let id = place(&db, "8e03978e", "4200").await?;
 /// assert_eq!(place(&db, "8e03978e", "4200").await?, id); // the same order
@@ -228,10 +225,20 @@ pub enum IdempotencyError {
     Store(#[source] StoreError),
 }
 
+/// Returns the database's error unchanged if there is one, and [`DbErr::Custom`] otherwise.
+impl From<IdempotencyError> for DbErr {
+    fn from(error: IdempotencyError) -> Self {
+        match error {
+            IdempotencyError::Store(StoreError::Db(source)) => source,
+            IdempotencyError::Tx(error) | IdempotencyError::Store(StoreError::Tx(error)) => error.into(),
+            error => Self::Custom(chain(&error)),
+        }
+    }
+}
+
 fn hint(error: &StoreError) -> &'static str {
     if error.database_error().is_some_and(may_be_missing_table) {
-        "; if table `outbox_idempotency_keys` is missing, add `outbox_runtime::migrations()` to your `Migrator` and \
-         run it"
+        "; if table `outbox_idempotency_keys` is missing, call `outbox_runtime::migrate` at startup"
     } else {
         ""
     }

@@ -1,5 +1,6 @@
 //! Encodes primary keys as aggregate IDs.
 
+use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
 use sea_orm::{
     Value,
     sea_query::{OptionEnum, ValueTuple},
@@ -15,7 +16,7 @@ use crate::event::MAX_AGGREGATE_ID;
 pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
-        problem: format!("unsupported key type {found:?}; use an integer, text, UUID or enum key"),
+        problem: format!("unsupported key type {found:?}; use an integer, text, UUID, binary or timestamp key"),
     };
     let mut parts = Vec::new();
     for value in key {
@@ -51,7 +52,45 @@ fn encode_part(value: &Value) -> Option<String> {
         Value::String(Some(text)) => text.clone(),
         Value::Uuid(Some(id)) => id.to_string(),
         Value::Enum(OptionEnum::Some(e)) => e.value.to_string(),
-        Value::ChronoDate(Some(date)) => date.to_string(),
-        _ => return None,
+        Value::Bytes(Some(bytes)) => hex::encode(bytes),
+        other => return encode_temporal(&other.to_string()),
     })
+}
+
+/// Converts the SQL literal of a date, time or timestamp to ISO 8601.
+///
+/// The literal also covers the types of the `time` crate, whose variants of [`Value`] exist only if the application
+/// enables them. Like PostgreSQL, this discards offsets and nanoseconds, so a key has the same ID before and after it
+/// is stored.
+fn encode_temporal(literal: &str) -> Option<String> {
+    let text = literal.trim_matches('\'');
+    DateTime::parse_from_str(text, "%F %T%.f %:z")
+        .map(|instant| instant.to_utc().to_rfc3339_opts(SecondsFormat::Micros, true))
+        .or_else(|_| NaiveDateTime::parse_from_str(text, "%F %T%.f").map(|at| at.format("%FT%T%.6f").to_string()))
+        .or_else(|_| NaiveTime::parse_from_str(text, "%T%.f").map(|time| time.format("%T%.6f").to_string()))
+        .or_else(|_| NaiveDate::parse_from_str(text, "%F").map(|date| date.to_string()))
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporal_keys_have_one_encoding() -> Result<(), chrono::ParseError> {
+        let instant = DateTime::parse_from_rfc3339("2026-03-01T01:30:00.123456789+02:00")?;
+        for (value, expected) in [
+            (Value::from(instant), Some("2026-02-28T23:30:00.123456Z")),
+            (instant.to_utc().into(), Some("2026-02-28T23:30:00.123456Z")),
+            (instant.with_timezone(&chrono::Local).into(), Some("2026-02-28T23:30:00.123456Z")),
+            (instant.naive_local().into(), Some("2026-03-01T01:30:00.123456")),
+            (instant.time().into(), Some("01:30:00.123456")),
+            (instant.date_naive().into(), Some("2026-03-01")),
+            (Value::ChronoDateTime(None), None),
+            (Value::Double(Some(1.5)), None),
+        ] {
+            assert_eq!(encode_part(&value).as_deref(), expected, "{value:?}");
+        }
+        Ok(())
+    }
 }

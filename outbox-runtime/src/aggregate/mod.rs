@@ -1,5 +1,6 @@
 //! Aggregate roots, which buffer emitted events and save them in the same transaction as their row.
 
+mod append;
 mod connection;
 mod descriptor;
 mod error;
@@ -14,6 +15,7 @@ mod save;
 mod save_transaction;
 mod transact;
 
+pub use append::Append;
 pub use connection::{OutboxConnection, OutboxTransaction};
 pub use descriptor::AggregateDescriptor;
 pub use error::{LoadError, SaveError};

@@ -7,13 +7,13 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    event::{DomainEvent, Headers, PayloadError, to_payload},
+    event::{DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
     telemetry::propagation,
 };
 
 /// An event that has been emitted but not saved.
 ///
-/// Its ID, timestamp and headers are assigned by `emit` and stay the same if a save is retried.
+/// Its ID and timestamp are assigned by `emit` and stay the same if a save is retried.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -30,7 +30,7 @@ pub struct PendingEvent<M> {
     available_at: Option<DateTime<Utc>>,
     event_type: &'static str,
     schema_version: u16,
-    headers: Headers,
+    headers: HeaderBuilder,
     body: Body<M>,
 }
 
@@ -131,9 +131,23 @@ impl<M> PendingEvent<M> {
         }
     }
 
-    /// Returns the trace, correlation and causation headers captured by `emit`.
+    /// Returns the valid headers captured by `emit` or set by `with_header`. Excludes those that `save` adds from its
+    /// own [scope](crate::with_headers).
     pub fn headers(&self) -> &Headers {
-        &self.headers
+        self.headers.headers()
+    }
+
+    pub(super) fn set_header(&mut self, name: String, value: String) {
+        self.headers.insert_custom(name, value);
+    }
+
+    pub(super) fn validate_headers(&self) -> Result<(), HeaderError> {
+        propagation::read_scope(|scope| self.headers.validate(scope))
+    }
+
+    /// Returns the headers to store, including those of the current scope.
+    pub(super) fn build_headers(&self) -> Result<Headers, HeaderError> {
+        propagation::read_scope(|scope| self.headers.build(scope))
     }
 }
 

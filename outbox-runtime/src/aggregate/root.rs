@@ -19,7 +19,7 @@ use crate::{
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an aggregate root",
     label = "not an aggregate root",
-    note = "add `#[aggregate(root = …, name = \"…\", events(…))]` to a SeaORM `Model` to generate a root"
+    note = "add `#[aggregate(entity = …, events(…))]` to a unit struct to make it a root"
 )]
 #[doc(alias("aggregate root", "AggregateRoot"))]
 pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
@@ -79,7 +79,7 @@ pub(super) enum CommitStatus {
 }
 
 impl<M> RootState<M> {
-    /// Creates the state of a root whose row has not been inserted yet.
+    /// Creates the state of a root whose row is new, unless its key is `Unchanged`.
     pub fn fresh() -> Self {
         Self::new(RowStatus::New)
     }
@@ -116,6 +116,15 @@ impl<M> RootState<M> {
     pub fn emit_with<R, E: EventOf<R>>(&mut self, build: impl Fn(&M) -> E + Send + Sync + 'static) {
         self.save_attempted = false;
         self.pending.push(PendingEvent::from_row(build));
+    }
+
+    /// Sets a custom header on the last unsaved event. Logs a warning if there is none.
+    pub fn set_header(&mut self, name: String, value: String) {
+        if let Some(event) = self.pending.last_mut() {
+            event.set_header(name, value);
+        } else {
+            tracing::warn!(header = name, "header ignored because there is no unsaved event; call `emit` first");
+        }
     }
 
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -178,7 +187,7 @@ impl<M> fmt::Debug for RootState<M> {
 
 impl<M> Drop for RootState<M> {
     fn drop(&mut self) {
-        if cfg!(debug_assertions) && !self.pending.is_empty() && !self.save_attempted && !std::thread::panicking() {
+        if !self.pending.is_empty() && !self.save_attempted && !std::thread::panicking() {
             tracing::warn!(
                 events = ?self.pending,
                 "aggregate root dropped with unsaved events; call `.save(&db).await?` or `.discard()`"

@@ -16,7 +16,7 @@ use crate::db::ConnectionRef;
 pub enum Write {
     /// The root is new.
     Insert,
-    /// The root was loaded.
+    /// The root was loaded, or its key is `Unchanged`.
     Update,
 }
 
@@ -165,6 +165,11 @@ where
     ActiveModelBehavior::after_delete(deleted_row, &hooks).await?;
     hooks.check_usable().await?;
     Ok(deleted)
+}
+
+/// Returns whether the whole primary key is `Unchanged`, which in SeaORM means that it was read from the database.
+pub(super) fn has_unchanged_key<R: ActiveModelTrait>(row: &R) -> bool {
+    <R::Entity as EntityTrait>::PrimaryKey::iter().all(|key| row.get(key.into_column()).is_unchanged())
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.

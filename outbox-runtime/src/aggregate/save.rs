@@ -12,7 +12,7 @@ use super::{
     key,
     pending::PendingEvent,
     root::{Aggregate, RowStatus},
-    row::Write,
+    row::{Write, has_unchanged_key},
     save_transaction::{self, EventIds, SaveFailure},
 };
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StoredEvent {
-    /// The ID assigned by `emit`.
+    /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
     /// The event's position within its aggregate, starting at 1.
     pub aggregate_sequence: i64,
@@ -114,7 +114,7 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     let writes = &writes;
     let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
     let (written, commit_status) =
-        save_transaction::run::<A, _, _, _>(db, events, async move |tx| write_all(shared, writes, tx).await)
+        save_transaction::run(A::NAME, db, events, async move |tx| write_all(shared, writes, tx).await)
             .instrument(span)
             .await?;
     let mut results = Vec::with_capacity(roots.len());
@@ -137,7 +137,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     }
     let unset = || SaveError::Key { aggregate: A::NAME, problem: "key is not set".into() };
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
-    let new_events = build_events::<A>(state.pending(), &aggregate_id, None)?;
+    let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
     let work = async move |tx: ConnectionRef<'_>| {
         match A::__delete(row, tx).await {
@@ -146,23 +146,24 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
             Ok(_) => {}
             Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }
-        let events = append_events::<A>(tx, new_events).await?;
+        let events = append_events(A::NAME, tx, new_events).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
     let events = EventIds::of(std::slice::from_ref(root));
     let span = span::save(A::NAME, state.pending().len());
-    let (deleted, commit_status) = save_transaction::run::<A, _, _, _>(db, events, work).instrument(span).await?;
+    let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, work).instrument(span).await?;
     root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
     Ok(deleted)
 }
 
 /// Runs the checks that need no SQL and chooses between insert and update.
 fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Write, SaveError> {
-    let state = root.__parts_mut().1;
+    let (row, state) = root.__parts_mut();
     state.mark_save_attempted();
     for event in state.pending() {
+        let (event_type, event_id) = (event.event_type(), event.event_id());
+        event.validate_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?;
         if let Some(error) = event.payload_error() {
-            let (event_type, event_id) = (event.event_type(), event.event_id());
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
     }
@@ -174,8 +175,8 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
         ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) => None,
     };
     match state.row_status(scope) {
-        Some(RowStatus::New) => Ok(Write::Insert),
-        Some(RowStatus::Stored) => Ok(Write::Update),
+        Some(RowStatus::New) if !has_unchanged_key(&*row) => Ok(Write::Insert),
+        Some(RowStatus::New | RowStatus::Stored) => Ok(Write::Update),
         Some(RowStatus::Deleted) => Err(SaveError::Deleted { aggregate: A::NAME }),
         None => Err(SaveError::Spent { aggregate: A::NAME }),
     }
@@ -208,9 +209,10 @@ async fn write_all<A: Aggregate>(
 
     let mut new_events = Vec::new();
     for (root, (.., saved)) in roots.iter().zip(&written) {
-        new_events.extend(build_events::<A>(root.__parts().1.pending(), &saved.aggregate_id, Some(&saved.model))?);
+        let pending = root.__parts().1.pending();
+        new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
     }
-    let mut stored = append_events::<A>(tx, &new_events).await?.into_iter();
+    let mut stored = append_events(A::NAME, tx, &new_events).await?.into_iter();
     let results = roots.iter().zip(written).map(|(root, (_, row, mut saved))| {
         saved.events = stored.by_ref().take(root.__parts().1.pending().len()).collect();
         (row, saved)
@@ -218,10 +220,12 @@ async fn write_all<A: Aggregate>(
     Ok(results.collect())
 }
 
-fn build_events<A: Aggregate>(
-    pending: &[PendingEvent<A::Model>],
+pub(super) fn build_events<M>(
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    pending: &[PendingEvent<M>],
     aggregate_id: &str,
-    model: Option<&A::Model>,
+    model: Option<&M>,
 ) -> Result<Vec<NewEvent>, SaveError> {
     pending
         .iter()
@@ -233,14 +237,14 @@ fn build_events<A: Aggregate>(
                 .map_err(|source| SaveError::Payload { event_type, event_id, source })?;
             Ok(NewEvent {
                 event_id,
-                sequence_name: A::SEQUENCE_NAME,
-                aggregate_type: A::NAME,
+                sequence_name,
+                aggregate_type: aggregate,
                 aggregate_id: aggregate_id.to_owned(),
-                lane_hash: lane_hash(A::SEQUENCE_NAME, aggregate_id),
+                lane_hash: lane_hash(sequence_name, aggregate_id),
                 event_type,
                 schema_version: event.schema_version(),
                 payload,
-                headers: event.headers().clone(),
+                headers: event.build_headers().map_err(|source| SaveError::Header { event_type, event_id, source })?,
                 occurred_at: event.occurred_at(),
                 available_at: event.available_at(),
             })
@@ -248,14 +252,15 @@ fn build_events<A: Aggregate>(
         .collect()
 }
 
-async fn append_events<A: Aggregate>(
+pub(super) async fn append_events(
+    aggregate: &'static str,
     tx: ConnectionRef<'_>,
     new_events: &[NewEvent],
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
     let sequences = append(&tx, new_events).await.map_err(|source| {
         let is_duplicate = is_duplicate_event(tx.get_database_backend(), &source);
         let duplicate = new_events.first().filter(|_| is_duplicate).map(|event| event.event_id);
-        SaveFailure::from_append::<A>(source, duplicate)
+        SaveFailure::from_append(aggregate, source, duplicate)
     })?;
     let stored = new_events.iter().zip(sequences);
     Ok(stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect())

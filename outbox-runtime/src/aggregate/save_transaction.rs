@@ -14,7 +14,7 @@ use crate::{
     db::{AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only},
     fault::{FaultPoint, reach},
     notify::signal,
-    store::outbox::log::event_exists,
+    store::outbox::{append::NewEvent, log::event_exists},
 };
 
 /// The IDs of the events that a save appends.
@@ -25,6 +25,10 @@ pub(super) struct EventIds {
 }
 
 impl EventIds {
+    pub(super) fn appended(events: &[NewEvent]) -> Self {
+        Self { ids: events.iter().map(|event| event.event_id).collect(), covers_all_roots: true }
+    }
+
     pub(super) fn of<A: Aggregate>(roots: &[A]) -> Self {
         let pending = || roots.iter().map(|root| root.__parts().1.pending());
         Self {
@@ -59,15 +63,15 @@ impl SaveFailure {
         Self { may_have_written, ..Self::from(error) }
     }
 
-    pub(super) fn from_append<A: Aggregate>(source: DbErr, duplicate: Option<Uuid>) -> Self {
-        Self { duplicate, ..Self::from(SaveError::Db { aggregate: A::NAME, source }) }
+    pub(super) fn from_append(aggregate: &'static str, source: DbErr, duplicate: Option<Uuid>) -> Self {
+        Self { duplicate, ..Self::from(SaveError::Db { aggregate, source }) }
     }
 
     /// Returns the error for a joined transaction. A failed transaction cannot query the log, so only the error from
     /// the append can reveal an earlier commit.
-    fn into_joined_error<A: Aggregate>(self) -> SaveError {
+    fn into_joined_error(self, aggregate: &'static str) -> SaveError {
         match self.duplicate {
-            Some(event_id) => SaveError::AlreadyCommitted { aggregate: A::NAME, event_id },
+            Some(event_id) => SaveError::AlreadyCommitted { aggregate, event_id },
             None => self.error,
         }
     }
@@ -80,9 +84,13 @@ impl From<SaveError> for SaveFailure {
 }
 
 /// Runs `work` atomically on `db` and arranges for relays to be woken if it appends events.
-pub(super) async fn run<A, C, T, F>(db: &C, events: EventIds, work: F) -> Result<(T, CommitStatus), SaveError>
+pub(super) async fn run<C, T, F>(
+    aggregate: &'static str,
+    db: &C,
+    events: EventIds,
+    work: F,
+) -> Result<(T, CommitStatus), SaveError>
 where
-    A: Aggregate,
     C: OutboxConnection,
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
@@ -106,23 +114,31 @@ where
                     if let SaveError::Db { source, .. } = &error {
                         reconnect_if_read_only(db, source);
                     }
-                    Err(detect_earlier_commit::<A>(error, &events, db).await)
+                    Err(detect_earlier_commit(aggregate, error, &events, db).await)
                 }
             }
         }
         ConnectionKind::Transaction(tx) => {
             let section = AtomicSection::begin_unguarded(tx).await;
-            let value = run_joined::<A, _, _>(section, work).await.map_err(SaveFailure::into_joined_error::<A>)?;
+            let value =
+                run_joined(aggregate, section, work).await.map_err(|failure| failure.into_joined_error(aggregate))?;
             if !events.ids.is_empty() {
                 signal::hinted();
             }
             Ok((value, CommitStatus::Unknown))
         }
         ConnectionKind::Tx(tx) => {
-            let inner = tx.raw().await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
+            // Taken before the first await, because the caller of `append` may already have written the row.
             let guard = tx.begin_save();
+            let inner = match tx.raw().await {
+                Ok(inner) => inner,
+                Err(source) => {
+                    guard.finish();
+                    return Err(SaveError::Db { aggregate, source });
+                }
+            };
             let section = AtomicSection::begin(inner).await;
-            let result = run_joined::<A, _, _>(section, work).await;
+            let result = run_joined(aggregate, section, work).await;
             guard.finish();
             match result {
                 Ok(value) => {
@@ -144,7 +160,7 @@ where
                         SaveError::Conflict { .. } => tx.mark_transient(),
                         _ => {}
                     }
-                    Err(failure.into_joined_error::<A>())
+                    Err(failure.into_joined_error(aggregate))
                 }
             }
         }
@@ -152,14 +168,17 @@ where
 }
 
 /// Runs `work` in an open transaction, so that a caller that ignores its error cannot commit a partial save.
-async fn run_joined<A, T, F>(section: Result<AtomicSection<'_>, DbErr>, work: F) -> Result<T, SaveFailure>
+async fn run_joined<T, F>(
+    aggregate: &'static str,
+    section: Result<AtomicSection<'_>, DbErr>,
+    work: F,
+) -> Result<T, SaveFailure>
 where
-    A: Aggregate,
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
     let lost = |source: DbErr| SaveFailure {
         transaction_lost: true,
-        ..SaveFailure::from(SaveError::Db { aggregate: A::NAME, source })
+        ..SaveFailure::from(SaveError::Db { aggregate, source })
     };
     let section = section.map_err(lost)?;
     // On cancellation, this future releases the connection before `section` is dropped.
@@ -180,7 +199,8 @@ where
 }
 
 /// Replaces `error` with [`SaveError::AlreadyCommitted`] if an earlier attempt committed the whole save.
-async fn detect_earlier_commit<A: Aggregate>(
+async fn detect_earlier_commit(
+    aggregate: &'static str,
     error: SaveError,
     events: &EventIds,
     db: &DatabaseConnection,
@@ -197,5 +217,5 @@ async fn detect_earlier_commit<A: Aggregate>(
             Ok(false) | Err(_) => return error,
         }
     }
-    SaveError::AlreadyCommitted { aggregate: A::NAME, event_id: *first }
+    SaveError::AlreadyCommitted { aggregate, event_id: *first }
 }

@@ -123,7 +123,7 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum DatabaseCommand {
-    /// Create or upgrade the tables, if your application's migrator does not manage them
+    /// Create or upgrade the tables
     Migrate {
         /// Tables to migrate
         #[arg(long, value_enum, default_value_t = Part::Both)]
@@ -131,6 +131,9 @@ pub(super) enum DatabaseCommand {
         /// Number of lanes; cannot be changed after the tables are created
         #[arg(long, default_value_t = DEFAULT_LANES)]
         lanes: u16,
+        /// Print the SQL that creates the tables, without connecting to a database
+        #[arg(long, value_enum, value_name = "DIALECT", conflicts_with = "dry_run")]
+        sql: Option<SqlDialect>,
         #[command(flatten)]
         mode: ModeArgs,
     },
@@ -182,6 +185,14 @@ pub(super) enum Part {
     Inbox,
     /// Outbox and inbox tables
     Both,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SqlDialect {
+    Postgres,
+    #[value(alias = "mariadb")]
+    Mysql,
+    Sqlite,
 }
 
 #[derive(Clone, Copy, Debug, Args)]

@@ -50,7 +50,7 @@ pub async fn run(cli: Cli) -> ExitCode {
 /// let cli = Cli::parse_from(["outbox", "status", "--database-url", "sqlite::memory:"]);
 /// let (mut out, mut err) = (Vec::new(), Vec::new());
 /// cli::run_to(cli, &mut out, &mut err).await;
-/// assert!(String::from_utf8_lossy(&err).contains("migrations"));
+/// assert!(String::from_utf8_lossy(&err).contains("outbox migrate"));
 /// # });
 /// # Ok::<(), std::io::Error>(())
 /// ```
@@ -99,6 +99,9 @@ async fn execute(
     err: &mut (dyn Write + Send),
 ) -> Result<Option<Output>, CliError> {
     match &cli.command {
+        Command::Database(DatabaseCommand::Migrate { part, lanes, sql: Some(dialect), .. }) => {
+            migrate::sql(*part, *lanes, *dialect).map(Some)
+        }
         Command::Database(command) => {
             let db = connect(cli.database_url()).await?;
             let result = execute_on(&db, cli, command, out, err).await;
@@ -132,7 +135,7 @@ async fn execute_on(
         check_schema(db, command, schema).await?;
     }
     Ok(Some(match command {
-        DatabaseCommand::Migrate { part, lanes, mode } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
+        DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
         DatabaseCommand::Status => status::run(db).await?,
         DatabaseCommand::Top { interval, count } => {

@@ -11,6 +11,7 @@ use super::{
     delivery::Delivery,
     effects::Effects,
     error::{ConsumeError, HandlerError},
+    future::ConsumerFuture,
     handler::{Dispatch, Handlers, NoHandlers, On, OnEffects},
     instance::Instance,
     memory::MemoryBudget,
@@ -267,7 +268,9 @@ impl<H> Consumer<H> {
 }
 
 impl<H: Dispatch> Consumer<H> {
-    /// Adds a handler for the event set `E`.
+    /// Adds a handler for `E`, which is an enum of events, a single event, or [`RawEvent`](crate::RawEvent) for all
+    /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
+    /// [`permanent`](crate::permanent).
     ///
     /// If several sets contain an event, their handlers run in one transaction, in the order in which they were added.
     /// The handler is cloned for each call.
@@ -374,16 +377,17 @@ impl<H: Dispatch> Consumer<H> {
 impl<H: Handlers> Consumer<H> {
     /// Processes events until the source is closed and all received deliveries are committed.
     ///
-    /// Prefer `tokio::spawn` to awaiting this in `main`, which does not run on a Tokio worker thread. The type of a
-    /// consumer with closures cannot be named, so a function that builds one should return this future:
+    /// Add the future to a [`Service`](crate::Service) or spawn it, because `main` does not run on a Tokio worker
+    /// thread. The type of a consumer with closures cannot be named, so a function that builds one should return this
+    /// future:
     ///
     /// ```
-    /// use outbox_runtime::{ConsumeError, Consumer, Delivery, EventSet, LocalSource, Tx};
+    /// use outbox_runtime::{ConsumeError, Consumer, ConsumerFuture, Delivery, EventSet, LocalSource, Tx};
     ///
     /// fn audit<E: EventSet + Send + 'static>(
     ///     db: sea_orm::DatabaseConnection,
     ///     source: LocalSource,
-    /// ) -> impl Future<Output = Result<(), ConsumeError>> + Send + 'static {
+    /// ) -> ConsumerFuture<impl Future<Output = Result<(), ConsumeError>> + Send + 'static> {
     ///     Consumer::builder(db, "audit").on(async |_: E, _: Delivery, _: &Tx| Ok(())).run(source)
     /// }
     /// ```
@@ -406,8 +410,9 @@ impl<H: Handlers> Consumer<H> {
     ///
     /// Returns an error if the configuration is invalid, the tables are unusable at startup, the pool is closed or the
     /// source fails permanently.
-    pub async fn run<S: Source>(self, source: S) -> Result<(), ConsumeError> {
-        self.run_until(source, std::future::pending::<()>()).await
+    pub fn run<S: Source>(self, source: S) -> ConsumerFuture<impl Future<Output = Result<(), ConsumeError>>> {
+        let (name, status, shutdown) = (Arc::clone(&self.name), self.status(), CancellationToken::new());
+        ConsumerFuture::new(name, status, shutdown.clone(), self.run_until(source, shutdown.cancelled_owned()))
     }
 
     /// Runs like [`Consumer::run`], but stops gracefully when `shutdown` completes.

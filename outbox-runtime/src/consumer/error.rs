@@ -1,6 +1,6 @@
 //! Errors from consumers and their handlers.
 
-use std::fmt;
+use std::{error::Error, iter::successors};
 
 use crate::{
     db::{StoreError, is_permission_denied},
@@ -26,56 +26,89 @@ pub enum ConsumeError {
     Source(#[from] SourceError),
 }
 
-/// Suggests adding the migrations unless the cause names its own remedy.
+/// Suggests migrating unless the cause names its own remedy.
 fn remedy(error: &StoreError) -> &'static str {
     if matches!(error, StoreError::SchemaVersion { .. }) || error.database_error().is_some_and(is_permission_denied) {
         ""
     } else {
-        "; add `outbox_runtime::inbox_migrations()` (or `migrations()`) to your `Migrator` and run it"
+        "; call `outbox_runtime::migrate` at startup"
     }
 }
 
-/// An error returned by a handler. Any error or string converts into it with `?` or `.into()`.
+/// An error returned by a handler. This is [`anyhow::Error`], so a handler can return `anyhow::Result<()>`.
 ///
-/// The consumer rolls back the handler's changes, parks the event with the error message and retries it later.
+/// Errors convert into it with `?`. Use `HandlerError::msg` for a string and `HandlerError::from_boxed` for a
+/// [`BoxError`].
+///
+/// The consumer rolls back the handler's changes and parks the event with the error message. It retries the event later
+/// unless the error is [`permanent`].
+// A generic error type could not be inferred for a closure that ends in `Ok(())`. With the trait object lifetime of
+// `BoxError` in a closure's output, the compiler cannot prove that the consumer's future is `Send`.
+pub type HandlerError = anyhow::Error;
+
+/// Marks an error or message as permanent, so that the consumer quarantines the event instead of retrying it.
+///
+/// This works in handlers, reconcilers, effects closures and their calls. The result stays permanent if you add context
+/// to it or make it the source of another error, but not if you use it as a message, as in `.context(permanent(…))`.
 ///
 /// ```
-/// use outbox_runtime::HandlerError;
+/// use outbox_runtime::{HandlerError, permanent};
 ///
 /// fn parse_amount(text: &str) -> Result<i64, HandlerError> {
-///     let cents: i64 = text.parse()?;
+///     let cents = text.parse::<i64>().map_err(permanent)?;
 ///     if cents < 0 {
-///         return Err("amount is negative".into());
+///         return Err(permanent("amount is negative"));
 ///     }
 ///     Ok(cents)
 /// }
-/// assert_eq!(parse_amount("-1").unwrap_err().to_string(), "amount is negative");
+/// assert_eq!(format!("{:#}", parse_amount("-1").unwrap_err()), "permanent error: amount is negative");
 /// ```
-// This must be a newtype. With the trait object lifetime of `BoxError` in a handler closure's output, the compiler
-// cannot prove that `async move { consumer.run(source).await }` is `Send`.
-pub struct HandlerError(BoxError);
-
-impl<E: Into<BoxError>> From<E> for HandlerError {
-    fn from(error: E) -> Self {
-        Self(error.into())
-    }
+#[must_use]
+#[doc(alias("non-retryable", "fatal", "dead letter"))]
+pub fn permanent(error: impl Into<BoxError>) -> HandlerError {
+    // Transparent wrappers hide the type of the outermost error, but not of its source. The context makes the marker a
+    // source.
+    HandlerError::new(Permanent(error.into())).context("permanent error")
 }
 
-impl HandlerError {
-    /// Returns the wrapped error.
-    pub fn into_inner(self) -> BoxError {
-        self.0
-    }
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+struct Permanent(BoxError);
+
+pub(super) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
+    successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<Permanent>)
 }
 
-impl fmt::Display for HandlerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
+/// Boxes a handler's error. Unlike with `into`, the result can be downcast to the application's type.
+pub(crate) fn into_boxed(error: HandlerError) -> BoxError {
+    error.reallocate_into_boxed_dyn_error_without_backtrace()
 }
 
-impl fmt::Debug for HandlerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    enum Wrapper {
+        #[error(transparent)]
+        Transparent(HandlerError),
+        #[error("outer")]
+        Source(#[source] BoxError),
+    }
+
+    #[test]
+    fn permanent_error_is_recognized_through_wrappers() {
+        let wrappers: [fn(HandlerError) -> HandlerError; 6] = [
+            |error| error,
+            |error| error.context("inner").context("outer"),
+            |error| HandlerError::from_boxed(error.into()),
+            |error| Wrapper::Transparent(error).into(),
+            |error| Wrapper::Source(error.into()).into(),
+            |error| std::io::Error::other(error).into(),
+        ];
+        for wrap in wrappers {
+            assert!(is_permanent(&*into_boxed(wrap(permanent("invalid")))));
+            assert!(!is_permanent(&*into_boxed(wrap(HandlerError::msg("permanent error")))));
+        }
     }
 }

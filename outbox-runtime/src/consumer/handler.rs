@@ -178,9 +178,7 @@ where
         let was_handled = self.before.dispatch(event, delivery, tx).await?;
         let Some(parts) = decode::<E>(event)? else { return Ok(was_handled) };
         for (part, decoded) in (0..).zip(parts) {
-            self.handler.clone()(decoded, delivery.for_part(part), tx)
-                .await
-                .map_err(|error| Failure::Handler(error.into_inner()))?;
+            self.handler.clone()(decoded, delivery.for_part(part), tx).await.map_err(Failure::from_handler)?;
         }
         Ok(true)
     }
@@ -252,9 +250,7 @@ where
         let parts = decode::<E>(event)?.unwrap_or_default();
         for (part, decoded) in (0..).zip(parts) {
             let effects = Effects::new(Arc::clone(context), part);
-            self.closure.clone()(decoded, delivery.for_part(part), effects)
-                .await
-                .map_err(|error| Failure::Handler(error.into_inner()))?;
+            self.closure.clone()(decoded, delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
         }
         Ok(())
     }

@@ -15,13 +15,14 @@
 //! | `inbox` | The statements before and after a handler call |
 //! | `processor` | Transactions and handler calls |
 //! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
-//! | `runner`, `rebuild`, `builder` | Entry points |
+//! | `runner`, `rebuild`, `future`, `builder` | Entry points |
 
 mod builder;
 mod config;
 mod delivery;
 mod effects;
 mod error;
+mod future;
 mod handler;
 mod inbox;
 mod instance;
@@ -44,7 +45,10 @@ pub use builder::Consumer;
 pub use config::{Gap, GapAction, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub use delivery::Delivery;
 pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
-pub use error::{ConsumeError, HandlerError};
+pub(crate) use error::into_boxed;
+pub use error::{ConsumeError, HandlerError, permanent};
+pub(crate) use future::ConsumerControl;
+pub use future::ConsumerFuture;
 pub use handler::{Handlers, NoHandlers, On, OnEffects};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;

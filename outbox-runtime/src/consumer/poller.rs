@@ -10,7 +10,10 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, types::AggregateKey};
-use crate::{db::StoreError, telemetry::chain};
+use crate::{
+    db::StoreError,
+    telemetry::{chain, quiet},
+};
 
 /// The maximum delay between polls. Other instances and repairs schedule retries without waking this one.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -68,7 +71,7 @@ impl<'a> Poller<'a> {
                 permit = timeout(MAX_QUOTA_WAIT, self.instance.quota.acquire()) => permit,
                 () = self.stop.cancelled() => return Vec::new(),
             };
-            let mut query = pin!(self.query(limit, mem::take(&mut expect_due)));
+            let mut query = pin!(quiet(self.query(limit, mem::take(&mut expect_due))));
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result
             } else {

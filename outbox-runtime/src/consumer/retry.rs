@@ -226,17 +226,13 @@ where
 
 /// Returns the state in which to park an event after the given attempt failed.
 pub(super) fn park_state_after(failure: &Failure, attempt: u32, config: &Config) -> ParkState {
-    let (reason, attempts, retry_after) = match failure {
+    let (reason, attempts, retry_after) = match config.retries.delay_after(attempt) {
         // The event is not at fault, so the attempt does not count.
         _ if failure.needs_upgrade() => {
             (ParkReason::NewerVersion, attempt.saturating_sub(1), Some(config.upgrade_retry_interval))
         }
-        // Decoding is deterministic, so a retry would fail too.
-        Failure::Decode(_) | Failure::Unreadable(_) => (ParkReason::Quarantined, attempt, None),
-        Failure::Handler(_) => match config.retries.delay_after(attempt) {
-            Some(delay) => (ParkReason::Failing, attempt, Some(delay)),
-            None => (ParkReason::Quarantined, attempt, None),
-        },
+        Some(delay) if !failure.is_permanent() => (ParkReason::Failing, attempt, Some(delay)),
+        _ => (ParkReason::Quarantined, attempt, None),
     };
     ParkState { reason, attempts, retry_after, error: Some(failure.describe()) }
 }

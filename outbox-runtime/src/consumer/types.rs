@@ -5,7 +5,7 @@ use std::{any::Any, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::error::ConsumeError;
+use super::error::{ConsumeError, HandlerError, into_boxed, is_permanent};
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, EventContext, REPLAY_HEADER, RawEvent},
@@ -192,9 +192,22 @@ pub enum Failure {
 }
 
 impl Failure {
+    pub(super) fn from_handler(error: HandlerError) -> Self {
+        Self::Handler(into_boxed(error))
+    }
+
     pub(super) fn from_panic(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
         Self::Handler(format!("the handler panicked: {}", text.unwrap_or("non-string panic payload")).into())
+    }
+
+    /// Returns whether a retry by this deployment would fail too.
+    pub(super) fn is_permanent(&self) -> bool {
+        match self {
+            // Decoding is deterministic.
+            Self::Decode(_) | Self::Unreadable(_) => true,
+            Self::Handler(error) => is_permanent(&**error),
+        }
     }
 
     pub(super) fn is_timeout(&self) -> bool {

@@ -23,8 +23,8 @@ pub enum StoreError {
     Tx(#[from] TxError),
     /// The tables are missing or uninitialized. MySQL and MariaDB also hide tables on which the role has no privilege.
     #[error(
-        "outbox or inbox schema is missing or incomplete; add `outbox_runtime::migrations()` to your `Migrator` and \
-         run it, or check the connection's schema and the role's privileges"
+        "outbox or inbox schema is missing or incomplete; call `outbox_runtime::migrate` or run `outbox migrate`, \
+         or check the connection's schema and the role's privileges"
     )]
     NotMigrated,
     /// The tables were migrated for a different version of this library.
@@ -81,7 +81,7 @@ impl StoreError {
 }
 
 fn schema_remedy(found: i32, expected: i32) -> &'static str {
-    if found < expected { "run the pending migrations" } else { "upgrade outbox-runtime" }
+    if found < expected { "run `outbox migrate`" } else { "upgrade outbox-runtime" }
 }
 
 /// An error beginning or committing a transaction.
@@ -114,6 +114,16 @@ impl TxError {
         match self {
             Self::Begin(error) | Self::Commit(error) => is_transient(db.get_database_backend(), error),
             Self::Aborted | Self::Unfinished => false,
+        }
+    }
+}
+
+/// Returns the database's error unchanged if there is one, and [`DbErr::Custom`] otherwise.
+impl From<TxError> for DbErr {
+    fn from(error: TxError) -> Self {
+        match error {
+            TxError::Begin(source) | TxError::Commit(source) => source,
+            TxError::Aborted | TxError::Unfinished => Self::Custom(error.to_string()),
         }
     }
 }

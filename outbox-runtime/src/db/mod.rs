@@ -25,6 +25,7 @@ pub(crate) use transaction::{
     atomic::AtomicSection,
     guard::{TransactionGuard, begin, default_options, read_committed},
     liveness::{Liveness, PROBE},
+    spawn_on_drop::SpawnOnDrop,
     tx::Scope,
 };
 pub use transaction::{connection::ConnectionRef, tx::Tx};

@@ -15,6 +15,8 @@ use sea_orm::{
 };
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
 
+use crate::telemetry::quiet;
+
 /// Enough for a read, a completion and a renewal at the same time.
 const MAX_CONNECTIONS: u32 = 3;
 /// Without a limit, sqlx would keep a connection's slot until its cancelled statement finishes.
@@ -128,7 +130,8 @@ impl RelayPool {
             .test_before_acquire(false)
             .after_release(move |connection, _| {
                 Box::pin(async move {
-                    timeout(PING_TIMEOUT, ping(connection)).await.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+                    let reply = timeout(PING_TIMEOUT, quiet(ping(connection))).await;
+                    reply.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
                     Ok(true)
                 })
             })

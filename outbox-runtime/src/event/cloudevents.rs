@@ -11,7 +11,7 @@ use super::envelope::{Envelope, EventContext};
 const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 const JSON_CONTENT_TYPE: &str = "application/json";
 /// Attribute names that never map to an event header of the same name.
-const RESERVED_ATTRIBUTES: [&str; 16] = [
+pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
     "specversion",
     "id",
     "source",

@@ -3,7 +3,34 @@
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
-use super::{envelope::RawEvent, error::DecodeError, payload::Payload, redact::Redactor};
+use super::{
+    envelope::{RawEvent, SKIPPED_EVENT},
+    error::DecodeError,
+    payload::{EventSet, Payload},
+    redact::Redactor,
+};
+
+/// The set that contains only this event.
+#[diagnostic::do_not_recommend]
+impl<P: Payload> EventSet for P {
+    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+        if !has_type_of::<P>(raw) {
+            return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
+        }
+        P::load(raw).map(|event| vec![event])
+    }
+}
+
+/// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] marker.
+#[diagnostic::do_not_recommend]
+impl EventSet for RawEvent {
+    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+        if raw.event_type == SKIPPED_EVENT {
+            return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
+        }
+        Ok(vec![raw.clone()])
+    }
+}
 
 /// Returns whether the type of `raw` is `event_type` or one of its former names.
 pub(crate) fn has_type(raw: &RawEvent, event_type: &str, formerly: &[&str]) -> bool {

@@ -46,7 +46,6 @@ pub struct EventDescriptor {
     #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
     /// Decodes an event and discards the result.
-    #[cfg(feature = "testing")]
     #[doc(hidden)]
     pub check: fn(&RawEvent) -> Result<(), DecodeError>,
 }
@@ -134,7 +133,8 @@ pub struct EventSetDescriptor {
 
 inventory::collect!(EventSetDescriptor);
 
-/// Checks that at least one registered event set can decode and upcast `event`.
+/// Checks that at least one registered event set can decode and upcast `event`. If no set contains its type,
+/// uses the event's struct, which a handler can take directly.
 pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
     let mut result = Err(DecodeError::UnknownType { event_type: event.event_type.clone() });
     for set in inventory::iter::<EventSetDescriptor> {
@@ -143,6 +143,11 @@ pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
             Ok(()) => return Ok(()),
             Err(error) => result = Err(error),
         }
+    }
+    if matches!(result, Err(DecodeError::UnknownType { .. }))
+        && let Some(descriptor) = EventDescriptor::find(&event.event_type)
+    {
+        return (descriptor.check)(event);
     }
     result
 }

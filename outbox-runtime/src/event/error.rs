@@ -1,6 +1,6 @@
 //! Errors from decoding and upcasting.
 
-/// A type-erased error returned by user code, such as handlers and upcasters.
+/// A type-erased error returned by user code, such as upcasters.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 
 /// An error returned when a stored event cannot be decoded.

@@ -6,6 +6,7 @@ mod descriptor;
 mod emitted;
 mod envelope;
 mod error;
+mod headers;
 mod payload;
 mod redact;
 mod validate;
@@ -23,6 +24,8 @@ pub use envelope::{
     OrderingKey, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub use error::{BoxError, DecodeError};
+pub(crate) use headers::HeaderBuilder;
+pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 pub use redact::redacted;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};

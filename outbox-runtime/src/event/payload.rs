@@ -149,13 +149,14 @@ pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static 
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event of the aggregate `{Root}`",
     label = "`{Root}` cannot emit `{Self}`",
-    note = "list it in `#[aggregate(root = {Root}, …, events({Self}))]`"
+    note = "list it in the `#[aggregate(…, events({Self}))]` attribute of `{Root}`"
 )]
 pub trait EventOf<Root>: DomainEvent {}
 
-/// A closed set of events, such as those that an aggregate emits or a consumer handles.
+/// A set of events, such as those that an aggregate emits or a consumer handles.
 ///
-/// `#[aggregate]` generates one set per root. Derive this trait on an enum to define your own.
+/// `#[aggregate]` generates one set per root. Derive this trait on an enum to define your own. Each event struct is
+/// also a set by itself, and [`RawEvent`] is the set of all events.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -177,7 +178,7 @@ pub trait EventOf<Root>: DomainEvent {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event set",
     label = "not an event set",
-    note = "use the `…Event` enum that `#[aggregate]` generates, or add `#[derive(EventSet)]` to your own enum"
+    note = "use an event struct, `RawEvent`, the enum that `#[aggregate]` generates, or `#[derive(EventSet)]`"
 )]
 pub trait EventSet: Sized {
     /// Decodes a stored event. An event declared with `split` can yield zero or more values.

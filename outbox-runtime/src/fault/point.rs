@@ -35,7 +35,7 @@ pub enum FaultPoint {
     DuringCleanup,
     /// A replay is about to save its progress.
     DuringReplay,
-    /// A migration has executed one of its statements, but is not yet recorded as applied.
+    /// A migration has executed one of its statements, and still holds its lock.
     DuringMigration,
     /// A consumer has inserted the inbox row and is about to call the handler.
     AfterInbox,

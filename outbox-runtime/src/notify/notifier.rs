@@ -18,7 +18,7 @@ use super::{
 use crate::{
     backoff::Backoff,
     db::{StoreError, with_timeout},
-    telemetry::chain,
+    telemetry::{chain, quiet},
 };
 
 /// Minimum time between sends. Commits within this time share one notification.
@@ -147,7 +147,7 @@ impl Sender {
     }
 
     async fn send(&mut self, notifications: &[Notification]) -> Result<(), StoreError> {
-        let result = with_timeout(TIMEOUT, self.try_send(notifications)).await;
+        let result = with_timeout(TIMEOUT, quiet(self.try_send(notifications))).await;
         // Start over after a failure: the connection may be dead, and the schema may have been recreated.
         if result.is_err()
             && let Some(sender) = Self::new(&self.db)

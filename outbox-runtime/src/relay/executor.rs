@@ -28,7 +28,7 @@ use crate::{
         payloads::Page,
         pending::{self, PendingRow},
     },
-    telemetry::{metrics, span},
+    telemetry::{metrics, quiet, span},
     transport::{PublishError, Publisher, publish_with_timeout},
 };
 
@@ -69,7 +69,7 @@ impl Executor {
             self.lanes.release(leases).await?;
             self.lanes.deregister().await
         };
-        with_timeout(self.config.lease, deregister.boxed()).await
+        run_query(self.config.lease, deregister.boxed()).await
     }
 
     pub(super) fn timeout(&self, operation: &Operation) -> Duration {
@@ -89,52 +89,52 @@ impl Executor {
         let Self { db, relay_id, .. } = self;
         match operation {
             Operation::Renew(leases, report) => Input::Renewed(
-                with_timeout(timeout, self.renew(&leases, report).boxed()).instrument(span::claim(relay_id)).await,
+                run_query(timeout, self.renew(&leases, report).boxed()).instrument(span::claim(relay_id)).await,
             ),
             Operation::Claim { limit, except } => {
-                let claim = self.lanes.claim(limit, &except).boxed().instrument(span::claim(relay_id));
-                Input::Claimed(with_timeout(timeout, claim).await)
+                let claim = self.lanes.claim(limit, &except).boxed();
+                Input::Claimed(run_query(timeout, claim).instrument(span::claim(relay_id)).await)
             }
             Operation::ReleaseLanes(leases) => {
-                let result = with_timeout(timeout, self.lanes.release(&leases).boxed()).await;
+                let result = run_query(timeout, self.lanes.release(&leases).boxed()).await;
                 Input::LanesReleased(leases, result)
             }
             Operation::Scan(scan) => {
-                let rows = with_timeout(timeout, pending::scan(db, &scan.query).boxed()).await;
+                let rows = run_query(timeout, pending::scan(db, &scan.query).boxed()).await;
                 Input::Scanned(scan, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
             }
             Operation::CheckPredecessors(scan, rows, checks) => {
-                let result = with_timeout(timeout, pending::pending_predecessors(db, &checks).boxed()).await;
+                let result = run_query(timeout, pending::pending_predecessors(db, &checks).boxed()).await;
                 Input::PredecessorsChecked(scan, rows, result)
             }
             Operation::Prefetch(prefetch) => {
-                let rows = with_timeout(timeout, pending::prefetch(db, &prefetch.query).boxed()).await;
+                let rows = run_query(timeout, pending::prefetch(db, &prefetch.query).boxed()).await;
                 Input::Prefetched(prefetch, rows.map(|rows| self.with_routes(rows, |row| Some(row))))
             }
             Operation::Complete { events, has_large_backlog } => {
-                let result = with_timeout(timeout, self.complete(&events, has_large_backlog).boxed()).await;
+                let result = run_query(timeout, self.complete(&events, has_large_backlog).boxed()).await;
                 Input::Completed(events, result)
             }
             Operation::ConfirmHeads(heads) => {
                 let mut heads: Vec<_> = heads.into_iter().map(|head| (head, Confirmation::Unknown)).collect();
-                let result = with_timeout(timeout, self.confirm(&mut heads).boxed()).await;
+                let result = run_query(timeout, self.confirm(&mut heads).boxed()).await;
                 Input::HeadsConfirmed(heads, result)
             }
             Operation::WriteHolds(write) => {
                 let new: Vec<_> = write.holds.iter().map(|pending| &pending.hold).collect();
-                let result = with_timeout(timeout, holds::write(db, relay_id, &new, &write.blocked).boxed()).await;
+                let result = run_query(timeout, holds::write(db, relay_id, &new, &write.blocked).boxed()).await;
                 Input::HoldsWritten(write, result)
             }
             Operation::ReleaseHold(lease, key) => {
-                let result = with_timeout(timeout, holds::release(db, relay_id, lease, &key).boxed()).await;
+                let result = run_query(timeout, holds::release(db, relay_id, lease, &key).boxed()).await;
                 Input::HoldReleased(Some(lease), key, result)
             }
             Operation::Sweep(leases) => {
-                let result = with_timeout(timeout, holds::sweep(db, relay_id, &leases).boxed()).await;
+                let result = run_query(timeout, holds::sweep(db, relay_id, &leases).boxed()).await;
                 Input::Swept(leases, result)
             }
             Operation::PollHolds { leases, limit, max_bytes, after } => {
-                let page = with_timeout(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
+                let page = run_query(timeout, holds::due(db, &leases, limit, max_bytes, after).boxed()).await;
                 Input::HoldsPolled(leases, page.map(|page| self.with_routes(page, |hold| hold.head.as_ref())))
             }
         }
@@ -182,6 +182,10 @@ impl Executor {
             tracing::error!(relay = %self.relay_id, "`on_quarantine` callback panicked");
         }
     }
+}
+
+async fn run_query<T>(timeout: Duration, query: BoxFuture<'_, Result<T, StoreError>>) -> Result<T, StoreError> {
+    with_timeout(timeout, quiet(query)).await
 }
 
 /// Publishes a batch. After a timeout, the whole batch counts as unacknowledged.

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     consumer::{
         ClearError, Cleared, ConsumeError, Consumer, Coverage, DeliveryOrigin, Halt, HandlerError, Handlers,
-        ReplayConsumer, ReplayOutcome, StopOn,
+        ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
     event::Envelope,
@@ -117,7 +117,7 @@ where
             Err(ClearError::Superseded) => ReplayError::TakenOver(id),
             Err(ClearError::NotCovered(aggregate_type)) => ReplayError::NotCovered { aggregate_type },
             Err(ClearError::OtherProducer(producer_id)) => ReplayError::OtherProducer { producer_id },
-            Err(ClearError::Reset(error)) => ReplayError::Reset(error.into_inner()),
+            Err(ClearError::Reset(error)) => ReplayError::Reset(into_boxed(error)),
         };
         Err(error.into())
     }

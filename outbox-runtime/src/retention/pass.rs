@@ -16,6 +16,7 @@ use crate::{
         log,
         scan::Cursor,
     },
+    telemetry::quiet,
 };
 
 /// The table to clean.
@@ -68,14 +69,14 @@ pub(super) async fn run(
         }
         let started_at = Instant::now();
         let batch = match target {
-            Target::Log { .. } => log::scan(lease, retention_ms, &cursor, config.batch).await?,
-            Target::Inbox => inbox::scan(lease, retention_ms, &cursor, config.batch).await?,
+            Target::Log { .. } => quiet(log::scan(lease, retention_ms, &cursor, config.batch)).await?,
+            Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.batch)).await?,
         };
         let mut ids = batch.deletable;
         if let Target::Log { sink: Some(sink) } = target
             && !ids.is_empty()
         {
-            let (events, decode_error) = archive::load(lease.db(), &ids).await?;
+            let (events, decode_error) = quiet(archive::load(lease.db(), &ids)).await?;
             progress.decode_error = decode_error.or(progress.decode_error);
             ids = events.iter().map(|event| event.event_id).collect();
             if !events.is_empty() {
@@ -91,8 +92,8 @@ pub(super) async fn run(
         } else {
             reach(FaultPoint::DuringCleanup).await.map_err(StoreError::from)?;
             match target {
-                Target::Log { .. } => log::delete(lease, retention_ms, &ids).await?,
-                Target::Inbox => inbox::delete(lease, retention_ms, &ids).await?,
+                Target::Log { .. } => quiet(log::delete(lease, retention_ms, &ids)).await?,
+                Target::Inbox => quiet(inbox::delete(lease, retention_ms, &ids)).await?,
             }
         };
         drop(connection);
@@ -127,5 +128,5 @@ async fn archive_batch(
 }
 
 async fn renew(lease: &CleanupLease<'_>) -> Result<(), CleanupError> {
-    if lease.renew().await? { Ok(()) } else { Err(CleanupError::LeaseLost) }
+    if quiet(lease.renew()).await? { Ok(()) } else { Err(CleanupError::LeaseLost) }
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     db::StoreError,
     store::cleanup::lease::{CleanupLease, CleanupTask, TaskState},
-    telemetry::{chain, metrics},
+    telemetry::{chain, metrics, quiet},
 };
 
 /// Duration of the cleanup lease for consumers and manual cleanup. Relays use the duration of their lane leases.
@@ -141,14 +141,14 @@ impl CleanupRunner {
         reporter: &mut StatusReporter,
     ) -> Result<Duration, StoreError> {
         self.polls += 1;
-        let state = self.task.load_or_create().await?;
+        let state = quiet(self.task.load_or_create()).await?;
         let retained_forever = is_retained_forever(&state);
         reporter.update(|status| status.retained_forever = retained_forever);
         let available_in = state.due_in.max(state.lease_remaining);
         if retained_forever || !available_in.is_zero() {
             return Ok(self.poll_delay(&state, available_in));
         }
-        let Some(lease) = self.task.claim(&state).await? else {
+        let Some(lease) = quiet(self.task.claim(&state)).await? else {
             return Ok(self.poll_delay(&state, self.config.interval));
         };
         self.last_fence = Some(lease.fence());
@@ -194,7 +194,7 @@ impl CleanupRunner {
         if !matches!(result, Err(CleanupError::LeaseLost)) {
             // An interrupted pass stays due, so that another process can continue immediately.
             let due_in = if matches!(result, Ok(Outcome::Cancelled)) { Duration::ZERO } else { self.config.interval };
-            if let Err(error) = lease.release(due_in).await {
+            if let Err(error) = quiet(lease.release(due_in)).await {
                 let context = "failed to release the cleanup lease; waiting for it to expire";
                 self.report_failure(reporter, context, &error);
             }

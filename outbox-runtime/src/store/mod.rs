@@ -7,6 +7,6 @@ pub(crate) mod migrations;
 pub(crate) mod outbox;
 pub(crate) mod stats;
 
-pub use migrations::{DEFAULT_LANES, MAX_LANES, inbox_migrations, migrations, outbox_migrations};
+pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
 pub(crate) use outbox::lanes::lane_hash;
 pub use outbox::lanes::lane_of;

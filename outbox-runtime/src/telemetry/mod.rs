@@ -5,10 +5,12 @@ mod health;
 #[cfg_attr(not(feature = "metrics"), allow(dead_code, reason = "exported only with the `metrics` feature"))]
 pub mod metrics;
 pub(crate) mod propagation;
+mod quiet;
 pub(crate) mod span;
 
 pub use health::Health;
-pub use propagation::{CAUSATION_HEADER, CORRELATION_HEADER, correlated};
+pub use propagation::{correlated, with_headers};
+pub(crate) use quiet::quiet;
 
 const MAX_CHAIN_CHARS: usize = 2_000;
 

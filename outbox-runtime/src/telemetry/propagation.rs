@@ -1,26 +1,46 @@
-//! Propagates correlation IDs, causation IDs and trace context through event headers.
-
-use std::collections::BTreeMap;
+//! Propagates custom headers, correlation IDs, causation IDs and trace context from a task to its events.
 
 use uuid::Uuid;
 
-type Headers = BTreeMap<String, String>;
-
-/// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
-///
-/// Set it with [`correlated`]. An event emitted by a handler inherits the correlation ID of the event being handled,
-/// or uses that event's ID if it has none.
-pub const CORRELATION_HEADER: &str = "correlationid";
-/// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
-pub const CAUSATION_HEADER: &str = "causationid";
+use crate::event::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers};
 
 tokio::task_local! {
-    static INHERITED_HEADERS: Headers;
+    static SCOPE: HeaderBuilder;
 }
 
-/// Runs `future` and sets the correlation ID of every event that it emits to `id`, typically a request ID.
+/// Runs `future` and adds `headers` to every event that it emits, saves or appends.
 ///
-/// The ID is task-local, so spawned tasks do not inherit it. Consumers set it automatically for their handlers.
+/// Scopes nest, and the innermost value wins. Saving an event never replaces a header that it already has. An invalid
+/// header makes the save fail with a [`HeaderError`](crate::HeaderError).
+///
+/// The scope is task-local, so spawned tasks do not inherit it. Events emitted by a consumer's handler do not inherit
+/// the custom headers of the event being handled; call this function in the handler to forward them.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::with_headers;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() {
+/// let order = with_headers([("tenant", "acme")], async { Order::place(4_200) }).await;
+/// assert_eq!(order.pending()[0].headers()["tenant"], "acme");
+/// # }
+/// ```
+#[doc(alias("metadata", "tenant"))]
+pub async fn with_headers<F: Future>(
+    headers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    future: F,
+) -> F::Output {
+    let mut scope = read_scope(HeaderBuilder::clone);
+    for (name, value) in headers {
+        scope.insert_custom(name.into(), value.into());
+    }
+    SCOPE.scope(scope, future).await
+}
+
+/// Runs `future` and sets the correlation ID of every event that it emits, saves or appends, typically to a request ID.
+///
+/// The ID is scoped like [`with_headers`] and limited to 1,024 bytes. Consumers set it for their handlers.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -34,24 +54,30 @@ tokio::task_local! {
 /// ```
 #[doc(alias("correlation id", "causation id"))]
 pub async fn correlated<F: Future>(id: impl Into<String>, future: F) -> F::Output {
-    let mut headers = INHERITED_HEADERS.try_with(Headers::clone).unwrap_or_default();
+    let mut scope = read_scope(HeaderBuilder::clone);
     // The ID may be untrusted input, and PostgreSQL cannot store U+0000.
-    headers.insert(CORRELATION_HEADER.to_owned(), id.into().replace('\0', "\u{fffd}"));
-    INHERITED_HEADERS.scope(headers, future).await
+    scope.insert(CORRELATION_HEADER.to_owned(), id.into().replace('\0', "\u{fffd}"));
+    SCOPE.scope(scope, future).await
 }
 
-/// Runs `future` and records the given event as the cause of every event that it emits.
+/// Runs `future` in a new scope that records the given event as the cause of every event that it emits.
 pub(crate) async fn caused_by<F: Future>(event_id: Uuid, headers: &Headers, future: F) -> F::Output {
     let id = event_id.to_string();
     let correlation = headers.get(CORRELATION_HEADER).unwrap_or(&id).clone();
-    let headers = Headers::from([(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), id)]);
-    INHERITED_HEADERS.scope(headers, future).await
+    let mut scope = HeaderBuilder::default();
+    scope.unchecked_mut().extend([(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), id)]);
+    SCOPE.scope(scope, future).await
 }
 
-/// Returns the correlation, causation and trace headers for an event emitted by the current task.
-pub(crate) fn headers() -> Headers {
-    let mut headers = INHERITED_HEADERS.try_with(Headers::clone).unwrap_or_default();
-    super::span::write_trace(&mut headers);
+/// Calls `read` with the headers of the current scope, which are empty if there is none.
+pub(crate) fn read_scope<T>(read: impl Fn(&HeaderBuilder) -> T) -> T {
+    SCOPE.try_with(&read).unwrap_or_else(|_| read(&HeaderBuilder::default()))
+}
+
+/// Returns the scope's headers and the trace context for an event emitted by the current task.
+pub(crate) fn headers() -> HeaderBuilder {
+    let mut headers = read_scope(HeaderBuilder::clone);
+    super::span::write_trace(headers.unchecked_mut());
     headers
 }
 
@@ -62,14 +88,14 @@ mod tests {
     #[tokio::test]
     async fn nul_in_correlation_id_is_replaced() {
         let emitted = correlated("a\0b", async { headers() }).await;
-        assert_eq!(emitted.get(CORRELATION_HEADER).map(String::as_str), Some("a\u{fffd}b"));
+        assert_eq!(emitted.headers().get(CORRELATION_HEADER).map(String::as_str), Some("a\u{fffd}b"));
     }
 
     #[tokio::test]
     async fn nested_correlation_keeps_causation_id() {
         let event_id = Uuid::now_v7();
         let emitted = caused_by(event_id, &Headers::new(), correlated("request-17", async { headers() })).await;
-        assert_eq!(emitted.get(CORRELATION_HEADER).map(String::as_str), Some("request-17"));
-        assert_eq!(emitted.get(CAUSATION_HEADER), Some(&event_id.to_string()));
+        assert_eq!(emitted.headers().get(CORRELATION_HEADER).map(String::as_str), Some("request-17"));
+        assert_eq!(emitted.headers().get(CAUSATION_HEADER), Some(&event_id.to_string()));
     }
 }

@@ -3,6 +3,7 @@
 //! | To test | Use |
 //! | --- | --- |
 //! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
+//! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Retries, scheduled events and retention | [`advance_clock`] |
 //! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
@@ -12,11 +13,13 @@ mod clock;
 pub mod conformance;
 mod crash;
 mod emitted;
+mod mock;
 mod recording;
 
 pub use clock::advance_clock;
 pub use crash::{CrashError, crash_test};
 pub use emitted::Emitted;
+pub use mock::MockOutbox;
 pub use recording::RecordingPublisher;
 
 pub mod fault {

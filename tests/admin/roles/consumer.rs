@@ -17,7 +17,7 @@ const HOUR: Duration = Duration::from_hours(1);
 /// Adds a ledger row, or fails if the amount is 13.
 async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     if added.amount == 13 {
-        return Err("unlucky".into());
+        anyhow::bail!("unlucky");
     }
     add(added, delivery, tx).await
 }

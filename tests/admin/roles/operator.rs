@@ -75,7 +75,7 @@ async fn inspect(db: &DatabaseConnection) {
 /// Adds a ledger row, or fails if `by_cents` is 13.
 async fn handle(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     if matches!(event, OrderEvent::OrderRaised(OrderRaised { by_cents: 13 })) {
-        return Err("unlucky".into());
+        anyhow::bail!("unlucky");
     }
     let (aggregate, sequence) = (delivery.aggregate_id(), delivery.aggregate_sequence());
     let sql =
@@ -145,7 +145,7 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
         Ok(())
     };
     let broken = Consumer::builder(combined.db.clone(), "books")
-        .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::from("not today")));
+        .on(async |_: OrderEvent, _: Delivery, _: &Tx| Err(HandlerError::msg("not today")));
     let previous = Replay::rebuild(db.clone(), Selection::all(), broken, reset);
     let previous_id = previous.id();
     assert!(matches!(within(previous.run()).await, Err(ReplayError::Failed { .. })));

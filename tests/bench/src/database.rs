@@ -8,12 +8,11 @@ use std::{
 
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
-use outbox_runtime::{migrations, outbox_migrations};
+use outbox_runtime::MigrateOptions;
 use sea_orm::{
     ConnectOptions, ConnectionTrait, Database, DatabaseConnection, DbBackend, Statement,
     sqlx::sqlite::SqliteJournalMode,
 };
-use sea_orm_migration::{MigrationTrait, MigratorTrait};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum DatabaseKind {
@@ -90,31 +89,17 @@ pub(crate) async fn connect_with(url: &str, connections: u32) -> Result<Database
     Ok(Database::connect(options).await?)
 }
 
-struct Migrator;
-impl MigratorTrait for Migrator {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        migrations()
-    }
-}
-
-struct WithLanes<const LANES: u16>;
-impl<const LANES: u16> MigratorTrait for WithLanes<LANES> {
-    fn migrations() -> Vec<Box<dyn MigrationTrait>> {
-        outbox_migrations(LANES)
-    }
-}
-
 impl BenchDatabase {
     pub(crate) async fn create(kind: DatabaseKind) -> Result<Self> {
         let database = Self::empty(kind).await?;
-        Migrator::up(&database.conn, None).await?;
+        outbox_runtime::migrate(&database.conn).await?;
         Ok(database)
     }
 
-    /// Creates a database with `LANES` lanes and no inbox tables.
-    pub(crate) async fn with_lanes<const LANES: u16>(kind: DatabaseKind) -> Result<Self> {
+    /// Creates a database with `lanes` lanes and no inbox tables.
+    pub(crate) async fn with_lanes(kind: DatabaseKind, lanes: u16) -> Result<Self> {
         let database = Self::empty(kind).await?;
-        WithLanes::<LANES>::up(&database.conn, None).await?;
+        MigrateOptions::default().outbox_only().lanes(lanes).run(&database.conn).await?;
         Ok(database)
     }
 

@@ -78,7 +78,7 @@ fn cpu_micros() -> Result<f64> {
 
 /// Returns the time until the relay has published the [`READY`] events that are queued behind `ahead` others.
 async fn drain_millis(ahead: u32, are_blocked: bool) -> Result<f64> {
-    let db = BenchDatabase::with_lanes::<1>(DatabaseKind::Postgres).await?;
+    let db = BenchDatabase::with_lanes(DatabaseKind::Postgres, 1).await?;
     let (total, blocked) = (ahead + READY, if are_blocked { ahead } else { 0 });
     db.fill_log(total, total).await?;
     let queue = format!(

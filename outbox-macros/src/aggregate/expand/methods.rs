@@ -9,14 +9,16 @@ use super::{
 };
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { vis, root, krate, .. } = aggregate;
+    let Aggregate { module, vis, root, krate, .. } = aggregate;
     let row = root::row_type(aggregate);
     let load = load_methods(aggregate);
     quote! {
         #[automatically_derived]
         #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
         impl #root {
-            /// Creates a root for a new row, which `save` inserts.
+            /// Creates a root from an active model.
+            ///
+            /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
             #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
                 Self { __outbox_row: row.into(), __outbox_state: #krate::RootState::fresh() }
             }
@@ -42,7 +44,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             /// Queues an event that is built from the saved row, including generated keys and column defaults.
             #vis fn emit_with<__E: #krate::EventOf<Self>>(
                 &mut self,
-                build: impl ::core::ops::Fn(&Model) -> __E
+                build: impl ::core::ops::Fn(&#module Model) -> __E
                 + ::core::marker::Send
                 + ::core::marker::Sync
                 + 'static,
@@ -51,8 +53,20 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 self
             }
 
+            /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+            ///
+            /// An invalid header makes `save` fail. Logs a warning if no event is queued.
+            #vis fn with_header(
+                &mut self,
+                name: impl ::core::convert::Into<::std::string::String>,
+                value: impl ::core::convert::Into<::std::string::String>,
+            ) -> &mut Self {
+                self.__outbox_state.set_header(name.into(), value.into());
+                self
+            }
+
             /// Returns the unsaved events in the order they were emitted.
-            #vis fn pending(&self) -> &[#krate::PendingEvent<Model>] {
+            #vis fn pending(&self) -> &[#krate::PendingEvent<#module Model>] {
                 self.__outbox_state.pending()
             }
 
@@ -75,7 +89,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis async fn save<__C: #krate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::Saved<Model>, #krate::SaveError> {
+            ) -> ::core::result::Result<#krate::Saved<#module Model>, #krate::SaveError> {
                 #krate::__private::save(self, db).await
             }
 
@@ -96,10 +110,11 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
 }
 
 fn load_methods(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { vis, krate, .. } = aggregate;
+    let Aggregate { module, vis, krate, .. } = aggregate;
     let key = quote! {
         impl ::core::convert::Into<
-            <<Entity as #krate::__private::EntityTrait>::PrimaryKey as #krate::__private::PrimaryKeyTrait>::ValueType,
+            <<#module Entity as #krate::__private::EntityTrait>::PrimaryKey
+                as #krate::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send
     };
     match aggregate.row {

@@ -3,6 +3,7 @@
 mod events;
 mod methods;
 mod root;
+mod rootless;
 mod write;
 
 use proc_macro2::TokenStream;
@@ -11,8 +12,12 @@ use quote::quote;
 use super::check::Aggregate;
 
 pub(super) fn aggregate(aggregate: &Aggregate) -> TokenStream {
+    let events = events::expand(aggregate);
+    if let Some(key) = &aggregate.key {
+        let marker = rootless::expand(aggregate, key);
+        return quote!(#marker #events);
+    }
     let root = root::expand(aggregate);
     let methods = methods::expand(aggregate);
-    let events = events::expand(aggregate);
     quote!(#root #methods #events)
 }

@@ -12,8 +12,8 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             quote!(#krate::__private::write_row(row, write, tx).await),
             quote!(#krate::__private::delete_row(row, tx).await),
         ),
-        RowKind::Versioned { field, column } => versioned_bodies(krate, field, column),
-        RowKind::Nested => nested_bodies(krate),
+        RowKind::Versioned { field, column } => versioned_bodies(aggregate, field, column),
+        RowKind::Nested => nested_bodies(aggregate),
     };
     quote! {
         async fn __write(
@@ -32,12 +32,14 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
-fn versioned_bodies(krate: &TokenStream, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
+fn versioned_bodies(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
+    let Aggregate { module, krate, .. } = aggregate;
     // Use the span of the `version` argument, so that a non-integer column is reported there.
     let span = Span::call_site().located_at(field.span());
     let version_mut = quote_spanned!(span=> &mut row.#field);
     let version_ref = quote_spanned!(span=> &row.#field);
-    let version_matches = quote!(<Column as #krate::__private::ColumnTrait>::eq(&Column::#column, expected));
+    let version_matches =
+        quote!(<#module Column as #krate::__private::ColumnTrait>::eq(&#module Column::#column, expected));
     let write = quote! {
         let mut row = row;
         let expected = #krate::__private::next_version(#version_mut, write)?;
@@ -50,11 +52,12 @@ fn versioned_bodies(krate: &TokenStream, field: &Ident, column: &Ident) -> (Toke
     (write, delete)
 }
 
-fn nested_bodies(krate: &TokenStream) -> (TokenStream, TokenStream) {
+fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
+    let Aggregate { module, krate, .. } = aggregate;
     let write = quote! {
         let hooks = #krate::__private::HookConnection::new(tx);
         let conn = &#krate::__private::NoSavepoints::new(&hooks);
-        let saved: ModelEx = match write {
+        let saved: #module ModelEx = match write {
             #krate::__private::Write::Insert => row.insert(conn).await?,
             #krate::__private::Write::Update => {
                 #krate::__private::lock_row(&row, tx).await?;
@@ -63,7 +66,7 @@ fn nested_bodies(krate: &TokenStream) -> (TokenStream, TokenStream) {
             }
         };
         hooks.check_usable().await?;
-        let model: Model = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
+        let model: #module Model = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
         ::core::result::Result::Ok((::core::convert::From::from(saved), model))
     };
     let delete = quote! {

@@ -65,9 +65,9 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
                 redactions: &[#(#redactions),*],
+                check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],
-            check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
         }
     }
 }

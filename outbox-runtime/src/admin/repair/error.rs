@@ -36,8 +36,8 @@ pub enum RepairError {
     /// No `#[aggregate]` or `#[derive(EventSet)]` in this program includes the event type, so the replacement cannot be
     /// validated.
     #[error(
-        "cannot validate the replacement: event type `{0}` is not part of any aggregate or `EventSet` in this \
-         program; link the crate that defines it"
+        "cannot validate the replacement: event type `{0}` is unknown to this program; link the crate that \
+         defines it"
     )]
     UnknownType(String),
     /// The replacement does not deserialize as the current version of the event type.

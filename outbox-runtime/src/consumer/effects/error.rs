@@ -64,7 +64,7 @@ impl fmt::Display for CallError {
 /// An error from a step of [`Effects`](crate::Effects).
 ///
 /// If the effects closure returns it, the event is parked and retried according to the consumer's
-/// [`RetryPolicy`](crate::RetryPolicy).
+/// [`RetryPolicy`](crate::RetryPolicy), unless the call's error is [`permanent`](crate::permanent).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EffectError {

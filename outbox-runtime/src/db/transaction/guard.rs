@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use async_trait::async_trait;
+use futures_util::StreamExt as _;
 use sea_orm::{
     ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
     QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _,
 };
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc};
 
 use super::{spawn_on_drop::SpawnOnDrop, sqlite};
 use crate::db::{error::TxError, pool::must_finish_statements, pooler};
@@ -71,6 +72,7 @@ impl TransactionGuard {
             tx: Some(Arc::clone(&tx)),
             connection: must_finish_statements(db).then(Arc::default),
             savepoints: Mutex::default(),
+            is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
         Self { tx, top_level: Arc::new(top_level) }
     }
@@ -89,6 +91,23 @@ impl TransactionGuard {
                 top_level.savepoints().push(Arc::clone(&tx));
             }
             Ok::<_, DbErr>(Self { tx, top_level })
+        })
+        .await
+    }
+
+    /// Runs a query and sends its rows. If the receiver is dropped, the remaining rows are read and discarded.
+    pub(super) async fn send_rows(
+        &self,
+        statement: Statement,
+        sender: mpsc::Sender<Result<QueryResult, DbErr>>,
+    ) -> Result<(), DbErr> {
+        self.run(move |tx| async move {
+            let mut rows = sea_orm::StreamTrait::stream_raw(&*tx, statement).await?;
+            while let Some(row) = rows.next().await {
+                let row = row?;
+                let _ = sender.send(Ok(row)).await;
+            }
+            Ok::<_, DbErr>(())
         })
         .await
     }
@@ -128,8 +147,8 @@ impl TransactionGuard {
         }
         let top_level =
             Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
-        let tx = top_level.into_transaction()?;
-        if tx.get_database_backend() != DbBackend::Sqlite {
+        let (is_sqlite, tx) = (top_level.is_sqlite, top_level.into_transaction()?);
+        if !is_sqlite {
             return tx.commit().await;
         }
         SpawnOnDrop::new(sqlite::commit(tx)).await
@@ -141,8 +160,8 @@ impl TransactionGuard {
             return savepoint.rollback().await;
         }
         let Some(top_level) = Arc::into_inner(top_level) else { return Ok(()) };
-        let tx = top_level.into_transaction()?;
-        if tx.get_database_backend() != DbBackend::Sqlite {
+        let (is_sqlite, tx) = (top_level.is_sqlite, top_level.into_transaction()?);
+        if !is_sqlite {
             return tx.rollback().await;
         }
         SpawnOnDrop::new(sqlite::rollback(tx)).await;
@@ -204,6 +223,8 @@ struct TopLevel {
     connection: Option<Arc<AsyncMutex<()>>>,
     /// Keeps dropped savepoints until `connection` is free, because SeaORM panics if one is dropped during a statement.
     savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
+    /// The connection uses sqlx's SQLite driver, which a mock does not.
+    is_sqlite: bool,
 }
 
 impl TopLevel {
@@ -226,7 +247,7 @@ impl TopLevel {
 impl Drop for TopLevel {
     fn drop(&mut self) {
         if let Some(tx) = self.tx.take().and_then(Arc::into_inner)
-            && tx.get_database_backend() == DbBackend::Sqlite
+            && self.is_sqlite
         {
             sqlite::start_rollback(tx);
         }

@@ -4,6 +4,6 @@ pub(super) mod atomic;
 pub(super) mod connection;
 pub(super) mod guard;
 pub(super) mod liveness;
-mod spawn_on_drop;
+pub(super) mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;

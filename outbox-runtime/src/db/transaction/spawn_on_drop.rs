@@ -11,13 +11,13 @@ use tokio::runtime::Handle;
 /// A future that continues in a new task if it is dropped before completion.
 ///
 /// Spawning it up front would add two task switches to every operation.
-pub(super) struct SpawnOnDrop<T: Send + 'static> {
+pub(crate) struct SpawnOnDrop<T: Send + 'static> {
     future: Option<BoxFuture<'static, T>>,
     runtime: Option<Handle>,
 }
 
 impl<T: Send + 'static> SpawnOnDrop<T> {
-    pub(super) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
+    pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
         Self { future: Some(future.boxed()), runtime: Handle::try_current().ok() }
     }
 }

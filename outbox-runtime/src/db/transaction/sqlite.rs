@@ -11,6 +11,8 @@ use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait, DatabaseTransaction, DbErr, TransactionTrait as _};
 use tokio::runtime::Handle;
 
+use crate::telemetry::quiet;
+
 /// sqlx names each savepoint by appending the current depth to this prefix.
 const SAVEPOINT: &str = "SAVEPOINT _sqlx_savepoint_";
 /// Number of nested savepoints that are recreated after an automatic rollback.
@@ -45,7 +47,7 @@ pub(super) async fn rollback(tx: DatabaseTransaction) {
 /// Starts a rollback from a destructor. Outside a runtime, the rollback is left to sqlx.
 pub(super) fn start_rollback(tx: DatabaseTransaction) {
     let Ok(runtime) = Handle::try_current() else { return };
-    let mut future = Box::pin(rollback(tx));
+    let mut future = Box::pin(quiet(rollback(tx)));
     // Poll once to send `ROLLBACK` now. Other writers may need the lock before this runtime polls a new task.
     if (&mut future).now_or_never().is_none() {
         runtime.spawn(future);
@@ -120,7 +122,7 @@ async fn probe_depth(tx: &DatabaseTransaction) -> Result<u32, DbErr> {
 /// Spawns `future` if possible, so that it delays only the next user of the connection.
 async fn in_background(future: impl Future<Output = ()> + Send + 'static) {
     match Handle::try_current() {
-        Ok(runtime) => drop(runtime.spawn(future)),
+        Ok(runtime) => drop(runtime.spawn(quiet(future))),
         Err(_) => future.await,
     }
 }

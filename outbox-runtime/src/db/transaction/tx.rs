@@ -6,13 +6,20 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
+    task::Poll,
 };
 
 use async_trait::async_trait;
+use futures_util::{
+    FutureExt as _, StreamExt as _,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use sea_orm::{
     AccessMode, ConnectionTrait, DatabaseConnection, DbBackend, DbErr, ExecResult, IsolationLevel, QueryResult,
     Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
+use tokio::sync::mpsc;
 
 use super::{
     connection::ConnectionRef,
@@ -24,7 +31,9 @@ use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_r
 /// An open transaction, passed to [`transact`](crate::transact) closures and consumer handlers.
 ///
 /// A `Tx` can be used wherever SeaORM accepts a connection. It commits when the closure returns `Ok`, provided that
-/// no `save` was cancelled and every failed statement was rolled back to a savepoint.
+/// no `save` was cancelled and every failed statement was rolled back to a savepoint. The underlying
+/// `DatabaseTransaction` is not exposed, because failures on it could not be tracked. Make helpers generic over
+/// [`ConnectionTrait`] instead.
 ///
 /// Use a `Tx` sequentially, not from several tasks or with `join!`. Its statements share one connection, and any
 /// statement issued while a savepoint is being created fails.
@@ -34,6 +43,12 @@ use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_r
 /// Any operation on a `Tx` can be cancelled. The database may still execute a cancelled statement, and the next
 /// statement or the rollback waits for it. Cancelling a `save`, or the creation or release of a savepoint, prevents the
 /// commit.
+///
+/// # Streams
+///
+/// A stream occupies the connection until it ends or is dropped. Any other statement during that time fails and
+/// prevents the commit, as does streaming from a `Tx` that has an open savepoint. Dropping a stream early cancels its
+/// statement.
 ///
 /// # Savepoints
 ///
@@ -93,8 +108,10 @@ struct State {
     /// A failure occurred that retrying the whole transaction may resolve.
     transient: AtomicBool,
     /// A savepoint could not be created or rolled back. The driver may have ended the whole transaction, so further
-    /// statements could run in autocommit mode and are rejected.
+    /// statements could run in autocommit mode and are rejected. Also set by [`Tx::reject`].
     broken: AtomicBool,
+    /// A stream occupies the connection. Shared by all levels.
+    streaming: Arc<AtomicBool>,
     unfinished_saves: AtomicUsize,
     open_savepoints: AtomicUsize,
     on_commit: OnceLock<fn()>,
@@ -133,6 +150,17 @@ impl SaveGuard<'_> {
         self.state.unfinished_saves.fetch_sub(1, Ordering::AcqRel);
     }
 }
+
+/// Clears [`State::streaming`] on drop.
+struct StreamGuard<'t>(&'t State);
+
+impl Drop for StreamGuard<'_> {
+    fn drop(&mut self) {
+        self.0.streaming.store(false, Ordering::Release);
+    }
+}
+
+type Rows<'t> = BoxStream<'t, Result<QueryResult, DbErr>>;
 
 impl Tx {
     /// Begins a top-level transaction. End it with [`Tx::finish`] or [`Tx::abort`].
@@ -248,15 +276,51 @@ impl Tx {
 
     /// Returns the underlying transaction, or an error if it may have ended. Statements on it are not tracked.
     pub(crate) async fn raw(&self) -> Result<ConnectionRef<'_>, DbErr> {
+        if self.state.streaming.load(Ordering::Acquire) {
+            // The statement would wait for the connection forever.
+            return Err(self.reject("cannot run a statement while a stream is open; collect or drop the stream first"));
+        }
         self.recover_from_cancellation().await;
         if self.is_lost() {
             return Err(DbErr::Custom(
-                "transaction is no longer usable: the database ended it, or a savepoint could not be created or \
-                 rolled back; return the error from the closure"
+                "transaction is no longer usable: the database ended it, a statement was rejected, or a savepoint \
+                 could not be created or rolled back; return the error from the closure"
                     .into(),
             ));
         }
         Ok(ConnectionRef::transaction(&self.inner))
+    }
+
+    /// Returns the error for a statement that cannot be sent, and prevents the commit in case the caller ignores it.
+    fn reject(&self, message: &str) -> DbErr {
+        self.state.broken.store(true, Ordering::Release);
+        DbErr::Custom(message.into())
+    }
+
+    /// Runs a query as one tracked statement, which makes progress when the returned stream is polled.
+    fn open_stream(&self, statement: Statement) -> Result<Rows<'_>, DbErr> {
+        if self.has_open_savepoint() {
+            // SeaORM panics if the savepoint is dropped while the stream occupies the connection.
+            return Err(self.reject("cannot stream while a savepoint is open; use the savepoint, or end it first"));
+        }
+        self.state.streaming.store(true, Ordering::Release);
+        let mut guard = Some(StreamGuard(&self.state));
+        let (sender, mut receiver) = mpsc::channel(1);
+        let query = async move {
+            if let Err(error) = self.track(self.inner.send_rows(statement, sender.clone()).boxed()).await {
+                let _ = sender.send(Err(error)).await;
+            }
+        };
+        let mut query = query.boxed().fuse();
+        let rows = stream::poll_fn(move |context| {
+            let _ = query.poll_unpin(context);
+            let polled = receiver.poll_recv(context);
+            if matches!(polled, Poll::Ready(None | Some(Err(_)))) {
+                drop(guard.take());
+            }
+            polled
+        });
+        Ok(rows.boxed())
     }
 
     fn is_lost(&self) -> bool {
@@ -312,7 +376,7 @@ impl Tx {
         };
         self.state.broken.store(false, Ordering::Release);
         self.state.open_savepoints.fetch_add(1, Ordering::AcqRel);
-        let state = Arc::<State>::default();
+        let state = Arc::new(State { streaming: Arc::clone(&self.state.streaming), ..State::default() });
         let link = ParentLink { parent: Arc::clone(&self.state), child: Arc::clone(&state) };
         Ok(Self {
             inner: savepoint,
@@ -344,6 +408,21 @@ impl ConnectionTrait for Tx {
     }
     fn support_returning(&self) -> bool {
         self.inner.support_returning()
+    }
+}
+
+impl sea_orm::StreamTrait for Tx {
+    type Stream<'a> = Rows<'a>;
+
+    fn get_database_backend(&self) -> DbBackend {
+        self.inner.get_database_backend()
+    }
+
+    fn stream_raw(&self, statement: Statement) -> BoxFuture<'_, Result<Self::Stream<'_>, DbErr>> {
+        Box::pin(async move {
+            self.raw().await?;
+            self.open_stream(statement)
+        })
     }
 }
 

@@ -1,37 +1,40 @@
 -- Version 1 of the inbox schema for MySQL and MariaDB.
 --
--- Each DDL statement commits implicitly, so all of them must be safe to rerun after an interrupted migration. Indexes
--- are declared inside their tables because MySQL has no CREATE INDEX IF NOT EXISTS.
+-- Each DDL statement commits implicitly. An interrupted migration resumes by skipping the tables that exist and have
+-- the library's comment, so indexes must be declared inside their tables.
 --
 -- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
 -- spaces. The two databases name that collation differently.
 
 -- A single row, inserted when the rest of the migration has succeeded.
-CREATE TABLE IF NOT EXISTS consumer_meta (
+CREATE TABLE consumer_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   schema_version integer NOT NULL
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The IDs of processed events, for deduplication.
-CREATE TABLE IF NOT EXISTS processed_events (
+CREATE TABLE processed_events (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   processed_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   PRIMARY KEY (consumer_name, event_id),
   -- InnoDB appends the primary key, so event_id breaks ties.
   KEY processed_events_age (consumer_name, processed_at)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Each consumer's position in each sequence. Keys have the form <producer ID>/<name>/<ID> and sort by byte.
-CREATE TABLE IF NOT EXISTS consumer_positions (
+CREATE TABLE consumer_positions (
   consumer_name varchar(255) NOT NULL,
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
   PRIMARY KEY (consumer_name, ordering_key)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Events that were received but cannot be applied yet.
-CREATE TABLE IF NOT EXISTS consumer_parked (
+CREATE TABLE consumer_parked (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   ordering_key varchar(385) NOT NULL,
@@ -52,19 +55,21 @@ CREATE TABLE IF NOT EXISTS consumer_parked (
   KEY consumer_parked_due (consumer_name, retry_at),
   -- Finds the events that block an aggregate without scanning those queued behind them.
   KEY consumer_parked_heads (reason, consumer_name, since)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Leases that let one instance of each consumer at a time clean up the inbox.
-CREATE TABLE IF NOT EXISTS consumer_cleanup_leases (
+CREATE TABLE consumer_cleanup_leases (
   task varchar(255) PRIMARY KEY,
   owner varchar(255),
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   fence bigint NOT NULL DEFAULT 0
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- History of repairs to parked events.
-CREATE TABLE IF NOT EXISTS consumer_repairs (
+CREATE TABLE consumer_repairs (
   repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -78,10 +83,11 @@ CREATE TABLE IF NOT EXISTS consumer_repairs (
   replacement longtext,
   PRIMARY KEY (repair_id),
   KEY consumer_repairs_event (consumer_name, event_id)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- One row per consumer. Deliveries share the lock, and a rebuild takes it exclusively.
-CREATE TABLE IF NOT EXISTS consumer_rebuild_locks (
+CREATE TABLE consumer_rebuild_locks (
   consumer_name varchar(255) NOT NULL,
   -- The rebuild that holds the lock.
   locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
@@ -90,26 +96,29 @@ CREATE TABLE IF NOT EXISTS consumer_rebuild_locks (
   -- The oldest event that the consumer had received when its state was cleared.
   first_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
   PRIMARY KEY (consumer_name)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
-CREATE TABLE IF NOT EXISTS consumer_rebuilds (
+CREATE TABLE consumer_rebuilds (
   consumer_name varchar(255) NOT NULL,
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   PRIMARY KEY (consumer_name)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Positions before the current rebuild. Events up to them are being applied for the second time.
-CREATE TABLE IF NOT EXISTS consumer_former_positions (
+CREATE TABLE consumer_former_positions (
   consumer_name varchar(255) NOT NULL,
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
   PRIMARY KEY (consumer_name, ordering_key)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Journal of external calls, with one row per step of an event.
-CREATE TABLE IF NOT EXISTS consumer_effects (
+CREATE TABLE consumer_effects (
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   -- Distinguishes events that were decoded from the same envelope.
@@ -126,4 +135,5 @@ CREATE TABLE IF NOT EXISTS consumer_effects (
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   ended_at datetime(6),
   PRIMARY KEY (consumer_name, event_id, part, step)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

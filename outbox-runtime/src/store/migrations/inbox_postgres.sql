@@ -134,7 +134,8 @@ ALTER TABLE consumer_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE processed_events SET (vacuum_truncate = false);
-SAVEPOINT padding;
+-- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
+DO $$ BEGIN
 INSERT INTO consumer_parked
   (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason,
    last_error)
@@ -148,5 +149,6 @@ SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timesta
 FROM generate_series(1, 100);
 INSERT INTO processed_events (consumer_name, event_id)
 SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
-ROLLBACK TO SAVEPOINT padding;
-RELEASE SAVEPOINT padding;
+RAISE EXCEPTION 'roll back the padding';
+EXCEPTION WHEN raise_exception THEN NULL;
+END $$;

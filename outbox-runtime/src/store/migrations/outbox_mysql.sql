@@ -1,22 +1,23 @@
 -- Version 1 of the outbox schema for MySQL and MariaDB.
 --
--- Each DDL statement commits implicitly, so all of them must be safe to rerun after an interrupted migration. Indexes
--- are declared inside their tables because MySQL has no CREATE INDEX IF NOT EXISTS.
+-- Each DDL statement commits implicitly. An interrupted migration resumes by skipping the tables that exist and have
+-- the library's comment, so indexes must be declared inside their tables.
 --
 -- Timestamps are UTC. UUIDs (lowercase) and JSON are stored as text. Text is compared byte by byte, including trailing
 -- spaces. The two databases name that collation differently.
 
 -- A single row, inserted when the rest of the migration has succeeded.
-CREATE TABLE IF NOT EXISTS outbox_meta (
+CREATE TABLE outbox_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
   -- Identifies this outbox to consumers. Must not change once a sequence exists.
   producer_id varchar(64) NOT NULL,
   schema_version integer NOT NULL
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The event log. Rows are never updated.
-CREATE TABLE IF NOT EXISTS outbox_events (
+CREATE TABLE outbox_events (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   aggregate_type varchar(64) NOT NULL,
   aggregate_id varchar(255) NOT NULL,
@@ -35,10 +36,11 @@ CREATE TABLE IF NOT EXISTS outbox_events (
   size_bytes bigint GENERATED ALWAYS AS (length(payload) + length(headers)) STORED,
   UNIQUE KEY outbox_events_sequence (sequence_name, sequence_id, aggregate_sequence),
   KEY outbox_events_recorded (recorded_at)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The queue of unpublished events.
-CREATE TABLE IF NOT EXISTS outbox_pending (
+CREATE TABLE outbox_pending (
   lane smallint NOT NULL,
   position bigint NOT NULL AUTO_INCREMENT,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
@@ -46,26 +48,29 @@ CREATE TABLE IF NOT EXISTS outbox_pending (
   held tinyint(1) NOT NULL DEFAULT 0,
   UNIQUE KEY outbox_pending_position (position),
   KEY outbox_pending_reading (lane, held, position)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The last number assigned in each sequence.
-CREATE TABLE IF NOT EXISTS outbox_sequences (
+CREATE TABLE outbox_sequences (
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   last_sequence bigint NOT NULL,
   PRIMARY KEY (sequence_name, sequence_id)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Lane leases. The fence increases with every claim.
-CREATE TABLE IF NOT EXISTS outbox_lanes (
+CREATE TABLE outbox_lanes (
   lane smallint PRIMARY KEY,
   claimed_by varchar(255),
   claim_until datetime(6),
   fence bigint NOT NULL DEFAULT 0
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Relay heartbeats.
-CREATE TABLE IF NOT EXISTS outbox_relays (
+CREATE TABLE outbox_relays (
   relay_id varchar(255) PRIMARY KEY,
   heartbeat_until datetime(6) NOT NULL,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
@@ -76,10 +81,11 @@ CREATE TABLE IF NOT EXISTS outbox_relays (
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
   retention_ms bigint
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Aggregates whose next event is failing, scheduled or quarantined, or that are being released.
-CREATE TABLE IF NOT EXISTS outbox_holds (
+CREATE TABLE outbox_holds (
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   lane smallint NOT NULL,
@@ -93,10 +99,11 @@ CREATE TABLE IF NOT EXISTS outbox_holds (
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   PRIMARY KEY (sequence_name, sequence_id),
   KEY outbox_holds_due (lane, retry_at)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Payloads and skip markers that are published instead of the logged event.
-CREATE TABLE IF NOT EXISTS outbox_repairs (
+CREATE TABLE outbox_repairs (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   kind varchar(32) NOT NULL CHECK (kind IN ('replace', 'skip')),
   payload longtext,
@@ -104,26 +111,29 @@ CREATE TABLE IF NOT EXISTS outbox_repairs (
   actor varchar(255) NOT NULL,
   reason text NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Publication records. Not every published event has one.
-CREATE TABLE IF NOT EXISTS outbox_published (
+CREATE TABLE outbox_published (
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY,
   published_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   relay varchar(255) NOT NULL
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Leases that let one process at a time run each cleanup task.
-CREATE TABLE IF NOT EXISTS outbox_cleanup_leases (
+CREATE TABLE outbox_cleanup_leases (
   task varchar(255) PRIMARY KEY,
   owner varchar(255),
   lease_until datetime(6),
   next_due datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   fence bigint NOT NULL DEFAULT 0
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The progress and lease of each replay.
-CREATE TABLE IF NOT EXISTS outbox_replays (
+CREATE TABLE outbox_replays (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
   selection longtext NOT NULL,
   bound datetime(6) NOT NULL,
@@ -138,29 +148,32 @@ CREATE TABLE IF NOT EXISTS outbox_replays (
   fence bigint NOT NULL,
   heartbeat_until datetime(6) NOT NULL,
   started_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Sequences that a replay must revisit in a later pass.
-CREATE TABLE IF NOT EXISTS outbox_replay_deferred (
+CREATE TABLE outbox_replay_deferred (
   replay_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   sequence_name varchar(64) NOT NULL,
   sequence_id varchar(255) NOT NULL,
   aggregate_sequence bigint NOT NULL,
   PRIMARY KEY (replay_id, sequence_name, sequence_id)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Stored responses of transact_once.
-CREATE TABLE IF NOT EXISTS outbox_idempotency_keys (
+CREATE TABLE outbox_idempotency_keys (
   idempotency_key varchar(255) NOT NULL PRIMARY KEY,
   fingerprint char(64) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   -- JSON, stored as text so that it is returned unchanged. NULL only inside the inserting transaction.
   response longtext,
   recorded_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   KEY outbox_idempotency_keys_recorded (recorded_at)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- Append-only history of repairs. Rows outlive their events and contain no payloads.
-CREATE TABLE IF NOT EXISTS outbox_audit (
+CREATE TABLE outbox_audit (
   audit_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
@@ -174,10 +187,11 @@ CREATE TABLE IF NOT EXISTS outbox_audit (
   event_type varchar(255),
   PRIMARY KEY (audit_id),
   KEY outbox_audit_event (event_id)
-) ENGINE = InnoDB DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
 -- The publication state of every logged event, for operators.
-CREATE OR REPLACE SQL SECURITY INVOKER VIEW outbox_status AS
+CREATE SQL SECURITY INVOKER VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
        e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
        CASE WHEN p.event_id IS NULL THEN 'published'

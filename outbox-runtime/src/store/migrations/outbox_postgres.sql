@@ -202,7 +202,8 @@ ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 ALTER TABLE outbox_events SET (vacuum_truncate = false);
-SAVEPOINT padding;
+-- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
+DO $$ BEGIN
 -- The log needs more pages because it is also queried by lists of IDs.
 INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, producer_id, sequence_name, sequence_id,
                            aggregate_sequence, event_type, schema_version, payload, occurred_at)
@@ -214,5 +215,6 @@ INSERT INTO outbox_repairs (event_id, kind, actor, reason)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
-ROLLBACK TO SAVEPOINT padding;
-RELEASE SAVEPOINT padding;
+RAISE EXCEPTION 'roll back the padding';
+EXCEPTION WHEN raise_exception THEN NULL;
+END $$;

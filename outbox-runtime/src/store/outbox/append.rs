@@ -320,7 +320,7 @@ async fn insert_pending(tx: &ConnectionRef<'_>, dialect: Dialect, events: &[NewE
     }));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {
-        return Err(DbErr::Custom("table `outbox_meta` is empty; run `outbox_runtime::migrations()`".into()));
+        return Err(DbErr::Custom("table `outbox_meta` is empty; call `outbox_runtime::migrate`".into()));
     }
     Ok(())
 }

@@ -538,13 +538,9 @@ async fn unflag(tx: &TransactionGuard, dialect: Dialect, mut statement: Statemen
 #[cfg(all(test, feature = "sqlite"))]
 mod tests {
     use sea_orm::Database;
-    use sea_orm_migration::SchemaManager;
 
     use super::*;
-    use crate::{
-        event::BoxError,
-        store::{outbox::completion::complete, outbox_migrations},
-    };
+    use crate::{MigrateOptions, event::BoxError, store::outbox::completion::complete};
 
     const RELAY: &str = "relay";
     const LEASE: Lease = Lease { lane: 0, fence: 1 };
@@ -552,9 +548,7 @@ mod tests {
     /// Creates an outbox with three pending events of one aggregate.
     async fn outbox() -> Result<DatabaseConnection, DbErr> {
         let db = Database::connect("sqlite::memory:").await?;
-        for migration in outbox_migrations(1) {
-            migration.up(&SchemaManager::new(&db)).await?;
-        }
+        MigrateOptions::default().outbox_only().lanes(1).run(&db).await?;
         let fill = "UPDATE outbox_lanes SET claimed_by = 'relay', fence = 1;
             INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type,
                                        schema_version, payload, occurred_at, producer_id, sequence_name, sequence_id)

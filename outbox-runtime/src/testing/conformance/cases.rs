@@ -11,7 +11,7 @@ use super::{
     session::{STEP_TIMEOUT, Session},
 };
 use crate::{
-    event::{BoxError, Envelope},
+    event::{BoxError, Envelope, Headers},
     transport::{PublishError, Publisher},
 };
 
@@ -117,7 +117,6 @@ pub(super) async fn duplicate<B: Broker>(broker: &B) -> Result<(), BoxError> {
 
 pub(super) async fn text<B: Broker>(broker: &B) -> Result<(), BoxError> {
     let session = Session::new(broker).await?;
-    let mut subscription = session.subscribe().await?;
     let id = "Ωmega/~1 \"42\" 100% 🦀";
     let payloads = [json!({ "a": ["ä\n\u{1}", 0.1, i64::MAX], "ключ": null }), Value::Null, json!(""), json!([])];
     let mut expected = Vec::new();
@@ -132,6 +131,37 @@ pub(super) async fn text<B: Broker>(broker: &B) -> Result<(), BoxError> {
         event.context.headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         expected.push(event);
     }
+    round_trip(&session, expected).await
+}
+
+pub(super) async fn headers<B: Broker>(broker: &B) -> Result<(), BoxError> {
+    let session = Session::new(broker).await?;
+    let names = ["tenant", "Tenant", "7", "a.b", "a_b", "a-b", "ce-id", "ce_type", "content-type", "Nats-Msg-Id", "CC"];
+    let values = ["", " ", "\t padded ", "a\r\nce-id: 1", "%41+%", "\"a\", \\u0041", "null", "007", "Ω🦀\u{1}\u{7f}"];
+    let mut sets: Vec<Headers> = vec![
+        names.map(|name| (name.to_owned(), name.to_owned())).into(),
+        // The most headers with the longest names, and the longest values with the longest escape sequences.
+        (0..32).map(|index| (format!("{index:064}"), "x".repeat(64))).collect(),
+        [("a", 1024), ("B", 1024), ("C", 1024), ("D", 1020)]
+            .map(|(name, bytes)| (name.to_owned(), "\u{1}".repeat(bytes)))
+            .into(),
+    ];
+    for value in values {
+        // CloudEvents encodes the first name as an attribute, and the second as JSON.
+        sets.push(["actor", "X-Actor"].map(|name| (name.to_owned(), value.to_owned())).into());
+    }
+    let mut expected = Vec::new();
+    for (headers, sequence) in sets.into_iter().zip(1..) {
+        let mut event = session.event("1", sequence);
+        event.context.headers = headers;
+        expected.push(event);
+    }
+    round_trip(&session, expected).await
+}
+
+/// Publishes the events of one aggregate and checks that they arrive unchanged.
+async fn round_trip<B: Broker>(session: &Session<'_, B>, expected: Vec<Envelope>) -> Result<(), BoxError> {
+    let mut subscription = session.subscribe().await?;
     let publishing = async {
         for event in &expected {
             session.publish(event).await?;

@@ -45,6 +45,9 @@ pub enum Case {
     Duplicate,
     /// Headers, IDs and payloads arrive unchanged, including Unicode, control characters and a `null` payload.
     Text,
+    /// Custom headers arrive unchanged, up to their size limits. Includes names that differ only in case or that
+    /// protocols use themselves, and values with whitespace or escape sequences.
+    Headers,
     /// An oversized event is rejected permanently, and later events are still published.
     TooLarge,
     /// Publishing fails with [`Unavailable`](crate::PublishError::Unavailable) during an outage. The existing publisher
@@ -59,11 +62,12 @@ pub enum Case {
 
 impl Case {
     /// Every case.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Order,
         Self::Acknowledgement,
         Self::Duplicate,
         Self::Text,
+        Self::Headers,
         Self::TooLarge,
         Self::Outage,
         Self::SlowConsumer,
@@ -81,6 +85,7 @@ pub async fn check<B: Broker>(broker: &B, case: Case) -> Result<(), BoxError> {
         Case::Acknowledgement => cases::acknowledgement(broker).await,
         Case::Duplicate => cases::duplicate(broker).await,
         Case::Text => cases::text(broker).await,
+        Case::Headers => cases::headers(broker).await,
         Case::TooLarge => cases::too_large(broker).await,
         Case::Outage => cases::outage(broker).await,
         Case::SlowConsumer => cases::slow_consumer(broker).await,

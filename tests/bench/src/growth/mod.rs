@@ -121,8 +121,8 @@ async fn holds(arguments: &GrowthArguments) -> Result<()> {
 
 async fn lanes(arguments: &GrowthArguments) -> Result<()> {
     let (many, few) = try_join!(
-        BenchDatabase::with_lanes::<1_024>(DatabaseKind::Postgres),
-        BenchDatabase::with_lanes::<16>(DatabaseKind::Postgres)
+        BenchDatabase::with_lanes(DatabaseKind::Postgres, 1_024),
+        BenchDatabase::with_lanes(DatabaseKind::Postgres, 16)
     )?;
     for database in [&many, &few] {
         database.fill_log(arguments.events, arguments.events.div_ceil(EVENTS_PER_AGGREGATE)).await?;

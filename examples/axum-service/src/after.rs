@@ -1,0 +1,51 @@
+//! The service of `before.rs`, with an event, a relay and a consumer.
+
+use axum::{Json, Router, extract::State, http::StatusCode, routing};
+use outbox_runtime::prelude::*;
+use sea_orm::{ActiveModelTrait, DatabaseConnection, DbErr, Set};
+use tokio::net::TcpListener;
+
+use crate::entity;
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "order.placed", version = 1)]
+pub(crate) struct OrderPlaced {
+    pub(crate) dish: String,
+}
+
+#[aggregate(entity = entity::orders, events(OrderPlaced))]
+pub(crate) struct Order;
+
+async fn create_ticket(event: OrderPlaced, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    entity::tickets::ActiveModel { dish: Set(event.dish), ..Default::default() }.insert(tx).await?;
+    Ok(())
+}
+
+async fn place_order(db: &DatabaseConnection, dish: String) -> Result<i64, DbErr> {
+    let row = entity::orders::ActiveModel { dish: Set(dish), ..Default::default() };
+    let mut order = Order::new(row);
+    order.emit_with(|row| OrderPlaced { dish: row.dish.clone() });
+    Ok(order.save(db).await?.id)
+}
+
+async fn post_order(State(db): State<DatabaseConnection>, dish: String) -> Result<Json<i64>, StatusCode> {
+    place_order(&db, dish).await.map(Json).map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
+}
+
+pub(crate) async fn serve(
+    db: DatabaseConnection,
+    listener: TcpListener,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), axum::BoxError> {
+    let app = Router::new().route("/orders", routing::post(post_order));
+    outbox_runtime::migrate(&db).await?;
+    let bus = LocalBus::new(["kitchen"])?;
+    let kitchen = Consumer::builder(db.clone(), "kitchen").on(create_ticket).run(bus.source("kitchen")?);
+    let service = Service::builder().consumer(kitchen).relay(Relay::builder(db.clone(), bus)).start().await?;
+    let check = service.health_check();
+    let ready = move || async move { check.health().ready.then_some(()).ok_or(StatusCode::SERVICE_UNAVAILABLE) };
+    let app = app.route("/ready", routing::get(ready));
+    let server = axum::serve(listener, app.with_state(db)).with_graceful_shutdown(shutdown);
+    service.run_until(server).await??;
+    Ok(())
+}

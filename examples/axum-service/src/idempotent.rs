@@ -1,0 +1,70 @@
+//! A route on which a retry with the same `Idempotency-Key` does not place a second order.
+//!
+//! The order, its event, the key and the response are stored in one transaction.
+
+use axum::{
+    Json,
+    extract::State,
+    http::{HeaderMap, StatusCode},
+    response::{IntoResponse, Response},
+};
+use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, prelude::*, transact_once};
+use sea_orm::{DatabaseConnection, Set};
+
+use crate::{
+    after::{Order, OrderPlaced},
+    entity::orders,
+};
+
+/// Handles `POST /orders`.
+///
+/// Clients choose their keys, so a real service should include the authenticated customer in the key.
+pub(crate) async fn post_order(
+    State(db): State<DatabaseConnection>,
+    headers: HeaderMap,
+    dish: String,
+) -> Result<Response, ApiError> {
+    let key = headers.get("idempotency-key").and_then(|key| key.to_str().ok()).unwrap_or_default();
+    let key = IdempotencyKey::new(key, &dish);
+    let id = transact_once(&db, key, TxPolicy::default(), async move |tx| {
+        let mut order = Order::new(orders::ActiveModel { dish: Set(dish.clone()), ..Default::default() });
+        order.emit(OrderPlaced { dish });
+        Ok::<_, ApiError>(order.save(tx).await?.id)
+    })
+    .await?;
+    Ok((StatusCode::CREATED, Json(serde_json::json!({ "order": id }))).into_response())
+}
+
+/// An error with the HTTP status code to respond with.
+pub(crate) struct ApiError(StatusCode, BoxError);
+
+impl From<IdempotencyError> for ApiError {
+    fn from(error: IdempotencyError) -> Self {
+        let status = match error {
+            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
+            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            // A retry would fail in the same way.
+            IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
+        };
+        Self(status, error.into())
+    }
+}
+
+impl From<SaveError> for ApiError {
+    fn from(error: SaveError) -> Self {
+        let status = match &error {
+            SaveError::Payload { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
+        };
+        Self(status, error.into())
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        (self.0, self.1.to_string()).into_response()
+    }
+}

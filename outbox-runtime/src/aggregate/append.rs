@@ -1,0 +1,148 @@
+//! Stores events without writing a row.
+
+use futures_util::future::BoxFuture;
+use sea_orm::{EntityTrait, PrimaryKeyTrait, sea_query::ValueTuple};
+use tracing::Instrument as _;
+
+use super::{
+    connection::{OutboxTransaction, sealed::ConnectionKind},
+    descriptor::AggregateDescriptor,
+    error::SaveError,
+    key,
+    pending::PendingEvent,
+    root::Aggregate,
+    save::{StoredEvent, append_events, build_events},
+    save_transaction::{self, EventIds, SaveFailure},
+};
+use crate::{
+    db::ConnectionRef,
+    event::{DomainEvent, EventOf},
+    store::outbox::append::NewEvent,
+    telemetry::span,
+};
+
+/// Stores an aggregate's events without loading or saving a root. Implemented by [`aggregate`](macro@crate::aggregate).
+///
+/// Use it next to `update_many` or existing `ActiveModel` code. For events that have no entity, declare an aggregate
+/// with `key` in place of `entity`:
+///
+/// ```
+/// use outbox_runtime::prelude::*;
+///
+/// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #[event(type = "login.failed", version = 1)]
+/// pub struct LoginFailed {}
+///
+/// #[aggregate(name = "login", key = String, events(LoginFailed))]
+/// pub struct Login;
+///
+/// async fn record_failure(tx: &Tx, user: &str) -> Result<(), sea_orm::DbErr> {
+///     Login::append(tx, user, LoginFailed {}).await?;
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
+pub trait Append: Sized {
+    /// The entity's primary key, or the type given as `key`.
+    type Key: Into<ValueTuple>;
+    #[doc(hidden)]
+    const __NAME: &'static str;
+    #[doc(hidden)]
+    const __SEQUENCE_NAME: &'static str;
+
+    /// Stores `event` in `tx` as the next event of the aggregate `id`, in the same sequence that `save` uses.
+    ///
+    /// The row is not read, locked or changed, and need not exist. If the transaction also writes it, do that first, so
+    /// that locks are taken in the same order as by `save`. `id` must match the stored key exactly, including its case.
+    ///
+    /// To set headers, wrap the call in [`with_headers`](crate::with_headers).
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`SaveError`] if the key or event is invalid, or a statement fails. A [`Tx`](crate::Tx) then refuses
+    /// to commit. Roll back a `DatabaseTransaction`, or its other writes may commit without the event.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future after it has been polled has the same effect on the transaction as an error.
+    fn append<C: OutboxTransaction, E: EventOf<Self>>(
+        tx: &C,
+        id: impl Into<Self::Key>,
+        event: E,
+    ) -> BoxFuture<'_, Result<StoredEvent, SaveError>> {
+        let aggregate = Self::__NAME;
+        let stored = Self::append_all(tx, [(id, event)]);
+        Box::pin(async move {
+            stored.await?.pop().ok_or(SaveError::Db { aggregate, source: sea_orm::DbErr::RecordNotInserted })
+        })
+    }
+
+    /// Appends pairs of an ID and an event as one atomic batch, and returns the results in the same order.
+    ///
+    /// The number of statements does not depend on the number of events. An ID can occur more than once.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`append`](Self::append).
+    fn append_all<C: OutboxTransaction, K: Into<Self::Key>, E: EventOf<Self>>(
+        tx: &C,
+        events: impl IntoIterator<Item = (K, E)>,
+    ) -> BoxFuture<'_, Result<Vec<StoredEvent>, SaveError>> {
+        // A future that captured the iterator would often not be provably `Send`.
+        let events = events.into_iter().map(|(id, event)| {
+            let id: Self::Key = id.into();
+            (Into::<ValueTuple>::into(id), event)
+        });
+        Box::pin(store(tx, Self::__NAME, Self::__SEQUENCE_NAME, events.collect::<Vec<_>>()))
+    }
+}
+
+impl<A: Aggregate> Append for A {
+    type Key = <<A::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
+    const __NAME: &'static str = A::NAME;
+    const __SEQUENCE_NAME: &'static str = A::SEQUENCE_NAME;
+}
+
+async fn store<C: OutboxTransaction, E: DomainEvent>(
+    tx: &C,
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    events: Vec<(ValueTuple, E)>,
+) -> Result<Vec<StoredEvent>, SaveError> {
+    if events.is_empty() {
+        return Ok(Vec::new());
+    }
+    if let ConnectionKind::Tx(tx) = tx.connection_kind()
+        && tx.has_open_savepoint()
+    {
+        tx.mark_lost();
+        return Err(SaveError::SavepointOpen { aggregate });
+    }
+    let span = span::save(aggregate, events.len());
+    let events = build(aggregate, sequence_name, events);
+    let ids = EventIds::appended(events.as_deref().unwrap_or_default());
+    let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
+        // The caller may already have written the rows, so invalid input must fail the transaction like a partial save.
+        let events = events?;
+        append_events(aggregate, tx, &events).await
+    };
+    let (stored, _) = save_transaction::run(aggregate, tx, ids, work).instrument(span).await?;
+    Ok(stored)
+}
+
+fn build<E: DomainEvent>(
+    aggregate: &'static str,
+    sequence_name: &'static str,
+    events: Vec<(ValueTuple, E)>,
+) -> Result<Vec<NewEvent>, SaveError> {
+    let mut declared = AggregateDescriptor::all();
+    if let Some(other) = declared.find(|other| other.name == aggregate && other.sequence_name != sequence_name) {
+        return Err(SaveError::AmbiguousName { aggregate, other: other.rust_path });
+    }
+    let mut built = Vec::with_capacity(events.len());
+    for (id, event) in events {
+        let pending = [PendingEvent::<()>::ready(&event)];
+        built.extend(build_events(aggregate, sequence_name, &pending, &key::encode(aggregate, id)?, None)?);
+    }
+    Ok(built)
+}

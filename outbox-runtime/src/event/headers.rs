@@ -1,0 +1,169 @@
+//! Validation of the headers that an application attaches to its events.
+
+use super::{cloudevents::RESERVED_ATTRIBUTES, envelope::Headers};
+
+/// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
+///
+/// Set it with [`correlated`](crate::correlated). An event emitted by a handler inherits the correlation ID of the
+/// event being handled, or uses that event's ID if it has none.
+pub const CORRELATION_HEADER: &str = "correlationid";
+/// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
+pub const CAUSATION_HEADER: &str = "causationid";
+
+const LIBRARY_HEADERS: [&str; 4] = [CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];
+const MAX_NAME_BYTES: usize = 64;
+const MAX_VALUE_BYTES: usize = 1024;
+/// Many HTTP servers accept only 100 headers.
+const MAX_COUNT: usize = 32;
+/// Escaping can multiply the size by eight, and NATS accepts 64 KiB.
+const MAX_TOTAL_BYTES: usize = 4096;
+
+/// The reason why an event's headers cannot be stored. Never contains a header's value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum HeaderError {
+    /// The name is empty, is too long or contains an unsupported character.
+    #[error("invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`")]
+    InvalidName {
+        /// The header's name.
+        name: String,
+    },
+    /// Ignoring case, the name is a [CloudEvents attribute](crate::CloudEvents), is a correlation, causation or trace
+    /// header, or starts with `outbox-`.
+    #[error("header name `{name}` is reserved; choose another name")]
+    Reserved {
+        /// The header's name.
+        name: String,
+    },
+    /// The value exceeds 1,024 bytes.
+    #[error("value of header `{name}` has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}; move it to the payload")]
+    ValueTooLarge {
+        /// The header's name.
+        name: String,
+        /// The size of the value.
+        bytes: usize,
+    },
+    /// The value contains U+0000, which PostgreSQL cannot store.
+    #[error("value of header `{name}` contains U+0000")]
+    Nul {
+        /// The header's name.
+        name: String,
+    },
+    /// The event has more than 32 custom headers, or their names and values exceed 4,096 bytes.
+    #[error("{count} custom headers with {bytes} bytes exceed the limit of {MAX_COUNT} or {MAX_TOTAL_BYTES} bytes")]
+    TooLarge {
+        /// The number of custom headers.
+        count: usize,
+        /// The total size of their names and values.
+        bytes: usize,
+    },
+}
+
+/// Collects headers and keeps the first error, because `emit` is infallible and leaves errors to `save`.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct HeaderBuilder {
+    headers: Headers,
+    error: Option<Box<HeaderError>>,
+}
+
+impl HeaderBuilder {
+    pub(crate) fn headers(&self) -> &Headers {
+        &self.headers
+    }
+
+    /// Returns the map for inserting the library's own headers, which are not validated.
+    pub(crate) fn unchecked_mut(&mut self) -> &mut Headers {
+        &mut self.headers
+    }
+
+    pub(crate) fn insert_custom(&mut self, name: String, value: String) {
+        let is_allowed = |c: u8| c.is_ascii_alphanumeric() || b"-_.".contains(&c);
+        if name.is_empty() || name.len() > MAX_NAME_BYTES || !name.bytes().all(is_allowed) {
+            self.fail(HeaderError::InvalidName { name });
+        } else if is_reserved(&name.to_ascii_lowercase()) {
+            self.fail(HeaderError::Reserved { name });
+        } else {
+            self.insert(name, value);
+        }
+    }
+
+    /// Inserts a header, validating only its value.
+    pub(crate) fn insert(&mut self, name: String, value: String) {
+        if value.len() > MAX_VALUE_BYTES {
+            self.fail(HeaderError::ValueTooLarge { name, bytes: value.len() });
+        } else if value.contains('\0') {
+            self.fail(HeaderError::Nul { name });
+        } else {
+            self.headers.insert(name, value);
+        }
+    }
+
+    /// Returns these headers, together with the `defaults` that have other names.
+    pub(crate) fn build(&self, defaults: &Self) -> Result<Headers, HeaderError> {
+        self.validate(defaults)?;
+        Ok(self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect())
+    }
+
+    /// Returns the error that [`build`](Self::build) would return.
+    pub(crate) fn validate(&self, defaults: &Self) -> Result<(), HeaderError> {
+        if let Some(error) = self.error.as_deref().or(defaults.error.as_deref()) {
+            return Err(error.clone());
+        }
+        let (count, bytes) = self
+            .merged(defaults)
+            .filter(|(name, _)| !LIBRARY_HEADERS.contains(&name.as_str()))
+            .fold((0, 0), |(count, bytes), (name, value)| (count + 1, bytes + name.len() + value.len()));
+        if count > MAX_COUNT || bytes > MAX_TOTAL_BYTES { Err(HeaderError::TooLarge { count, bytes }) } else { Ok(()) }
+    }
+
+    fn merged<'a>(&'a self, defaults: &'a Self) -> impl Iterator<Item = (&'a String, &'a String)> {
+        self.headers.iter().chain(defaults.headers.iter().filter(move |(name, _)| !self.headers.contains_key(*name)))
+    }
+
+    fn fail(&mut self, error: HeaderError) {
+        self.error.get_or_insert_with(|| Box::new(error));
+    }
+}
+
+fn is_reserved(lowercase: &str) -> bool {
+    RESERVED_ATTRIBUTES.contains(&lowercase) || LIBRARY_HEADERS.contains(&lowercase) || lowercase.starts_with("outbox-")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(name: &str, value: &str) -> Result<(), HeaderError> {
+        let mut builder = HeaderBuilder::default();
+        builder.insert_custom(name.to_owned(), value.to_owned());
+        builder.validate(&HeaderBuilder::default())
+    }
+
+    #[test]
+    fn names_and_values_are_validated() {
+        assert_eq!(check(&"n".repeat(64), &"ä".repeat(512)), Ok(()));
+        for name in ["", "a b", "ä", "n".repeat(65).as_str()] {
+            assert!(matches!(check(name, ""), Err(HeaderError::InvalidName { .. })), "{name}");
+        }
+        for name in ["id", "Sequence", "correlationId", "traceparent", "outbox-replay"] {
+            assert!(matches!(check(name, ""), Err(HeaderError::Reserved { .. })), "{name}");
+        }
+        assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError::ValueTooLarge { bytes: 1026, .. })));
+        assert!(matches!(check("a", "\0"), Err(HeaderError::Nul { .. })));
+    }
+
+    #[test]
+    fn total_limits_apply_to_merged_custom_headers() {
+        let filled = |count: usize, bytes: usize| {
+            let mut builder = HeaderBuilder::default();
+            builder.insert(CORRELATION_HEADER.to_owned(), "request".to_owned());
+            for index in 0..count {
+                builder.insert_custom(format!("{index:02}"), "x".repeat(bytes - 2));
+            }
+            builder
+        };
+        assert_eq!(filled(32, 128).validate(&filled(32, 128)), Ok(()));
+        assert_eq!(filled(1, 129).validate(&filled(32, 128)), Err(HeaderError::TooLarge { count: 32, bytes: 4097 }));
+        assert_eq!(filled(1, 2).validate(&filled(33, 2)), Err(HeaderError::TooLarge { count: 33, bytes: 66 }));
+    }
+}

@@ -1,0 +1,238 @@
+//! Creates and drops schemas on one connection, under a lock that excludes other migrations.
+//!
+//! PostgreSQL and SQLite make all changes in one transaction. MySQL commits each statement, so its tables have a
+//! comment that distinguishes the remains of an interrupted migration from an application's tables.
+
+use std::{collections::HashMap, time::Duration};
+
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
+
+use super::{MAX_LANES, Schema, script};
+use crate::{
+    db::{Dialect, SpawnOnDrop, StoreError, TransactionGuard, TxError, begin, read_committed},
+    event::DuplicateEventError,
+    fault::{FaultPoint, reach},
+    telemetry,
+};
+
+const LOCK_TIMEOUT: Duration = Duration::from_mins(5);
+const POSTGRES_LOCK: i64 = i64::from_be_bytes(*b"outboxmg");
+/// Lock names are shared by all databases of a server, and limited to 64 characters.
+const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(DATABASE()))";
+
+/// An error from [`migrate`](crate::migrate). Converts into [`DbErr`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum MigrateError {
+    /// An unrelated table or view has a name that the library needs. Nothing was changed.
+    #[error("cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it and try again")]
+    NameConflict {
+        /// The name of the table or view.
+        name: &'static str,
+    },
+    /// The number of lanes is out of range.
+    #[error("lane count must be between 1 and {max}, got {lanes}", max = MAX_LANES)]
+    InvalidLanes {
+        /// The requested number.
+        lanes: u16,
+    },
+    /// Two structs in the program emit the same event type and version.
+    #[error(transparent)]
+    DuplicateEvent(#[from] DuplicateEventError),
+    /// A statement failed, or no migration leads from the schema's version to the required one.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+/// Returns the underlying database error if there is one, and [`DbErr::Migration`] otherwise.
+impl From<MigrateError> for DbErr {
+    fn from(error: MigrateError) -> Self {
+        match error {
+            MigrateError::Store(StoreError::Db(error) | StoreError::Tx(TxError::Begin(error))) => error,
+            error => Self::Migration(telemetry::chain(&error)),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Makes the same checks as `Create`, but changes nothing.
+    DryRun,
+    Create {
+        lanes: u16,
+    },
+    Drop,
+}
+
+/// Performs `action` and returns the schemas that it applies to.
+///
+/// If cancelled, it finishes in a background task. MySQL's lock would otherwise return to the pool with its connection.
+pub(crate) async fn run(
+    db: &DatabaseConnection,
+    schemas: Vec<Schema>,
+    action: Action,
+) -> Result<Vec<Schema>, MigrateError> {
+    let dialect = Dialect::of(db)?;
+    let session = Session { tx: begin(db, read_committed(db)).await.map_err(StoreError::Tx)?, dialect };
+    SpawnOnDrop::new(async move {
+        let result = session.perform(schemas, action).await;
+        let unlocked = session.unlock().await;
+        if result.is_ok() {
+            unlocked?;
+            session.tx.commit().await.map_err(|error| StoreError::Tx(TxError::Commit(error)))?;
+        } else {
+            session.tx.abort().await;
+        }
+        result
+    })
+    .await
+}
+
+/// An existing table or view that has one of a schema's names.
+struct Object {
+    name: &'static str,
+    /// Whether it is known to be left over from an earlier migration.
+    is_marked: bool,
+}
+
+struct Session {
+    tx: TransactionGuard,
+    dialect: Dialect,
+}
+
+impl Session {
+    async fn perform(&self, schemas: Vec<Schema>, action: Action) -> Result<Vec<Schema>, MigrateError> {
+        self.lock().await?;
+        // Check every schema before the first change, which MySQL cannot roll back.
+        let mut plan = Vec::new();
+        for schema in schemas {
+            let objects = self.objects(schema).await?;
+            match self.version(schema).await? {
+                Some(_) if action == Action::Drop => plan.push((schema, objects)),
+                Some(version) => schema.check_version(version)?,
+                None => {
+                    if let Some(foreign) = objects.iter().find(|object| !object.is_marked) {
+                        return Err(MigrateError::NameConflict { name: foreign.name });
+                    }
+                    plan.push((schema, objects));
+                }
+            }
+        }
+        for (schema, objects) in &plan {
+            match action {
+                Action::DryRun => {}
+                Action::Create { lanes } => self.create(*schema, lanes, objects).await?,
+                Action::Drop => self.drop_objects(*schema, objects).await?,
+            }
+        }
+        Ok(plan.into_iter().map(|(schema, _)| schema).collect())
+    }
+
+    async fn lock(&self) -> Result<(), StoreError> {
+        let seconds = LOCK_TIMEOUT.as_secs();
+        match self.dialect {
+            // The lock and settings end with the transaction, so they are safe behind a pooler. The idle timeout
+            // releases the lock of a frozen process.
+            Dialect::Postgres => {
+                let sql = format!(
+                    "SET LOCAL lock_timeout = '{seconds}s'; SET LOCAL idle_in_transaction_session_timeout = '60s';
+                     SELECT pg_advisory_xact_lock({POSTGRES_LOCK})"
+                );
+                self.tx.execute_unprepared(&sql).await?;
+            }
+            Dialect::MySql => {
+                let select = self.dialect.statement(format!("SELECT GET_LOCK({MYSQL_LOCK}, {seconds})"), []);
+                let row = self.tx.query_one_raw(select).await?;
+                if row.map(|row| row.try_get_by_index::<Option<i64>>(0)).transpose()?.flatten() != Some(1) {
+                    return Err(StoreError::TimedOut(LOCK_TIMEOUT));
+                }
+            }
+            // The transaction already holds the write lock.
+            Dialect::Sqlite => {}
+        }
+        Ok(())
+    }
+
+    async fn unlock(&self) -> Result<(), StoreError> {
+        if self.dialect == Dialect::MySql {
+            // The next holder must see the version. It is uncommitted if no DDL statement preceded it.
+            let committed = self.tx.execute_unprepared("COMMIT").await;
+            self.tx.execute_unprepared(&format!("DO RELEASE_LOCK({MYSQL_LOCK})")).await?;
+            committed?;
+        }
+        Ok(())
+    }
+
+    /// Returns the objects in the order in which to drop them.
+    async fn objects(&self, schema: Schema) -> Result<Vec<Object>, StoreError> {
+        let sql = match self.dialect {
+            // A new table would hide one later in the search path.
+            Dialect::Postgres => {
+                "SELECT CAST(relname AS text) AS name, 0 AS marked FROM pg_class WHERE pg_table_is_visible(oid)"
+            }
+            // A view cannot have a comment, so it is recognized by its definition, which outlives its tables.
+            Dialect::MySql => {
+                "SELECT CAST(IF(@@lower_case_table_names = 0, table_name, LOWER(table_name)) AS CHAR) AS name,
+                        IF(table_comment = 'outbox-runtime' OR table_type = 'VIEW' AND table_name = 'outbox_status'
+                           AND EXISTS (SELECT 1 FROM information_schema.views v
+                                       WHERE v.table_schema = DATABASE() AND v.table_name = 'outbox_status'
+                                         AND v.view_definition LIKE '%outbox_pending%'), 1, 0) AS marked
+                 FROM information_schema.tables WHERE table_schema = DATABASE()"
+            }
+            // SeaORM's `Migrator::fresh` drops all tables but leaves the view.
+            Dialect::Sqlite => {
+                "SELECT lower(name) AS name,
+                        type = 'view' AND name = 'outbox_status' AND instr(sql, 'outbox_pending') > 0 AS marked
+                 FROM sqlite_master WHERE type <> 'trigger'"
+            }
+        };
+        let mut marks = HashMap::new();
+        for row in self.tx.query_all_raw(self.dialect.statement(sql, [])).await? {
+            marks.insert(row.try_get::<String>("", "name")?, row.try_get::<i32>("", "marked")? == 1);
+        }
+        let names = schema.views().iter().chain(schema.tables());
+        Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? })).collect())
+    }
+
+    /// Returns the recorded version, or `None` if the meta table is missing, empty or unrelated.
+    async fn version(&self, schema: Schema) -> Result<Option<i32>, StoreError> {
+        // Query the catalog first, because a failed statement would abort a PostgreSQL transaction.
+        let sql = match self.dialect {
+            Dialect::Postgres => "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = 'only_row'",
+            Dialect::MySql => {
+                "SELECT 1 FROM information_schema.columns
+                 WHERE table_schema = DATABASE() AND table_name = $1 AND column_name = 'only_row'"
+            }
+            Dialect::Sqlite => "SELECT 1 FROM pragma_table_info($1) WHERE name = 'only_row'",
+        };
+        let table = schema.meta_table();
+        if self.tx.query_all_raw(self.dialect.statement(sql, [table.into()])).await?.is_empty() {
+            return Ok(None);
+        }
+        let select = self.dialect.statement(format!("SELECT schema_version FROM {table}"), []);
+        let rows = self.tx.query_all_raw(select).await?;
+        Ok(rows.first().map(|row| row.try_get::<i32>("", "schema_version")).transpose()?)
+    }
+
+    async fn create(&self, schema: Schema, lanes: u16, existing: &[Object]) -> Result<(), StoreError> {
+        // The interrupted run may have used another number of lanes. No relay starts before the version is recorded.
+        if existing.iter().any(|object| object.name == "outbox_lanes") {
+            self.tx.execute_unprepared("DELETE FROM outbox_lanes").await?;
+        }
+        for statement in script::statements(&script::create(schema, self.dialect, lanes)) {
+            if !existing.iter().any(|object| script::creates(&statement, object.name)) {
+                self.tx.execute_unprepared(&statement).await?;
+            }
+            reach(FaultPoint::DuringMigration).await?;
+        }
+        Ok(())
+    }
+
+    async fn drop_objects(&self, schema: Schema, objects: &[Object]) -> Result<(), StoreError> {
+        for Object { name, .. } in objects {
+            let kind = if schema.views().contains(name) { "VIEW" } else { "TABLE" };
+            self.tx.execute_unprepared(&format!("DROP {kind} {name}")).await?;
+        }
+        Ok(())
+    }
+}

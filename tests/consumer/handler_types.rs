@@ -1,0 +1,102 @@
+//! The event and error types that handlers can use.
+
+use anyhow::Context as _;
+use outbox_runtime::{CallError, RawEvent, SKIPPED_EVENT, admin::repair, permanent, prelude::*};
+use serde_json::json;
+
+use super::fixture::*;
+use crate::support::{TestDb, each_database};
+
+/// Belongs to no aggregate and no enum.
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "ledger.tipped", version = 1)]
+struct Tipped {
+    amount: i64,
+}
+
+async fn add_tip(tipped: Tipped, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    add::<1>(Added { amount: tipped.amount }, delivery, tx).await.context("failed to add tip")
+}
+
+each_database! {
+    async fn handler_takes_single_event_and_returns_anyhow_result(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let consumer = Consumer::builder(db.conn.clone(), "tips").on(add_tip);
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(async move { consumer.run(source).await });
+        broker.settle(&event("a", 1)).await;
+        broker.settle(&event_of("ledger.tipped", 1, "a", 2)).await;
+        broker.settle(&event_of("ledger.tipped", 2, "a", 3)).await;
+        assert_eq!(effects(&db.conn, "a").await, [2]);
+        assert_eq!(parked(&db.conn, "a").await, ["3 newer_version 0"]);
+    }
+}
+
+#[test]
+fn repair_validates_event_that_is_in_no_enum() {
+    assert_eq!(repair::validate_payload("ledger.tipped", &json!({ "amount": 1 })).unwrap(), 1);
+    let result = repair::validate_payload("ledger.tipped", &json!({}));
+    assert!(matches!(result, Err(repair::RepairError::Undecodable(_))), "{result:?}");
+}
+
+each_database! {
+    async fn raw_handler_receives_everything_except_skip_markers(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let consumer =
+            Consumer::builder(db.conn.clone(), "audit").on(async |raw: RawEvent, delivery: Delivery, tx: &Tx| {
+                let amount = raw.payload["amount"].as_i64().context("no amount")?;
+                add::<1>(Added { amount }, delivery, tx).await?;
+                Ok(())
+            });
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(async move { consumer.run(source).await });
+        broker.settle(&event("a", 1)).await;
+        broker.settle(&event_of(SKIPPED_EVENT, 1, "a", 2)).await;
+        broker.settle(&event_of("ledger.unknown", 9, "a", 3)).await;
+        assert_eq!(effects(&db.conn, "a").await, [1, 3]);
+    }
+}
+
+async fn reject(event: Added, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    add(event, delivery.clone(), tx).await?;
+    anyhow::ensure!(delivery.aggregate_id() != "retried" || delivery.attempt() > 1, "temporary");
+    Err(permanent("invalid amount").context("billing failed"))
+}
+
+each_database! {
+    async fn permanent_error_quarantines_without_further_attempts(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(reject);
+        let mut status = consumer.status();
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        broker.settle(&event("a", 1)).await;
+        broker.settle(&event("retried", 1)).await;
+        until(&mut status, |status| status.quarantined == 2).await;
+        assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
+        assert_eq!(parked(&db.conn, "retried").await, ["1 quarantined 2"]);
+        assert_eq!(last_errors(&db.conn, "a").await, ["billing failed: permanent error: invalid amount"]);
+        assert_eq!(db.count("SELECT count(*) FROM ledger").await, 0);
+    }
+}
+
+async fn charge(_: Added, delivery: Delivery, effects: Effects) -> anyhow::Result<()> {
+    let error = match delivery.aggregate_id() {
+        "rejected" => CallError::rejected(permanent("no such account")),
+        "unknown" => CallError::from(permanent("malformed response")),
+        _ => return Err(permanent("invalid amount")),
+    };
+    effects.idempotent("charge", async move |_| Err::<(), _>(error)).await.context("charge failed")
+}
+
+each_database! {
+    async fn permanent_error_in_effects_quarantines_immediately(db: TestDb) {
+        let consumer = Consumer::builder(db.conn.clone(), "billing").effects(charge);
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        for aggregate in ["closure", "rejected", "unknown"] {
+            broker.settle(&event(aggregate, 1)).await;
+            assert_eq!(parked(&db.conn, aggregate).await, ["1 quarantined 1"], "{aggregate}");
+        }
+    }
+}

@@ -1,0 +1,6 @@
+use outbox_runtime::aggregate;
+
+#[aggregate(name = "account")]
+pub struct Account;
+
+fn main() {}
