@@ -234,14 +234,16 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "purchase.placed", formerly : & [], oldest_version : 1u16,
-    latest_version : 5u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PurchasePlaced)), retired : false, redactions : & [], } schemas :
-    & [::outbox_runtime::__private::schema_of:: < PurchasePlacedV1 >,
+    latest_version : 5u16, compatible_version : < PurchasePlaced as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PurchasePlaced)),
+    retired : false, redactions : & [], check : | raw | < PurchasePlaced as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < PurchasePlacedV1 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV2 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV3 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV4 >,
-    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], check : | raw | <
-    PurchasePlaced as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >],
 }
 ///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
@@ -370,12 +372,14 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for GuestRegistered {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "guest.registered", formerly : & [], oldest_version : 1u16,
-    latest_version : 3u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(GuestRegistered)), retired : false, redactions : & [], } schemas :
-    & [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
+    latest_version : 3u16, compatible_version : < GuestRegistered as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(GuestRegistered)),
+    retired : false, redactions : & [], check : | raw | < GuestRegistered as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegisteredV2 >,
-    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], check : | raw | <
-    GuestRegistered as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < GuestRegistered >],
 }
 ///Version 1 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSentV2`].
 #[allow(private_interfaces)]
@@ -412,6 +416,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV2 {
     const TYPE: &'static str = "invoice.sent";
     const VERSION: u16 = 2u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -434,11 +439,12 @@ impl ::outbox_runtime::UpcastFrom<InvoiceSentV1> for InvoiceSentV2 {
 const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::marker::PhantomData;
 ::outbox_runtime::__private::describe_event! {
     { event_type : "invoice.sent", formerly : & [], oldest_version : 1u16, latest_version
-    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], check : | raw | <
-    InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 2u16, compatible_version : < InvoiceSentV2 as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], check : | raw
+    | < InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    } schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
+    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >],
 }
 ///Version 3 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSent`].
 #[allow(private_interfaces)]
@@ -465,6 +471,11 @@ impl ::outbox_runtime::Payload for InvoiceSentV3 {
     const TYPE: &'static str = "invoice.sent";
     const VERSION: u16 = 3u16;
     const FORMERLY: &'static [&'static str] = &[];
+    fn external_steps(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <InvoiceSentV2 as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -477,6 +488,11 @@ impl ::outbox_runtime::Payload for InvoiceSent {
     const TYPE: &'static str = "invoice.sent";
     const VERSION: u16 = 4u16;
     const FORMERLY: &'static [&'static str] = &[];
+    fn external_steps(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <InvoiceSentV2 as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -499,12 +515,18 @@ impl ::outbox_runtime::UpcastFrom<InvoiceSentV3> for InvoiceSent {
         })
     }
 }
-const _: () = ::core::assert!(
-    < InvoiceSentV2 as ::outbox_runtime::Payload > ::VERSION == 0 || < InvoiceSentV2 as
-    ::outbox_runtime::Payload > ::VERSION == 2u16 &&
-    ::outbox_runtime::__private::same_name(< InvoiceSentV2 as ::outbox_runtime::Payload >
-    ::TYPE, "invoice.sent"), "`from` must name version 2 of `invoice.sent`"
-);
+const _: () = if <InvoiceSentV2 as ::outbox_runtime::Payload>::VERSION != 0 {
+    ::core::assert!(
+        < InvoiceSentV2 as ::outbox_runtime::Payload > ::RETIRED,
+        "`from` must name a `retired` event, because it defines the next version; to map a producer's event to your own type, put `#[event(from = TheirEvent)]` on a variant of an `EventSet`"
+    );
+    ::core::assert!(
+        < InvoiceSentV2 as ::outbox_runtime::Payload > ::VERSION == 2u16 &&
+        ::outbox_runtime::__private::same_name(< InvoiceSentV2 as
+        ::outbox_runtime::Payload > ::TYPE, "invoice.sent"),
+        "`from` must name version 2 of `invoice.sent`"
+    );
+};
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
 impl ::outbox_runtime::UpcastFrom<InvoiceSentV2> for InvoiceSentV3 {
@@ -527,11 +549,12 @@ const _: ::core::marker::PhantomData<(InvoiceSentV3, InvoiceSentV4)> = ::core::m
 impl ::outbox_runtime::DomainEvent for InvoiceSent {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "invoice.sent", formerly : & [], oldest_version : 3u16, latest_version
-    : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], check : | raw | <
-    InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 4u16, compatible_version : < InvoiceSent as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], check : | raw |
+    < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
+    ::outbox_runtime::__private::schema_of:: < InvoiceSent >],
 }
 ///Version 1 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
@@ -671,17 +694,20 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for CrateSent {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "crate.sent", formerly : & ["package.sent", "box.sent"],
-    oldest_version : 3u16, latest_version : 4u16, rust_path :
+    oldest_version : 3u16, latest_version : 4u16, compatible_version : < CrateSent as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CrateSent)), retired
-    : false, redactions : & [], } schemas : & [::outbox_runtime::__private::schema_of:: <
-    CrateSentV3 >, ::outbox_runtime::__private::schema_of:: < CrateSent >], check : | raw
-    | < CrateSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : false, redactions : & [], check : | raw | < CrateSent as ::outbox_runtime::Payload
+    > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < CrateSentV3 >,
+    ::outbox_runtime::__private::schema_of:: < CrateSent >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTakenV1 {
     const TYPE: &'static str = "chair.taken";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -691,16 +717,22 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "chair.taken", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], check : | raw | <
-    SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < SeatTakenV1 as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], check : | raw |
+    < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTaken {
     const TYPE: &'static str = "chair.taken";
     const VERSION: u16 = 2u16;
     const FORMERLY: &'static [&'static str] = &[];
+    fn external_steps(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <SeatTakenV1 as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -708,12 +740,17 @@ impl ::outbox_runtime::Payload for SeatTaken {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SeatTakenV1>(raw)
     }
 }
-const _: () = ::core::assert!(
-    < SeatTakenV1 as ::outbox_runtime::Payload > ::VERSION == 0 || < SeatTakenV1 as
-    ::outbox_runtime::Payload > ::VERSION == 1u16 &&
-    ::outbox_runtime::__private::same_name(< SeatTakenV1 as ::outbox_runtime::Payload >
-    ::TYPE, "chair.taken"), "`from` must name version 1 of `chair.taken`"
-);
+const _: () = if <SeatTakenV1 as ::outbox_runtime::Payload>::VERSION != 0 {
+    ::core::assert!(
+        < SeatTakenV1 as ::outbox_runtime::Payload > ::RETIRED,
+        "`from` must name a `retired` event, because it defines the next version; to map a producer's event to your own type, put `#[event(from = TheirEvent)]` on a variant of an `EventSet`"
+    );
+    ::core::assert!(
+        < SeatTakenV1 as ::outbox_runtime::Payload > ::VERSION == 1u16 &&
+        ::outbox_runtime::__private::same_name(< SeatTakenV1 as ::outbox_runtime::Payload
+        > ::TYPE, "chair.taken"), "`from` must name version 1 of `chair.taken`"
+    );
+};
 #[doc(hidden)]
 pub type SeatTakenV2 = SeatTaken;
 const _: ::core::marker::PhantomData<(SeatTakenV2,)> = ::core::marker::PhantomData;
@@ -721,10 +758,11 @@ const _: ::core::marker::PhantomData<(SeatTakenV2,)> = ::core::marker::PhantomDa
 impl ::outbox_runtime::DomainEvent for SeatTaken {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "chair.taken", formerly : & [], oldest_version : 2u16, latest_version
-    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(SeatTaken)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < SeatTaken >], check : | raw | < SeatTaken
-    as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 2u16, compatible_version : < SeatTaken as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SeatTaken)), retired : false, redactions : & [], check : | raw | <
+    SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >],
 }
 ///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
@@ -884,12 +922,13 @@ const _: ::core::marker::PhantomData<(WireFormedV1, WireFormedV2, WireFormedV3)>
 impl ::outbox_runtime::DomainEvent for WireFormed {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "wire.formed", formerly : & [], oldest_version : 1u16, latest_version
-    : 3u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(WireFormed)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
+    : 3u16, compatible_version : < WireFormed as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(WireFormed)), retired : false, redactions : & [], check : | raw |
+    < WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
     ::outbox_runtime::__private::schema_of:: < WireFormedV2 >,
-    ::outbox_runtime::__private::schema_of:: < WireFormed >], check : | raw | <
-    WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < WireFormed >],
 }
 ///Version 1 of the `timer.started` payload, generated from the changelog of [`TimerStarted`].
 #[allow(private_interfaces)]
@@ -956,11 +995,13 @@ const _: ::core::marker::PhantomData<(TimerStartedV1, TimerStartedV2)> = ::core:
 impl ::outbox_runtime::DomainEvent for TimerStarted {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "timer.started", formerly : & [], oldest_version : 1u16,
-    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(TimerStarted)), retired : false, redactions : & [], } schemas : &
+    latest_version : 2u16, compatible_version : < TimerStarted as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(TimerStarted)),
+    retired : false, redactions : & [], check : | raw | < TimerStarted as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < TimerStartedV1 >,
-    ::outbox_runtime::__private::schema_of:: < TimerStarted >], check : | raw | <
-    TimerStarted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < TimerStarted >],
 }
 ///Version 1 of the `flat.laid` payload, generated from the changelog of [`FlatLaid`].
 #[allow(private_interfaces)]
@@ -1024,11 +1065,12 @@ const _: ::core::marker::PhantomData<(FlatLaidV1, FlatLaidV2)> = ::core::marker:
 impl ::outbox_runtime::DomainEvent for FlatLaid {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "flat.laid", formerly : & [], oldest_version : 1u16, latest_version :
-    2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(FlatLaid)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
-    ::outbox_runtime::__private::schema_of:: < FlatLaid >], check : | raw | < FlatLaid as
-    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    2u16, compatible_version : < FlatLaid as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(FlatLaid)), retired : false, redactions : & [], check : | raw | <
+    FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
+    : & [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
+    ::outbox_runtime::__private::schema_of:: < FlatLaid >],
 }
 ///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
@@ -1105,11 +1147,13 @@ const _: ::core::marker::PhantomData<(BadgePrintedV1, BadgePrintedV2)> = ::core:
 impl ::outbox_runtime::DomainEvent for BadgePrinted {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "badge.printed", formerly : & [], oldest_version : 1u16,
-    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BadgePrinted)), retired : false, redactions : & [], } schemas : &
+    latest_version : 2u16, compatible_version : < BadgePrinted as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(BadgePrinted)),
+    retired : false, redactions : & [], check : | raw | < BadgePrinted as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < BadgePrintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], check : | raw | <
-    BadgePrinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < BadgePrinted >],
 }
 ///Version 1 of the `coin.minted` payload, generated from the changelog of [`CoinMinted`].
 #[allow(private_interfaces)]
@@ -1174,16 +1218,23 @@ const _: ::core::marker::PhantomData<(CoinMintedV1, CoinMintedV2)> = ::core::mar
 impl ::outbox_runtime::DomainEvent for CoinMinted {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "coin.minted", formerly : & [], oldest_version : 1u16, latest_version
-    : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
+    : 2u16, compatible_version : < CoinMinted as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(CoinMinted)), retired : false, redactions : &
     [::outbox_runtime::Redaction::Fields(& ["mint"]),
-    ::outbox_runtime::Redaction::Fields(& [])], } schemas : &
+    ::outbox_runtime::Redaction::Fields(& [])], check : | raw | < CoinMinted as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < CoinMinted >], check : | raw | <
-    CoinMinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < CoinMinted >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for History {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <PurchasePlaced as ::outbox_runtime::Payload>::external_steps(steps);
+        <CrateSent as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,

@@ -14,10 +14,12 @@ impl ::outbox_runtime::Payload for CustomerRenamed {
 impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "customer.renamed", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerRenamed)), retired : false, redactions : & [], } schemas :
-    & [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], check : | raw | <
-    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < CustomerRenamed as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerRenamed)),
+    retired : false, redactions : & [], check : | raw | < CustomerRenamed as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerMoved {
@@ -35,16 +37,19 @@ impl ::outbox_runtime::Payload for CustomerMoved {
 impl ::outbox_runtime::DomainEvent for CustomerMoved {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "customer.moved", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerMoved)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], check : | raw | <
-    CustomerMoved as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < CustomerMoved as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerMoved)),
+    retired : false, redactions : & [], check : | raw | < CustomerMoved as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < CustomerMoved >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     const TYPE: &'static str = "customer.details_changed";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -54,14 +59,23 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "customer.details_changed", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], }
-    schemas : & [::outbox_runtime::__private::schema_of:: < CustomerDetailsChanged >],
-    check : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
-    .map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < CustomerDetailsChanged as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], check
+    : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
+    .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
+    CustomerDetailsChanged >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for CustomerEvent {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <CustomerRenamed as ::outbox_runtime::Payload>::external_steps(steps);
+        <CustomerMoved as ::outbox_runtime::Payload>::external_steps(steps);
+        <CustomerDetailsChanged as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,
@@ -156,6 +170,11 @@ const _: () = {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for OnlyMoves {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <CustomerMoved as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,

@@ -14,10 +14,11 @@ impl ::outbox_runtime::Payload for ParcelSent {
 impl ::outbox_runtime::DomainEvent for ParcelSent {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "parcel.sent", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelSent)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelSent >], check : | raw | <
-    ParcelSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < ParcelSent as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelSent)), retired : false, redactions : & [], check : | raw |
+    < ParcelSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelSent >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelLost {
@@ -35,16 +36,18 @@ impl ::outbox_runtime::Payload for ParcelLost {
 impl ::outbox_runtime::DomainEvent for ParcelLost {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "parcel.lost", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelLost)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelLost >], check : | raw | <
-    ParcelLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < ParcelLost as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(ParcelLost)), retired : false, redactions : & [], check : | raw |
+    < ParcelLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelLost >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelWeighed {
     const TYPE: &'static str = "parcel.weighed-v1.kg_2";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -54,10 +57,12 @@ impl ::outbox_runtime::Payload for ParcelWeighed {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "parcel.weighed-v1.kg_2", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelWeighed)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelWeighed >], check : | raw | <
-    ParcelWeighed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < ParcelWeighed as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(ParcelWeighed)),
+    retired : true, redactions : & [], check : | raw | < ParcelWeighed as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < ParcelWeighed >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelScanned {
@@ -83,8 +88,10 @@ const _: fn() = || {
 };
 ::outbox_runtime::__private::describe_event! {
     { event_type : "parcel.scanned", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(ParcelScanned)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelScanned >], check : | raw | <
-    ParcelScanned as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < ParcelScanned as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(ParcelScanned)),
+    retired : false, redactions : & [], check : | raw | < ParcelScanned as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < ParcelScanned >],
 }

@@ -14,8 +14,9 @@ impl ::outbox_runtime::Payload for DoorOpened {
 impl ::outbox_runtime::DomainEvent for DoorOpened {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "door.opened", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(DoorOpened)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < DoorOpened >], check : | raw | <
-    DoorOpened as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < DoorOpened as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(DoorOpened)), retired : false, redactions : & [], check : | raw |
+    < DoorOpened as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < DoorOpened >],
 }

@@ -1042,9 +1042,11 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for SagaTold {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "saga.told", formerly : & [], oldest_version : 1u16, latest_version :
-    20u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(SagaTold)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < SagaToldV1 >,
+    20u16, compatible_version : < SagaTold as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(SagaTold)), retired : false, redactions : & [], check : | raw | <
+    SagaTold as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
+    : & [::outbox_runtime::__private::schema_of:: < SagaToldV1 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV2 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV3 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV4 >,
@@ -1063,6 +1065,5 @@ impl ::outbox_runtime::DomainEvent for SagaTold {}
     ::outbox_runtime::__private::schema_of:: < SagaToldV17 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV18 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV19 >,
-    ::outbox_runtime::__private::schema_of:: < SagaTold >], check : | raw | < SagaTold as
-    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < SagaTold >],
 }

@@ -74,7 +74,9 @@ impl ::outbox_runtime::Aggregate for Silent {
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Silent {
-    /// Creates a root for a new row, which `save` inserts.
+    /// Creates a root from an active model.
+    ///
+    /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
             __outbox_row: row.into(),
@@ -110,6 +112,17 @@ impl Silent {
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
+        self
+    }
+    /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+    ///
+    /// An invalid header makes `save` fail. Logs a warning if no event is queued.
+    pub fn with_header(
+        &mut self,
+        name: impl ::core::convert::Into<::std::string::String>,
+        value: impl ::core::convert::Into<::std::string::String>,
+    ) -> &mut Self {
+        self.__outbox_state.set_header(name.into(), value.into());
         self
     }
     /// Returns the unsaved events in the order they were emitted.
@@ -259,7 +272,9 @@ impl ::outbox_runtime::Aggregate for Quiet {
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Quiet {
-    /// Creates a root for a new row, which `save` inserts.
+    /// Creates a root from an active model.
+    ///
+    /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
             __outbox_row: row.into(),
@@ -295,6 +310,17 @@ impl Quiet {
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
+        self
+    }
+    /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+    ///
+    /// An invalid header makes `save` fail. Logs a warning if no event is queued.
+    pub fn with_header(
+        &mut self,
+        name: impl ::core::convert::Into<::std::string::String>,
+        value: impl ::core::convert::Into<::std::string::String>,
+    ) -> &mut Self {
+        self.__outbox_state.set_header(name.into(), value.into());
         self
     }
     /// Returns the unsaved events in the order they were emitted.

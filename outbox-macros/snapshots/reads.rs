@@ -14,10 +14,11 @@ impl ::outbox_runtime::Payload for BillSent {
 impl ::outbox_runtime::DomainEvent for BillSent {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "bill.sent", formerly : & [], oldest_version : 1u16, latest_version :
-    1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BillSent)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < BillSent >], check : | raw | < BillSent
-    as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    1u16, compatible_version : < BillSent as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(BillSent)), retired : false, redactions : & [], check : | raw | <
+    BillSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
+    : & [::outbox_runtime::__private::schema_of:: < BillSent >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillSettled {
@@ -35,16 +36,18 @@ impl ::outbox_runtime::Payload for BillSettled {
 impl ::outbox_runtime::DomainEvent for BillSettled {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "bill.settled", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BillSettled)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < BillSettled >], check : | raw | <
-    BillSettled as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < BillSettled as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(BillSettled)), retired : false, redactions : & [], check : | raw |
+    < BillSettled as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillSettled >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillPrinted {
     const TYPE: &'static str = "bill.printed";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -54,16 +57,18 @@ impl ::outbox_runtime::Payload for BillPrinted {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "bill.printed", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BillPrinted)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < BillPrinted >], check : | raw | <
-    BillPrinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < BillPrinted as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(BillPrinted)), retired : true, redactions : & [], check : | raw |
+    < BillPrinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillPrinted >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillClosed {
     const TYPE: &'static str = "bill.closed";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -73,10 +78,11 @@ impl ::outbox_runtime::Payload for BillClosed {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "bill.closed", formerly : & [], oldest_version : 1u16, latest_version
-    : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(BillClosed)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < BillClosed >], check : | raw | <
-    BillClosed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    : 1u16, compatible_version : < BillClosed as ::outbox_runtime::Payload >
+    ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
+    ::core::stringify!(BillClosed)), retired : true, redactions : & [], check : | raw | <
+    BillClosed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillClosed >],
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -154,7 +160,9 @@ impl ::outbox_runtime::Aggregate for Bill {
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Bill {
-    /// Creates a root for a new row, which `save` inserts.
+    /// Creates a root from an active model.
+    ///
+    /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
             __outbox_row: row.into(),
@@ -190,6 +198,17 @@ impl Bill {
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
+        self
+    }
+    /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+    ///
+    /// An invalid header makes `save` fail. Logs a warning if no event is queued.
+    pub fn with_header(
+        &mut self,
+        name: impl ::core::convert::Into<::std::string::String>,
+        value: impl ::core::convert::Into<::std::string::String>,
+    ) -> &mut Self {
+        self.__outbox_state.set_header(name.into(), value.into());
         self
     }
     /// Returns the unsaved events in the order they were emitted.
@@ -265,8 +284,14 @@ impl Bill {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventOf<Bill> for BillSent {}
+::outbox_runtime::__private::inventory::submit!(
+    ::outbox_runtime::__private::EmittedEvent::of:: < BillSent > ()
+);
 #[automatically_derived]
 impl ::outbox_runtime::EventOf<Bill> for BillSettled {}
+::outbox_runtime::__private::inventory::submit!(
+    ::outbox_runtime::__private::EmittedEvent::of:: < BillSettled > ()
+);
 ///An event of the `bill` aggregate.
 ///
 ///Generated by `#[aggregate]`.
@@ -282,6 +307,14 @@ pub enum BillEvent {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for BillEvent {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <BillSent as ::outbox_runtime::Payload>::external_steps(steps);
+        <BillSettled as ::outbox_runtime::Payload>::external_steps(steps);
+        <BillPrinted as ::outbox_runtime::Payload>::external_steps(steps);
+        <BillClosed as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,

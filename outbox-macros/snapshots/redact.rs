@@ -183,24 +183,31 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for PassportShown {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "passport.shown", formerly : & [], oldest_version : 1u16,
-    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportShown)), retired : false, redactions : &
-    [::outbox_runtime::Redaction::Fields(& ["document-number", "kind", "number", "sort",
-    "stamp"]), ::outbox_runtime::Redaction::Fields(& ["document-number", "kind",
-    "number", "sort"]), ::outbox_runtime::Redaction::Fields(& ["document-number",
-    "documentNumber", "kind", "sort"]), ::outbox_runtime::Redaction::Fields(&
-    ["document-number", "documentNumber", "kind", "sort"])], } schemas : &
+    latest_version : 4u16, compatible_version : < PassportShown as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PassportShown)),
+    retired : false, redactions : & [::outbox_runtime::Redaction::Fields(&
+    ["document-number", "kind", "number", "sort", "stamp"]),
+    ::outbox_runtime::Redaction::Fields(& ["document-number", "kind", "number", "sort"]),
+    ::outbox_runtime::Redaction::Fields(& ["document-number", "documentNumber", "kind",
+    "sort"]), ::outbox_runtime::Redaction::Fields(& ["document-number", "documentNumber",
+    "kind", "sort"])], check : | raw | < PassportShown as ::outbox_runtime::Payload >
+    ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < PassportShownV1 >,
     ::outbox_runtime::__private::schema_of:: < PassportShownV2 >,
     ::outbox_runtime::__private::schema_of:: < PassportShownV3 >,
-    ::outbox_runtime::__private::schema_of:: < PassportShown >], check : | raw | <
-    PassportShown as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < PassportShown >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportLost {
     const TYPE: &'static str = "passport.lost";
     const VERSION: u16 = 2u16;
     const FORMERLY: &'static [&'static str] = &[];
+    fn external_steps(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <PassportLostV1 as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -208,12 +215,18 @@ impl ::outbox_runtime::Payload for PassportLost {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PassportLostV1>(raw)
     }
 }
-const _: () = ::core::assert!(
-    < PassportLostV1 as ::outbox_runtime::Payload > ::VERSION == 0 || < PassportLostV1 as
-    ::outbox_runtime::Payload > ::VERSION == 1u16 &&
-    ::outbox_runtime::__private::same_name(< PassportLostV1 as ::outbox_runtime::Payload
-    > ::TYPE, "passport.lost"), "`from` must name version 1 of `passport.lost`"
-);
+const _: () = if <PassportLostV1 as ::outbox_runtime::Payload>::VERSION != 0 {
+    ::core::assert!(
+        < PassportLostV1 as ::outbox_runtime::Payload > ::RETIRED,
+        "`from` must name a `retired` event, because it defines the next version; to map a producer's event to your own type, put `#[event(from = TheirEvent)]` on a variant of an `EventSet`"
+    );
+    ::core::assert!(
+        < PassportLostV1 as ::outbox_runtime::Payload > ::VERSION == 1u16 &&
+        ::outbox_runtime::__private::same_name(< PassportLostV1 as
+        ::outbox_runtime::Payload > ::TYPE, "passport.lost"),
+        "`from` must name version 1 of `passport.lost`"
+    );
+};
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
 impl ::outbox_runtime::UpcastFrom<PassportLostV1> for PassportLost {
@@ -236,17 +249,20 @@ const _: ::core::marker::PhantomData<(PassportLostV2,)> = ::core::marker::Phanto
 impl ::outbox_runtime::DomainEvent for PassportLost {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "passport.lost", formerly : & [], oldest_version : 2u16,
-    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportLost)), retired : false, redactions : &
-    [::outbox_runtime::Redaction::AllExcept(& ["lostIn"])], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PassportLost >], check : | raw | <
-    PassportLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 2u16, compatible_version : < PassportLost as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PassportLost)),
+    retired : false, redactions : & [::outbox_runtime::Redaction::AllExcept(&
+    ["lostIn"])], check : | raw | < PassportLost as ::outbox_runtime::Payload >
+    ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < PassportLost >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportLostV1 {
     const TYPE: &'static str = "passport.lost";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -256,10 +272,12 @@ impl ::outbox_runtime::Payload for PassportLostV1 {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "passport.lost", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportLostV1)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PassportLostV1 >], check : | raw | <
-    PassportLostV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < PassportLostV1 as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PassportLostV1)),
+    retired : true, redactions : & [], check : | raw | < PassportLostV1 as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < PassportLostV1 >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportFound {
@@ -277,9 +295,11 @@ impl ::outbox_runtime::Payload for PassportFound {
 impl ::outbox_runtime::DomainEvent for PassportFound {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "passport.found", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(PassportFound)), retired : false, redactions : &
-    [::outbox_runtime::Redaction::AllExcept(& [])], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PassportFound >], check : | raw | <
-    PassportFound as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < PassportFound as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PassportFound)),
+    retired : false, redactions : & [::outbox_runtime::Redaction::AllExcept(& [])], check
+    : | raw | < PassportFound as ::outbox_runtime::Payload > ::load(raw)
+    .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
+    PassportFound >],
 }

@@ -14,10 +14,12 @@ impl ::outbox_runtime::Payload for StrictOpened {
 impl ::outbox_runtime::DomainEvent for StrictOpened {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.opened", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictOpened)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictOpened >], check : | raw | <
-    StrictOpened as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < StrictOpened as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictOpened)),
+    retired : false, redactions : & [], check : | raw | < StrictOpened as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < StrictOpened >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for StrictClosed {
@@ -35,10 +37,12 @@ impl ::outbox_runtime::Payload for StrictClosed {
 impl ::outbox_runtime::DomainEvent for StrictClosed {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.closed", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictClosed)), retired : false, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictClosed >], check : | raw | <
-    StrictClosed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < StrictClosed as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictClosed)),
+    retired : false, redactions : & [], check : | raw | < StrictClosed as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < StrictClosed >],
 }
 ///Version 1 of the `strict.sealed` payload, generated from the changelog of [`StrictSealed`].
 #[allow(private_interfaces)]
@@ -109,11 +113,13 @@ const _: ::core::marker::PhantomData<(StrictSealedV1, StrictSealedV2)> = ::core:
 impl ::outbox_runtime::DomainEvent for StrictSealed {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.sealed", formerly : & [], oldest_version : 1u16,
-    latest_version : 2u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictSealed)), retired : false, redactions : & [], } schemas : &
+    latest_version : 2u16, compatible_version : < StrictSealed as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictSealed)),
+    retired : false, redactions : & [], check : | raw | < StrictSealed as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictSealedV1 >,
-    ::outbox_runtime::__private::schema_of:: < StrictSealed >], check : | raw | <
-    StrictSealed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < StrictSealed >],
 }
 ///Version 1 of the `strict.hinged` payload, generated from the changelog of [`StrictHinged`].
 #[doc(hidden)]
@@ -269,18 +275,21 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for StrictHinged {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.hinged", formerly : & [], oldest_version : 2u16,
-    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictHinged)), retired : false, redactions : & [], } schemas : &
+    latest_version : 4u16, compatible_version : < StrictHinged as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictHinged)),
+    retired : false, redactions : & [], check : | raw | < StrictHinged as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictHingedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictHingedV3 >,
-    ::outbox_runtime::__private::schema_of:: < StrictHinged >], check : | raw | <
-    StrictHinged as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < StrictHinged >],
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for StrictToggled {
     const TYPE: &'static str = "strict.toggled";
     const VERSION: u16 = 1u16;
     const FORMERLY: &'static [&'static str] = &[];
+    const RETIRED: bool = true;
     #[inline]
     fn load(
         raw: &::outbox_runtime::RawEvent,
@@ -290,10 +299,12 @@ impl ::outbox_runtime::Payload for StrictToggled {
 }
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.toggled", formerly : & [], oldest_version : 1u16,
-    latest_version : 1u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictToggled)), retired : true, redactions : & [], } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictToggled >], check : | raw | <
-    StrictToggled as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    latest_version : 1u16, compatible_version : < StrictToggled as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictToggled)),
+    retired : true, redactions : & [], check : | raw | < StrictToggled as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
+    [::outbox_runtime::__private::schema_of:: < StrictToggled >],
 }
 ///Version 1 of the `strict.locked` payload, generated from the changelog of [`StrictLocked`].
 #[allow(private_interfaces)]
@@ -461,13 +472,15 @@ const _: ::core::marker::PhantomData<
 impl ::outbox_runtime::DomainEvent for StrictLocked {}
 ::outbox_runtime::__private::describe_event! {
     { event_type : "strict.locked", formerly : & [], oldest_version : 1u16,
-    latest_version : 4u16, rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(StrictLocked)), retired : false, redactions : & [], } schemas : &
+    latest_version : 4u16, compatible_version : < StrictLocked as
+    ::outbox_runtime::Payload > ::COMPATIBLE_VERSION, rust_path :
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictLocked)),
+    retired : false, redactions : & [], check : | raw | < StrictLocked as
+    ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictLockedV1 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV3 >,
-    ::outbox_runtime::__private::schema_of:: < StrictLocked >], check : | raw | <
-    StrictLocked as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
+    ::outbox_runtime::__private::schema_of:: < StrictLocked >],
 }
 /// The row.
 #[sea_orm::model]
@@ -569,7 +582,9 @@ impl ::outbox_runtime::Aggregate for Strict {
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
 impl Strict {
-    /// Creates a root for a new row, which `save` inserts.
+    /// Creates a root from an active model.
+    ///
+    /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
             __outbox_row: row.into(),
@@ -605,6 +620,17 @@ impl Strict {
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
+        self
+    }
+    /// Sets a custom header on the event that was queued last: `root.emit(event).with_header("actor", "ada")`.
+    ///
+    /// An invalid header makes `save` fail. Logs a warning if no event is queued.
+    pub fn with_header(
+        &mut self,
+        name: impl ::core::convert::Into<::std::string::String>,
+        value: impl ::core::convert::Into<::std::string::String>,
+    ) -> &mut Self {
+        self.__outbox_state.set_header(name.into(), value.into());
         self
     }
     /// Returns the unsaved events in the order they were emitted.
@@ -677,6 +703,9 @@ impl Strict {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventOf<Strict> for StrictOpened {}
+::outbox_runtime::__private::inventory::submit!(
+    ::outbox_runtime::__private::EmittedEvent::of:: < StrictOpened > ()
+);
 ///An event of the `strict` aggregate.
 ///
 ///Generated by `#[aggregate]`.
@@ -690,6 +719,12 @@ pub enum StrictEvent {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for StrictEvent {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <StrictOpened as ::outbox_runtime::Payload>::external_steps(steps);
+        <StrictClosed as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,
@@ -742,6 +777,13 @@ const _: () = {
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for StrictSet {
+    fn required_upcasters(
+        steps: &mut ::std::vec::Vec<::outbox_runtime::__private::ExternalStep>,
+    ) {
+        <StrictOpened as ::outbox_runtime::Payload>::external_steps(steps);
+        <StrictClosed as ::outbox_runtime::Payload>::external_steps(steps);
+        <StrictToggled as ::outbox_runtime::Payload>::external_steps(steps);
+    }
     #[inline]
     fn decode(
         raw: &::outbox_runtime::RawEvent,

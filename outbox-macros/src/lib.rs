@@ -15,6 +15,7 @@ mod robustness;
 #[cfg(test)]
 mod snapshots;
 mod syntax;
+mod upcaster;
 
 use proc_macro::TokenStream;
 
@@ -36,8 +37,10 @@ use proc_macro::TokenStream;
 /// - `type = "…"` (required): the event type, which is stored with every event. It has 1 to 128 ASCII characters: a
 ///   letter followed by letters, digits, `.`, `_` or `-`. The prefix `outbox.` is reserved.
 /// - `version = N` (required): the schema version, starting at 1.
+/// - `since = N`: the oldest version that can be decoded. Only later versions need `#[changed]`. Defaults to 1.
 /// - `retired`: the event can be decoded but no longer emitted.
-/// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated.
+/// - `formerly = "…"`: a former `type` under which stored events are still decoded. Can be repeated. It can also be
+///   another producer's name for the event, so it may contain any characters except control characters.
 /// - `redact(field, …)`: the fields to mask in diagnostics.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 ///
@@ -76,10 +79,14 @@ use proc_macro::TokenStream;
 ///   for a `fn(Old) -> New` or `try_with = path` for a `fn(Old) -> Result<New, E>`.
 /// - `with = path`: upcasts the whole payload with a `fn(NameV1, &EventContext) -> Result<NameV2, BoxError>`. The field
 ///   changes above still define the older struct.
-/// - `from = Old`: uses a handwritten event, which has its own changelog, as the previous version. Add `with = path` or
+/// - `from = Old`: uses a `retired` event, which has its own changelog, as the previous version. Add `with = path` or
 ///   implement `UpcastFrom<Old>`.
 /// - `json = path`: upcasts a previous version that has no struct, with a
 ///   `fn(serde_json::Value, &EventContext) -> Result<serde_json::Value, E>`.
+/// - `external`: an [`macro@upcaster`] function or a consumer's closure supplies the step. It converts structs if the
+///   attribute has field changes or `from`. Otherwise the previous version has no struct, as with `json`.
+/// - `compatible`: declares that readers of the previous version can read this one, so they do not park it. The schema
+///   lock verifies the claim.
 ///
 /// # Attributes of older versions
 ///
@@ -107,10 +114,33 @@ pub fn derive_domain_event(input: TokenStream) -> TokenStream {
     event::derive(input.into()).into()
 }
 
+/// Registers a function for a step that its event marks with `#[changed(in = N, external)]`.
+///
+/// The function is a deterministic `fn(Old, &EventContext) -> Result<New, E>`, where `E` converts into `BoxError`. If
+/// it fails, a consumer quarantines the event.
+///
+/// ```ignore
+/// #[upcaster]
+/// fn parse_grams(old: ParcelWeighedV1, _: &EventContext) -> Result<ParcelWeighedV2, BoxError> {
+///     Ok(ParcelWeighedV2 { grams: old.grams.parse()? })
+/// }
+/// ```
+///
+/// The function can be in any linked crate. If the program uses nothing else from it, add `use that_crate as _;`.
+///
+/// # Arguments
+///
+/// - `event = Name, from = N`: for a version `N` that has no struct. `Old` and `New` are then `serde_json::Value`.
+/// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
+#[proc_macro_attribute]
+pub fn upcaster(args: TokenStream, item: TokenStream) -> TokenStream {
+    upcaster::attribute(args.into(), &item.into()).into()
+}
+
 /// Derives `EventSet` for an enum of the events that a consumer handles.
 ///
 /// Each variant must contain exactly one event, optionally boxed. No two events may share a `type` or `formerly` name.
-/// [`macro@aggregate`] already generates such an enum for each aggregate.
+/// `#[aggregate]` already generates such an enum for each aggregate.
 ///
 /// ```ignore
 /// #[derive(Debug, EventSet)]
@@ -132,6 +162,11 @@ pub fn derive_domain_event(input: TokenStream) -> TokenStream {
 /// - `split(Old, with = path)`: converts a stored `Old` into zero or more events of this set, with a
 ///   `fn(Old, &EventContext) -> Result<Vec<Self>, BoxError>`.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
+///
+/// # Mapping to your own types
+///
+/// A variant marked `#[event(from = TheirEvent)]` can contain any type that implements `From<TheirEvent>` or
+/// `TryFrom<TheirEvent>`. The conversion runs after upcasting. If it fails, a consumer quarantines the event.
 #[proc_macro_derive(EventSet, attributes(event))]
 pub fn derive_event_set(input: TokenStream) -> TokenStream {
     event_set::derive(input.into()).into()

@@ -20,6 +20,16 @@ pub(crate) fn check_event_type(event_type: &LitStr, errors: &Diagnostics) {
     }
 }
 
+/// Checks a type that is only decoded. Another producer may have chosen it, so any CloudEvents string is allowed.
+pub(crate) fn check_former_event_type(event_type: &LitStr, errors: &Diagnostics) {
+    let text = event_type.value();
+    if text.contains(char::is_control) {
+        errors.push_spanned(event_type, "event type cannot contain control characters");
+    } else if text.starts_with(RESERVED_PREFIX) || !(1..=MAX_EVENT_TYPE).contains(&text.chars().count()) {
+        check_event_type(event_type, errors);
+    }
+}
+
 pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Diagnostics) {
     if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
         errors.push_spanned(name, format!("aggregate name {problem}"));

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-pub use crate::event::EmittedEvent;
+pub use crate::event::{EmittedEvent, ExternalStep, Upcaster, UpcasterDescriptor};
 pub use chrono;
 pub use inventory;
 pub use schemars;
+#[cfg(feature = "_database")]
 pub use sea_orm::{ActiveModelTrait, ColumnTrait, DbErr, EntityTrait, PrimaryKeyTrait};
 pub use serde;
 use serde::de::DeserializeOwned;
@@ -14,9 +15,9 @@ pub use uuid::Uuid;
 
 #[cfg(feature = "testing")]
 pub use crate::event::schema_of;
-pub use crate::{
-    __describe_event as describe_event, aggregate::generated::*, db::ConnectionRef, event::EventSetDescriptor,
-};
+pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
+#[cfg(feature = "_database")]
+pub use crate::{aggregate::generated::*, db::ConnectionRef};
 use crate::{
     event,
     event::{BoxError, DecodeError, Payload, RawEvent, UpcastFrom},
@@ -69,6 +70,20 @@ where
     Old: Payload,
 {
     if is_older::<P>(raw) { upcast(raw) } else { json::<P>(raw).map(new) }
+}
+
+/// Decodes `raw` as `P` and converts it to a consumer's own type.
+pub fn load_view<P, View>(raw: &RawEvent) -> Result<View, DecodeError>
+where
+    P: Payload,
+    View: TryFrom<P>,
+    View::Error: Into<BoxError>,
+{
+    View::try_from(P::load(raw)?).map_err(|error| DecodeError::Upcast {
+        event_type: P::TYPE,
+        from: raw.version,
+        source: error.into(),
+    })
 }
 
 /// Deserializes the output of a JSON upcaster.

@@ -1,91 +1,12 @@
 //! Domain events for SeaORM aggregates, committed with the row and published at least once, in order.
 //!
-//! ```text
-//! ┌─ your transaction ─┐                       ┌─ consumer's transaction ─┐
-//! │ row and events     │──▶ relay ──▶ broker ──▶ inbox row and handler    │
-//! └────────────────────┘                       └──────────────────────────┘
-//! ```
-//!
-//! - **Emit and save.** [`#[aggregate]`](macro@aggregate) generates an aggregate root for a SeaORM entity. Its `save`
-//!   method writes the row and its events in one transaction. [`transact`] retries a transaction after a deadlock or
-//!   serialization failure.
-//! - **Relay.** A [`Relay`] reads committed events and sends them to a [`Publisher`].
-//! - **Consume.** A [`Consumer`] runs your handler in the transaction that records the event in its inbox, so
-//!   duplicates have no effect. Events that cannot be applied yet are parked in the database.
-//!
-//! A [`Service`] runs a relay and consumers together. [`replay`] resends stored events, and [`admin`] inspects and
-//! repairs a running system.
-//!
-//! # Guarantees
-//!
-//! Events are published at least once and in sequence order per aggregate, even across crashes, relay failover and
-//! broker outages. An event may be delivered more than once, but a handler's changes to the consumer's database are
-//! committed exactly once. Calls to external systems need an idempotency key: see [`Effects`].
-//!
-//! # Example
-//!
-//! ```
-//! use outbox_runtime::prelude::*;
-//! use sea_orm::{Database, Set, entity::prelude::*, sea_query::Query};
-//!
-//! #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
-//! #[event(type = "order.placed", version = 2)]
-//! #[changed(in = 2, renamed(amount => cents))] // Upcasts version 1 payloads when they are read.
-//! pub struct OrderPlaced {
-//!     pub cents: i64,
-//! }
-//!
-//! #[aggregate(root = Order, name = "order", events(OrderPlaced))] // Generates `Order` and `OrderEvent`.
-//! #[sea_orm::model]
-//! #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
-//! #[sea_orm(table_name = "orders")]
-//! pub struct Model {
-//!     #[sea_orm(primary_key)]
-//!     pub id: i64,
-//!     pub cents: i64,
-//! }
-//!
-//! impl ActiveModelBehavior for ActiveModel {}
-//!
-//! impl Order {
-//!     pub fn place(cents: i64) -> Self {
-//!         let mut order = Order::new(ActiveModel { cents: Set(cents), ..Default::default() });
-//!         order.emit(OrderPlaced { cents });
-//!         order
-//!     }
-//! }
-//!
-//! // `tx` also records the event as processed, so a duplicate never creates a second bill.
-//! async fn bill(event: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-//!     let OrderEvent::OrderPlaced(placed) = event;
-//!     tx.execute(Query::insert().into_table("bills").columns(["cents"]).values([placed.cents.into()])?).await?;
-//!     Ok(())
-//! }
-//!
-//! #[tokio::main]
-//! async fn main() -> Result<(), BoxError> {
-//!     let db = Database::connect("sqlite::memory:").await?;
-//!     outbox_runtime::migrate(&db).await?;
-//!     db.execute_unprepared("CREATE TABLE orders (id integer PRIMARY KEY, cents bigint)").await?;
-//!     db.execute_unprepared("CREATE TABLE bills (cents bigint)").await?;
-//!
-//!     let bus = LocalBus::new(["billing"])?; // An in-process broker.
-//!     let consumer = Consumer::builder(db.clone(), "billing").on(bill);
-//!     let mut status = consumer.status();
-//!     let consumer = consumer.run(bus.source("billing")?);
-//!     let service = Service::builder().consumer(consumer).relay(Relay::builder(db.clone(), bus)).start().await?;
-//!
-//!     let order = Order::place(4_200).save(&db).await?; // Commits the row and the event together.
-//!     status.wait_for(|status| status.applied == 1).await?;
-//!     println!("billed order {}", order.id);
-//!
-//!     Ok(service.stop().await?)
-//! }
-//! ```
+#![cfg_attr(feature = "_database", doc = include_str!("../doc/overview.md"))]
 //!
 //! # Feature flags
 //!
-//! At least one database feature must be enabled.
+//! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and [`CloudEvents`], and
+//! does not depend on SeaORM, sqlx or tokio. Use `default-features = false` in a crate that only defines events, and
+//! `testing` for its schema lock. All other features require a database feature.
 //!
 //! | Feature | Enables |
 //! | --- | --- |
@@ -94,7 +15,7 @@
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
 //! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker |
 //! | `http` | A webhook publisher |
-//! | `kafka-tls`, `redis-tls` | That broker with [TLS](TlsConfig), which `nats`, `rabbitmq` and `http` include |
+//! | `kafka-tls`, `redis-tls` | That broker with TLS (`TlsConfig`), which `nats`, `rabbitmq` and `http` include |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `cli` | The `outbox` command-line tool, which you can also embed in your own binary |
@@ -102,31 +23,50 @@
 
 extern crate self as outbox_runtime;
 
-#[cfg(not(any(feature = "sqlite", feature = "postgres", feature = "mysql")))]
-compile_error!("outbox-runtime requires a database backend; enable the `sqlite`, `postgres` or `mysql` feature");
+#[cfg(all(feature = "_database", not(any(feature = "sqlite", feature = "postgres", feature = "mysql"))))]
+compile_error!("the enabled features of outbox-runtime require a database; enable `sqlite`, `postgres` or `mysql`");
 
+#[cfg(feature = "_database")]
 pub mod admin;
+#[cfg(feature = "_database")]
 mod aggregate;
+#[cfg(feature = "_database")]
 mod backoff;
+#[cfg(feature = "_database")]
 mod broker;
 #[cfg(feature = "cli")]
 pub mod cli;
+#[cfg(feature = "_database")]
 mod consumer;
+#[cfg(feature = "_database")]
 mod db;
+#[cfg_attr(
+    not(feature = "_database"),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "used by the disabled modules")
+)]
 mod event;
+#[cfg(feature = "_database")]
 mod fault;
+#[cfg(feature = "_database")]
 mod notify;
 pub mod prelude;
+#[cfg(feature = "_database")]
 mod relay;
+#[cfg(feature = "_database")]
 pub mod replay;
+#[cfg(feature = "_database")]
 mod retention;
 #[cfg(feature = "testing")]
 pub mod schema;
+#[cfg(feature = "_database")]
 mod service;
+#[cfg(feature = "_database")]
 mod store;
+#[cfg(feature = "_database")]
 mod telemetry;
-#[cfg(feature = "testing")]
+#[cfg(all(feature = "_database", feature = "testing"))]
 pub mod testing;
+#[cfg(feature = "_database")]
 mod transport;
 
 #[cfg(feature = "metrics")]
@@ -147,12 +87,15 @@ pub use rdkafka;
 #[cfg(feature = "redis")]
 pub use redis;
 
+#[cfg(feature = "_database")]
 pub use admin::migrations::{MigrateOptions, migrate};
+#[cfg(feature = "_database")]
 pub use aggregate::{
-    Aggregate, AggregateDescriptor, Append, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
-    MAX_STORED_RESPONSE, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent,
-    TxPolicy, save_all, transact, transact_once,
+    Aggregate, Append, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE,
+    OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent, TxPolicy, save_all,
+    transact, transact_once,
 };
+#[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
 #[cfg(feature = "http")]
 pub use broker::HttpPublisher;
@@ -176,19 +119,24 @@ pub use broker::RedisPublisher;
 pub use broker::RedisSource;
 #[cfg(feature = "nats")]
 pub use broker::connect_nats;
+#[cfg(feature = "_database")]
 pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, TlsConfig, partition_of};
+#[cfg(feature = "_database")]
 pub use consumer::{
     CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
-    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, On, OnEffects, OrderPolicy, ReconcileFuture, Reconciler,
-    UnknownTypes, permanent,
+    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, OlderVersions, On, OnEffects, OrderPolicy,
+    ReconcileFuture, Reconciler, UnknownTypes, permanent,
 };
+#[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};
 pub use event::{
-    BoxError, CAUSATION_HEADER, CORRELATION_HEADER, CloudEventError, CloudEventMessage, CloudEvents, DecodeError,
-    DomainEvent, DuplicateEventError, Envelope, EventContext, EventDescriptor, EventOf, EventSet, HeaderError, Headers,
-    MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload,
-    PayloadError, REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, redacted,
+    AggregateDescriptor, BoxError, CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CloudEventError,
+    CloudEventMessage, CloudEvents, DecodeError, DomainEvent, DuplicateEventError, Envelope, EventContext,
+    EventDescriptor, EventOf, EventSet, ExternalFrom, ExternalFromJson, HeaderError, Headers, MAX_AGGREGATE_ID,
+    MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError,
+    REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, UpcasterError, redacted,
 };
+#[cfg(feature = "_database")]
 pub use notify::Notifications;
 #[cfg(feature = "postgres")]
 pub use notify::{Notifier, NotifierError, NotifierStatus};
@@ -258,13 +206,22 @@ pub use outbox_macros::EventSet;
 /// }
 /// # fn main() {}
 /// ```
+#[cfg(feature = "_database")]
 #[doc(inline)]
 pub use outbox_macros::aggregate;
+#[doc(inline)]
+pub use outbox_macros::upcaster;
+#[cfg(feature = "_database")]
 pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus};
+#[cfg(feature = "_database")]
 pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
+#[cfg(feature = "_database")]
 pub use service::{HealthCheck, Service, ServiceBuilder, ServiceError};
+#[cfg(feature = "_database")]
 pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
+#[cfg(feature = "_database")]
 pub use telemetry::{Health, correlated, with_headers};
+#[cfg(feature = "_database")]
 pub use transport::{
     AckFuture, Acknowledge, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
 };

@@ -3,7 +3,9 @@
 pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "_database")]
 pub use crate::{
-    Append, BoxError, Consumer, Delivery, DomainEvent, Effects, Envelope, EventContext, EventSet, HandlerError,
-    LocalBus, Payload, PublishError, Publisher, Relay, Service, Source, Tx, TxPolicy, aggregate, save_all, transact,
+    Append, Consumer, Delivery, Effects, HandlerError, LocalBus, PublishError, Publisher, Relay, Service, Source, Tx,
+    TxPolicy, aggregate, save_all, transact,
 };
+pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};

@@ -73,6 +73,10 @@ async fn migrate_needs_no_ddl_privilege_when_up_to_date() {
         outbox_runtime::migrate(&fixture.login_as_shop().await.db).await.unwrap();
         let writer = fixture.login_as(&["outbox_writer"]).await;
         outbox_runtime::MigrateOptions::default().outbox_only().run(&writer.db).await.unwrap();
+        // A relay cannot declare aggregates.
+        fixture.db.run("DELETE FROM outbox_aggregates").await;
+        let relay = fixture.login_as(&["outbox_relay"]).await;
+        outbox_runtime::MigrateOptions::default().outbox_only().run(&relay.db).await.unwrap();
     })
     .await;
 }

@@ -59,6 +59,11 @@ impl Receiver {
         self.requests.lock().unwrap().pop().unwrap()
     }
 
+    /// Returns the requests in order of arrival.
+    pub fn requests(&self) -> Vec<Request> {
+        self.requests.lock().unwrap().clone()
+    }
+
     fn respond_with(&self, status: u16, retry_after: Option<&'static str>) {
         self.responses.lock().unwrap().push((StatusCode::from_u16(status).unwrap(), retry_after));
     }

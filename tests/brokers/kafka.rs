@@ -58,19 +58,22 @@ impl Kafka {
     }
 
     pub async fn mock() -> Self {
-        const TOPIC: &str = "outbox";
+        Self::mock_with_topic("outbox").await
+    }
+
+    pub async fn mock_with_topic(topic: &'static str) -> Self {
         let (control, requests) = mpsc::channel::<(bool, oneshot::Sender<()>)>();
         let (started, address) = oneshot::channel();
         thread::spawn(move || {
             let cluster = MockCluster::new(1).unwrap();
-            cluster.create_topic(TOPIC, partitions(), 1).unwrap();
+            cluster.create_topic(topic, partitions(), 1).unwrap();
             started.send(cluster.bootstrap_servers()).unwrap();
             for (is_available, done) in requests {
                 if is_available { cluster.broker_up(1) } else { cluster.broker_down(1) }.unwrap();
                 done.send(()).unwrap();
             }
         });
-        Self { bootstrap_servers: address.await.unwrap(), topic: TOPIC.into(), cluster: Cluster::Mock(control) }
+        Self { bootstrap_servers: address.await.unwrap(), topic: topic.into(), cluster: Cluster::Mock(control) }
     }
 
     async fn create_topic(bootstrap_servers: String, cluster: Cluster) -> Self {
@@ -147,7 +150,7 @@ impl Broker for Kafka {
         }
         let publisher = KafkaPublisher::new(config)?;
         // The mock cluster has the default topic, which keeps that default under test.
-        Ok(if matches!(self.cluster, Cluster::Mock(_)) { publisher } else { publisher.topic(move |_| topic.clone()) })
+        Ok(if topic == "outbox" { publisher } else { publisher.topic(move |_| topic.clone()) })
     }
 
     async fn source(&self, group: &str) -> Result<KafkaSource, BoxError> {

@@ -34,7 +34,7 @@ fn command_definition_is_valid() {
 }
 
 /// Runs the CLI and returns its exit code and combined stdout and stderr.
-async fn run_cli(args: &[&str]) -> (ExitCode, String) {
+pub async fn run_cli(args: &[&str]) -> (ExitCode, String) {
     let cli = Cli::try_parse_from(["outbox"].iter().chain(args)).unwrap_or_else(|error| panic!("{error}"));
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let code = cli::run_to(cli, &mut stdout, &mut stderr).await;

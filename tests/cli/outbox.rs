@@ -256,7 +256,7 @@ each_database! {
         for mode in ["--yes", "--dry-run"] {
             let unknown = outbox(&db, &["replay", "--to", "buss", mode]).await;
             assert_eq!(unknown.code, ExitCode::FAILURE, "{unknown:?}");
-            assert!(unknown.stderr.contains("unknown replay destination `buss`"), "{unknown:?}");
+            assert!(unknown.stderr.contains("unknown broker `buss`"), "{unknown:?}");
         }
 
         // An application that embeds the CLI can register the publisher.

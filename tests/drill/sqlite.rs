@@ -76,7 +76,7 @@ fn library_transactions_use_begin_immediate() {
             .unwrap();
     assert!(guard_source.contains("SqliteTransactionMode::Immediate"));
     // `guard.rs` contains that function. The other files create savepoints.
-    const ALLOWED: [&str; 4] = ["guard.rs", "sqlite.rs", "tx.rs", "hook_connection.rs"];
+    const ALLOWED: [&str; 5] = ["guard.rs", "atomic.rs", "sqlite.rs", "tx.rs", "hook_connection.rs"];
     begins.retain(|begin| !ALLOWED.iter().any(|file| begin.starts_with(file)));
     assert_eq!(begins, Vec::<String>::new());
 }

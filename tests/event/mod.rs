@@ -5,3 +5,4 @@ mod invalid_payloads;
 mod malformed_input;
 mod redact;
 mod round_trip;
+mod upcasters;

@@ -1,6 +1,9 @@
 //! Two structs that emit the same event type and version.
 #![allow(unreachable_pub, clippy::unwrap_used)]
 
+// Needs any program other than `integration`, and shares this one to save a link step.
+mod unlinked_upcaster;
+
 use outbox_runtime::{LocalBus, MigrateError, Relay, RelayError};
 
 macro_rules! emitter {

@@ -1,5 +1,6 @@
 //! Consistency of the source code and documentation.
 
+pub mod dependencies;
 pub mod guide;
 pub mod layering;
 pub mod reference;

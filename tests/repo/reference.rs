@@ -62,11 +62,12 @@ fn every_builder_option_is_documented() {
 }
 
 /// The file that parses each attribute, and the attribute's heading in the reference.
-const ATTRIBUTES: [(&str, &str); 4] = [
+const ATTRIBUTES: [(&str, &str); 5] = [
     ("aggregate/parse.rs", "`#[aggregate]`"),
     ("event/parse.rs", "`#[event]` on a struct"),
     ("event/changed.rs", "`#[changed]`"),
     ("event_set/parse.rs", "`#[event]` on an enum"),
+    ("upcaster.rs", "`#[upcaster]`"),
 ];
 
 #[test]
@@ -80,7 +81,7 @@ fn every_attribute_key_is_documented() {
         let heading = ATTRIBUTES.iter().find(|(parser, _)| file.ends_with(parser)).map(|(_, heading)| *heading);
         let heading = heading.unwrap_or_else(|| panic!("{} reads an attribute that has no heading", file.display()));
         // `const KEYS: [&str; 2] = ["a", "b"];` or `each_key(input, &["a", "b"], …`
-        let list = text.split_once("const KEYS: ").and_then(|(_, after)| after.split_once("= ["));
+        let list = text.split_once("const KEYS: ").and_then(|(_, after)| after.split_once('='));
         let (_, list) = list.or_else(|| text.split_once("each_key(input, &[")).expect("a list of keys");
         let keys: Vec<&str> = list[..list.find(']').unwrap()].split('"').skip(1).step_by(2).collect();
         assert!(keys.len() > 1, "{}", file.display());
@@ -138,7 +139,11 @@ fn every_error_variant_is_documented() {
     let (mut found, mut missing) = (0, Vec::new());
     visit(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src"), &mut |_, text| {
         for (_, after) in text.match_indices("thiserror::Error)]\n").map(|(at, _)| text.split_at(at)) {
-            let (_, after) = after.split_once("pub ").unwrap_or_default();
+            let (attributes, after) = after.split_once("pub ").unwrap_or_default();
+            // The error is private, and `pub` belongs to a later item.
+            if attributes.contains("\n\n") {
+                continue;
+            }
             let Some(name) = after.strip_prefix("enum ").map(identifier) else { continue };
             // `LockProblem` messages already contain full instructions.
             if name == "LockProblem" {

@@ -83,3 +83,17 @@ fn directory_missing_from_baseline_is_accepted() {
     lock.clone().add_missing(true).check_events(events_in("second")).unwrap();
     lock.against("main").check_events(events_in("second")).unwrap_or_else(|error| panic!("{error}"));
 }
+
+#[test]
+#[ignore = "requires git"]
+fn changed_metadata_is_accepted() {
+    let locks = LockDir::new();
+    git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
+    locks.add("undocumented");
+    for module in ["documented", "undocumented"] {
+        git(locks.path(), &["add", "."]);
+        git(locks.path(), &["commit", "--quiet", "--message=locked"]);
+        locks.add(module);
+        locks.lock().against("main").check_events(events_in(module)).unwrap_or_else(|error| panic!("{error}"));
+    }
+}

@@ -1,6 +1,8 @@
 //! Tests of schema locks and event versioning.
 
 mod aggregates;
+mod compatible;
+mod export;
 mod git_baseline;
 mod lock;
 mod payloads;

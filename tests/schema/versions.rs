@@ -366,3 +366,175 @@ pub mod explicit_example {
         }
     }
 }
+
+pub mod claim_base {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 1)]
+        Claimed {
+            grams: u32,
+            size: Size,
+            #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>,
+        }
+    );
+}
+
+pub mod claim_added {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 3)]
+        #[changed(in = 2, added(till = None), compatible)]
+        #[changed(in = 3, added(copies = 1), compatible)]
+        Claimed {
+            grams: u32,
+            size: Size,
+            #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>,
+            till: Option<u32>,
+            copies: u32,
+        }
+    );
+}
+
+pub mod claim_variant {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 2)]
+        #[changed(in = 2, retyped(size: Size), compatible)]
+        Claimed {
+            grams: u32,
+            size: Size,
+            #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>,
+        }
+    );
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+    pub enum Size {
+        Small,
+        Large,
+        Huge,
+    }
+}
+
+pub mod claim_removed {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 2)]
+        #[changed(in = 2, removed(#[serde(skip_serializing_if = "Option::is_none")] note: Option<String>), compatible)]
+        Claimed { grams: u32, size: Size }
+    );
+}
+
+pub mod claim_retyped {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 3)]
+        #[changed(in = 2, retyped(grams: u32), compatible)]
+        #[changed(in = 3, added(till = None), compatible)]
+        Claimed {
+            grams: u64,
+            size: Size,
+            #[serde(skip_serializing_if = "Option::is_none")] note: Option<String>,
+            till: Option<u32>,
+        }
+    );
+}
+
+pub mod claim_strict {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 1)]
+        #[serde(deny_unknown_fields)]
+        Claimed { grams: u32 }
+    );
+}
+
+pub mod claim_relaxed {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 2)]
+        #[changed(in = 2, added(till = None), compatible)]
+        Claimed {
+            grams: u32,
+            till: Option<u32>,
+        }
+    );
+}
+
+pub mod undocumented {
+    use super::*;
+    event!(
+        #[event(type = "locked.posted", version = 1)]
+        Posted { author: String, extra: serde_json::Value }
+    );
+}
+
+pub mod documented {
+    use super::*;
+    event!(
+        /// A note was posted.
+        #[event(type = "locked.posted", version = 1, redact(author))]
+        Posted {
+            author: String,
+            /// Any JSON.
+            extra: serde_json::Value,
+        }
+    );
+}
+
+pub mod documented_v2 {
+    use super::*;
+    event!(
+        /// A note was pinned.
+        #[event(type = "locked.pinned", version = 2, formerly = "locked.posted", redact(author, extra))]
+        #[changed(in = 2, added(days = 1))]
+        Pinned { author: String, extra: serde_json::Value, days: u32 }
+    );
+}
+
+/// Uses the constructs that differ between JSON Schema drafts, or that normalization rearranges.
+pub mod nested {
+    use super::*;
+    event!(
+        #[event(type = "locked.drawn", version = 1)]
+        Drawn {
+            label: (String, bool),
+            parts: Vec<Drawn>,
+            tree: first::Tree,
+            /// The paper.
+            format: Option<reworded::Format>,
+            shape: Shape,
+        }
+    );
+
+    #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+    #[serde(tag = "kind")]
+    pub enum Shape {
+        /// A square.
+        Square { size: u32 },
+        /// A circle.
+        Circle {
+            /// The radius.
+            size: u32,
+        },
+    }
+}
+
+pub mod sensitive {
+    use super::*;
+    event!(
+        #[event(type = "locked.charged", version = 1, redact(card))]
+        Charged { card: String, cents: u32 }
+    );
+    event!(
+        #[event(type = "locked.rated", version = 1, redact(tiers))]
+        Rated {
+            cents: u32,
+            #[serde(flatten)]
+            tiers: std::collections::BTreeMap<String, String>,
+        }
+    );
+    event!(
+        #[event(type = "locked.tipped", version = 1)]
+        Tipped { cents: u32 }
+    );
+}

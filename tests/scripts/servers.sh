@@ -96,7 +96,7 @@ require_services() {
   local rabbitmq=rabbitmq-server:/usr/lib/rabbitmq/bin/rabbitmq-server
   require_packages 'postgresql:/usr/lib/postgresql/*/bin/initdb' mariadb-server:mariadbd "$rabbitmq" \
     nats-server:nats-server redis-server:redis-server pgbouncer:pgbouncer faketime:faketime prometheus:promtool
-  require_cloudevents_sdk
+  require_python_packages
   launch rabbitmq OUTBOX_TEST_RABBITMQ '' "$rabbitmq"
   require_databases
   await_server rabbitmq

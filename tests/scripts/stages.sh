@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
 FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized simulation model
-  features entities benchmarks plain)
+  features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -167,6 +167,14 @@ stage_model() { nextest "$MODEL" --profile full; }
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
+  for features in '' testing; do
+    echo "no database${features:+, $features}"
+    cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
+    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --no-default-features --features "$features" --no-deps
+  done
+  # Compiles generated code and runs the schema lock without a database.
+  cargo clippy --quiet -p orders-contracts -- -D warnings
+  cargo test --quiet -p orders-contracts -p versioning
   for features in sqlite postgres mysql sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http} \
     sqlite,{kafka-tls,redis-tls} sqlite,cli,kafka,redis; do
     echo "$features"
@@ -182,6 +190,22 @@ stage_entities() {
   require_crate sea-orm-cli@2.0.4 --bin sea-orm-cli --no-default-features --features codegen,sqlx-sqlite,runtime-tokio
   stage_build
   TMPDIR=$SCRATCH tests/scripts/entities "${EVERYTHING[@]}" --exclude outbox-macros --all-targets
+}
+
+stage_asyncapi() {
+  require_asyncapi_parser
+  stage_build
+  local validate=(node tests/schema/validate_asyncapi.cjs) document=$SCRATCH/asyncapi.json
+  for schemas in examples/versioning/schemas tests/ui/schemas; do
+    "$CARGO_TARGET_DIR/debug/outbox" schema asyncapi --schemas "$schemas" >"$document"
+    "${validate[@]}" "$document"
+  done
+  "${validate[@]}" tests/schema/asyncapi.json
+  # Check that the validation can fail.
+  for mistake in 's|/definitions/|/missing/|' 's|"boolean"|"bool"|'; do
+    sed "$mistake" tests/schema/asyncapi.json >"$document"
+    if "${validate[@]}" "$document" 2>/dev/null; then die "the parser accepted an invalid document: $mistake"; fi
+  done
 }
 
 # Checks that the benchmarks run. Their figures are meaningless in a debug build.

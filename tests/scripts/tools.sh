@@ -52,7 +52,7 @@ require_crate() {
 
 require_micromamba() {
   command -v micromamba >/dev/null ||
-    die "micromamba is required to install MySQL 8.4, PostgreSQL 18 and RabbitMQ 4; see https://mamba.readthedocs.io"
+    die "micromamba is required to install recent servers and Node.js; see https://mamba.readthedocs.io"
 }
 
 # Installs NAME=VERSION from conda-forge and exports its prefix as VARIABLE.
@@ -62,13 +62,24 @@ require_conda_package() {
   export "$2=$prefix"
 }
 
-require_cloudevents_sdk() {
-  local version=2.2.0
+require_python_packages() {
+  local cloudevents=2.2.0 jsonschema=4.26.0
   require_packages python3-pip:pip3
-  export OUTBOX_TEST_PYTHON=$TOOLS/cloudevents-$version
+  export OUTBOX_TEST_PYTHON=$TOOLS/cloudevents-$cloudevents-jsonschema-$jsonschema
   install_once "$OUTBOX_TEST_PYTHON" env PIP_ROOT_USER_ACTION=ignore \
     pip3 install --quiet --disable-pip-version-check --no-warn-conflicts \
-    --target "$OUTBOX_TEST_PYTHON" "cloudevents==$version"
+    --target "$OUTBOX_TEST_PYTHON" "cloudevents==$cloudevents" "jsonschema==$jsonschema"
+}
+
+# Debian 12's Node.js is too old for the parser's dependencies.
+require_asyncapi_parser() {
+  local version=3.6.6
+  local root=$TOOLS/asyncapi-parser-$version
+  require_conda_package nodejs=22.22.3 OUTBOX_TEST_NODE_PREFIX
+  PATH=$OUTBOX_TEST_NODE_PREFIX/bin:$PATH
+  install_once "$root" npm install --loglevel error --ignore-scripts --no-audit --no-fund \
+    --prefix "$root" "@asyncapi/parser@$version"
+  export NODE_PATH=$root/node_modules
 }
 
 # Makes the Kafka tests use tansu instead of librdkafka's mock cluster.

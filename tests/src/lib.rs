@@ -31,8 +31,14 @@ struct Headers;
 #[doc = include_str!("../../book/src/idempotent-requests.md")]
 struct IdempotentRequests;
 
+#[doc = include_str!("../../book/src/producing-from-sql.md")]
+struct ProducingFromSql;
+
 #[doc = include_str!("../../book/src/running-the-relay.md")]
 struct RunningTheRelay;
+
+#[doc = include_str!("../../book/src/standalone-relay.md")]
+struct StandaloneRelay;
 
 #[doc = include_str!("../../book/src/writing-consumers.md")]
 struct WritingConsumers;
@@ -40,8 +46,14 @@ struct WritingConsumers;
 #[doc = include_str!("../../book/src/external-effects.md")]
 struct ExternalEffects;
 
+#[doc = include_str!("../../book/src/foreign-events.md")]
+struct ForeignEvents;
+
 #[doc = include_str!("../../book/src/versioning-and-upcasters.md")]
 struct VersioningAndUpcasters;
+
+#[doc = include_str!("../../book/src/sharing-events-between-teams.md")]
+struct SharingEventsBetweenTeams;
 
 #[doc = include_str!("../../book/src/retries-and-dead-letters.md")]
 struct RetriesAndDeadLetters;

@@ -13,19 +13,19 @@ use crate::{
     support::{Failed, TestDb, each_database},
 };
 
-/// Computed with Python's `xxhash` 3.x: `xxh3_64_intdigest(type + b"\0" + id) & 0x7fffffff`, modulo the lanes.
+/// Computed with Python's `hashlib`: `int(sha256(type + b"\0" + id).hexdigest()[:6], 16)`, modulo the lanes.
 /// Changing the hash would split an aggregate across two lanes.
 #[test]
 fn lane_hash_is_stable() {
     for (aggregate_type, aggregate_id, lanes, lane) in [
         ("order", "42", 64, 28),
         ("order", "42", 1, 0),
-        ("order", "0193d7f0-0000-7000-8000-000000000000", 64, 47),
-        ("seat", "a~1b~0/7", 16, 13),
-        ("parcel", "", 64, 23),
-        ("customer", "1", 1024, 822),
-        ("köche", "日本/é", 7, 5),
-        ("a", &"b".repeat(255), 1000, 510),
+        ("order", "0193d7f0-0000-7000-8000-000000000000", 64, 51),
+        ("seat", "a~1b~0/7", 16, 14),
+        ("parcel", "", 64, 31),
+        ("customer", "1", 1024, 622),
+        ("köche", "日本/é", 7, 2),
+        ("a", &"b".repeat(255), 1000, 444),
     ] {
         assert_eq!(lane_of(aggregate_type, aggregate_id, lanes), Some(lane), "{aggregate_type} {aggregate_id}");
     }

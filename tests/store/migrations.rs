@@ -155,7 +155,9 @@ each_database! {
         let (pool, statements) = db.connect_recording().await;
         migrate(&pool).await.unwrap();
         let sql: Vec<_> = statements.try_iter().map(|statement| statement.sql).collect();
-        assert!(sql.len() == 2 && sql.iter().all(|sql| sql.starts_with("SELECT") && sql.ends_with("_meta")), "{sql:?}");
+        assert!(sql.iter().all(|sql| sql.starts_with("SELECT")), "{sql:?}");
+        let tables: Vec<_> = sql.iter().filter_map(|sql| sql.rsplit(' ').next()).collect();
+        assert_eq!(tables, ["outbox_meta", "consumer_meta", "outbox_aggregates"]);
     }
 }
 

@@ -5,4 +5,5 @@ mod log;
 mod mariadb;
 mod migrations;
 mod schema_version;
+mod sql_append;
 mod upgrade;

@@ -16,13 +16,16 @@
 //! Requires PostgreSQL (`DATABASE_URL`) and NATS with JetStream (`NATS_URL`). Each service has its own database schema,
 //! relay and consumer.
 //!
-//! Suggested reading order: `events` (the contract), `ordering` (an idempotent HTTP API), `billing`, `inventory` and
-//! `service` (shared setup).
+//! | Crate | Role | Version of `order.placed` |
+//! | --- | --- | --- |
+//! | `contracts` | Defines the events and locks their schemas | 1 to 3 |
+//! | This crate (`ordering`) | Produces orders through an idempotent HTTP API | 3 |
+//! | `billing` | Consumes them with its own struct | 1 |
+//! | `inventory` | Consumes them with the shared struct | 3 |
+//!
+//! The services run as separate processes, but share one executable and its setup code (`service`).
 #![allow(unreachable_pub, reason = "SeaORM entities and aggregate roots are public")]
 
-mod billing;
-mod events;
-mod inventory;
 mod ordering;
 mod service;
 
@@ -32,10 +35,17 @@ use tracing_subscriber::filter::LevelFilter;
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(LevelFilter::WARN).init();
-    match std::env::args().nth(1).as_deref() {
-        Some("ordering") => ordering::run().await,
-        Some("inventory") => inventory::run().await,
-        Some("billing") => billing::run().await,
-        _ => Err("usage: orders <ordering|inventory|billing>".into()),
-    }
+    let running = match std::env::args().nth(1).as_deref() {
+        Some("ordering") => return ordering::run().await,
+        Some("inventory") => {
+            let db = service::database("inventory", orders_inventory::Entity).await?;
+            orders_inventory::start(db, service::nats().await?).await?
+        }
+        Some("billing") => {
+            let db = service::database("billing", orders_billing::Entity).await?;
+            orders_billing::start(db, service::nats().await?).await?
+        }
+        _ => return Err("usage: orders <ordering|inventory|billing>".into()),
+    };
+    running.run_until(service::shutdown_signal()).await?
 }

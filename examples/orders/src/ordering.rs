@@ -10,15 +10,13 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use orders_contracts::{BillWritten, ITEMS, OrderPlaced, StockReserved};
 use outbox_runtime::{
     IdempotencyError, IdempotencyKey, NatsPublisher, NatsSource, SaveError, prelude::*, transact_once,
 };
 use sea_orm::{Set, entity::prelude::*};
 
-use crate::{
-    events::{BillWritten, ITEMS, OrderPlaced, StockReserved},
-    service,
-};
+use crate::service;
 
 #[aggregate(root = Order, name = "order", events(OrderPlaced))]
 #[sea_orm::model]
@@ -37,7 +35,7 @@ pub struct Model {
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Order {
-    fn place(OrderRequest { item, pieces }: OrderRequest, price: i64) -> Self {
+    fn place(OrderRequest { item, pieces, note, express }: OrderRequest, price: i64) -> Self {
         let (id, cents) = (Uuid::now_v7(), price * i64::from(pieces));
         let mut order = Self::new(ActiveModel {
             id: Set(id),
@@ -47,7 +45,7 @@ impl Order {
             reserved: Set(false),
             bill: Set(None),
         });
-        order.emit(OrderPlaced { order: id, item, pieces, cents });
+        order.emit(OrderPlaced { order: id, item, pieces, cents, note, express });
         order
     }
 }
@@ -56,6 +54,9 @@ impl Order {
 struct OrderRequest {
     item: String,
     pieces: i32,
+    note: Option<String>,
+    #[serde(default)]
+    express: bool,
 }
 
 /// Handles `POST /orders`. Requests with the same `Idempotency-Key` create one order and return the same ID.

@@ -291,7 +291,7 @@ impl EventSetBuilder {
             return false;
         }
         let ty = Type::Path(TypePath { attrs: Vec::new(), qself: None, path: path.clone() });
-        self.entries.push((EventVariant { variant, ty }, text, list));
+        self.entries.push((EventVariant { variant, ty, view: None }, text, list));
         true
     }
 

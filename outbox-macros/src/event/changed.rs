@@ -8,16 +8,22 @@ use crate::{
     keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
-const KEYS: [&str; 8] = ["in", "added", "renamed", "removed", "retyped", "with", "from", "json"];
+const KEYS: [&str; 10] =
+    ["in", "added", "renamed", "removed", "retyped", "with", "from", "json", "external", "compatible"];
 
 /// A parsed `#[changed]` attribute, before validation.
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "records which keys are present")]
 pub(super) struct Change {
     pub(super) span: Span,
-    /// Whether any key other than `in` is present, even with an invalid value.
+    /// Whether any key other than `in` and `compatible` is present, even with an invalid value.
     pub(super) has_changes: bool,
     /// Whether `from` is present, even with an invalid value.
     pub(super) has_from: bool,
+    /// Whether a registered upcaster supplies the step.
+    pub(super) is_external: bool,
+    /// Whether readers of the previous version can read this one.
+    pub(super) is_compatible: bool,
     /// The version that introduced the change.
     pub(super) version: Option<LitInt>,
     pub(super) added: Vec<Added>,
@@ -103,6 +109,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Option<Change
                     })?;
                 }
                 "retyped" => retyped.push(key.list(input, "retyped(field: OldType)", parse_retyped)?),
+                "external" | "compatible" => key.flag(input)?,
                 "with" => with.set(key, key.path(input, "with = path")?, errors),
                 "from" => from.set(key, key.path(input, "from = OldStruct")?, errors),
                 _ => json.set(key, key.path(input, "json = path")?, errors),
@@ -118,8 +125,10 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Option<Change
     }
     Some(Change {
         span: attribute.path().span(),
-        has_changes: seen_keys.iter().any(|key| *key != "in"),
+        has_changes: seen_keys.iter().any(|key| !matches!(*key, "in" | "compatible")),
         has_from: seen_keys.contains(&"from"),
+        is_external: seen_keys.contains(&"external"),
+        is_compatible: seen_keys.contains(&"compatible"),
         version: version.into_inner(),
         added,
         renamed,

@@ -26,6 +26,8 @@ pub(super) struct EventDefinition {
     pub(super) is_union: bool,
     pub(super) event_type: String,
     pub(super) version: u16,
+    /// The versions that readers of the preceding version can read.
+    pub(super) compatible_versions: Vec<u16>,
     pub(super) retired: bool,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
@@ -55,6 +57,9 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         let number = check_version(version, errors)?;
         Some((effective_version(number, &changes, errors), version.span()))
     });
+    let compatible = changes.iter().filter(|change| change.is_compatible);
+    let compatible_versions =
+        compatible.filter_map(|change| change.version.as_ref()?.base10_parse::<u16>().ok()).collect();
     let attributes = serialization_attributes(&input.attrs);
     let (versions, redactions) = match &input.data {
         Data::Struct(data) if !matches!(data.fields, Fields::Unnamed(_)) => {
@@ -65,7 +70,8 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
             redact::mark_fields(&input.ident, &args.redact, &attributes, &mut fields, &mut changes, errors);
             // The changelog cannot be validated without a valid version.
             let versions = version.map_or_else(Vec::new, |version| {
-                reconstruct_versions(&input.ident, &input.vis, fields.clone(), version, changes, errors)
+                let since = args.since.as_ref().map_or(1, |since| check_since(since, version.0, &changes, errors));
+                reconstruct_versions(&input.ident, &input.vis, fields.clone(), since, version, changes, errors)
             });
             let redactions = redact::redactions(&versions, &fields, &attributes);
             (versions, redactions)
@@ -78,6 +84,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         generics: input.generics,
         event_type: args.event_type.map(|event_type| event_type.value()).unwrap_or_default(),
         version: version.map_or(1, |(number, _)| number),
+        compatible_versions,
         retired: args.retired,
         formerly: args.formerly,
         krate: args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream()),
@@ -100,7 +107,7 @@ fn lint_allows(attributes: &[Attribute]) -> Vec<TokenStream> {
 
 fn check_former_names(args: &Args, errors: &Diagnostics) {
     for (index, name) in args.formerly.iter().enumerate() {
-        names::check_event_type(name, errors);
+        names::check_former_event_type(name, errors);
         if args.event_type.as_ref().is_some_and(|event_type| event_type.value() == name.value()) {
             errors.push_spanned(
                 name,
@@ -204,6 +211,25 @@ fn check_required_keys(ident: &Ident, args: &Args, errors: &Diagnostics) {
     if !seen_keys.contains(&"version") {
         errors.push_at(*span, format!("missing `version`: add the schema version of `{ident}`, as in `version = 1`"));
     }
+}
+
+/// Returns the oldest version to generate.
+fn check_since(since: &LitInt, latest: u16, changes: &[Change], errors: &Diagnostics) -> u16 {
+    let Some(oldest) = since.base10_parse::<u16>().ok().filter(|oldest| (1..=latest).contains(oldest)) else {
+        errors.push_spanned(since, format!("`since` must be an integer from 1 to `version`, which is {latest}"));
+        return latest;
+    };
+    if changes.iter().any(|change| change.has_from) {
+        errors.push_spanned(since, "the `from` struct defines the oldest versions; move `since` to that struct");
+    }
+    for literal in changes.iter().filter_map(|change| change.version.as_ref()) {
+        if literal.base10_parse::<u16>().is_ok_and(|target| (2..=oldest).contains(&target)) {
+            let message =
+                format!("this change upcasts a version that `since = {oldest}` excludes; remove it or lower `since`");
+            errors.push_spanned(literal, message);
+        }
+    }
+    oldest
 }
 
 fn check_version(version: &LitInt, errors: &Diagnostics) -> Option<u16> {

@@ -36,10 +36,29 @@ pub(super) struct PayloadField {
 #[derive(Debug)]
 pub(super) enum UpcastStep {
     Fields(Vec<FieldSource>),
-    Function(Path),
-    Json(Path),
+    Function(Upcaster),
+    Json(Upcaster),
     /// Converts from a handwritten struct, with the given function or the user's `UpcastFrom` impl.
-    Handwritten(Path, Option<Path>),
+    Handwritten(Path, Option<Upcaster>),
+}
+
+impl UpcastStep {
+    pub(super) fn is_external(&self) -> bool {
+        matches!(
+            self,
+            Self::Function(Upcaster::External)
+                | Self::Json(Upcaster::External)
+                | Self::Handwritten(_, Some(Upcaster::External))
+        )
+    }
+}
+
+/// A function that converts a whole payload.
+#[derive(Debug)]
+pub(super) enum Upcaster {
+    Path(Path),
+    /// Registered with `#[upcaster]` or on a consumer.
+    External,
 }
 
 /// Describes how an upcast initializes one field.

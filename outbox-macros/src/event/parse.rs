@@ -8,7 +8,7 @@ use crate::{
     keys::{self, Key, SingleValue, collect_items, field_name},
 };
 
-const KEYS: [&str; 6] = ["type", "version", "retired", "formerly", "redact", "crate"];
+const KEYS: [&str; 7] = ["type", "version", "since", "retired", "formerly", "redact", "crate"];
 const REDACT_EXAMPLE: &str = "redact(field)";
 
 /// The parsed arguments, before validation.
@@ -16,6 +16,8 @@ const REDACT_EXAMPLE: &str = "redact(field)";
 pub(super) struct Args {
     pub(super) event_type: Option<LitStr>,
     pub(super) version: Option<LitInt>,
+    /// The oldest version that can be decoded.
+    pub(super) since: Option<LitInt>,
     pub(super) retired: bool,
     /// Former names of the event type.
     pub(super) formerly: Vec<LitStr>,
@@ -37,13 +39,14 @@ pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
 fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
     let (mut event_type, mut version, mut retired, mut krate) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
-    let mut redact = SingleValue::default();
+    let (mut since, mut redact) = (SingleValue::default(), SingleValue::default());
     let mut formerly = Vec::new();
     let seen_keys = errors.ok_or_push(attribute.parse_args_with(|input: syn::parse::ParseStream<'_>| {
         keys::each_key(input, &KEYS, errors, |key, input| {
             match key.name {
                 "type" => event_type.set(key, key.string(input, r#"type = "order.placed""#)?, errors),
                 "version" => version.set(key, key.integer(input, "version = 1")?, errors),
+                "since" => since.set(key, key.integer(input, "since = 2")?, errors),
                 "retired" => retired.set(key, key.flag(input)?, errors),
                 "formerly" => formerly.push(key.string(input, r#"formerly = "old.name""#)?),
                 "redact" => redact.set(
@@ -59,6 +62,7 @@ fn parse_attribute(attribute: &Attribute, errors: &Diagnostics) -> Args {
     Args {
         event_type: event_type.into_inner(),
         version: version.into_inner(),
+        since: since.into_inner(),
         retired: retired.into_inner().is_some(),
         formerly,
         redact: redact.into_inner().unwrap_or_default(),

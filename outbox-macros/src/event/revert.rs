@@ -26,7 +26,7 @@ struct Reverter<'a> {
     fields: &'a [PayloadField],
     /// One entry per element of `fields`.
     histories: Vec<FieldHistory>,
-    /// Whether a `with` function upcasts the whole payload.
+    /// Whether a `with` or `external` function upcasts the whole payload.
     has_upcaster: bool,
     errors: &'a Diagnostics,
 }
@@ -94,7 +94,7 @@ impl Reverter<'_> {
         {
             errors.push_spanned(
                 path,
-                "this field conversion is never called, because the attribute's `with` converts the whole payload",
+                "this field conversion is never called, because an upcaster converts the whole payload",
             );
         }
         if let Some(definition) = &mut history.old {
@@ -166,7 +166,10 @@ impl Reverter<'_> {
                 ),
             ),
             (Some(default), true) => {
-                errors.push_spanned(default, "this default is never used, because `with` converts the whole payload");
+                errors.push_spanned(
+                    default,
+                    "this default is never used, because an upcaster converts the whole payload",
+                );
             }
             _ => {}
         }

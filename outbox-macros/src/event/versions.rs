@@ -8,7 +8,7 @@ use syn::{Field, Ident, Visibility};
 
 use super::{
     changed::Change,
-    model::{PayloadField, Shape, UpcastStep, Version},
+    model::{PayloadField, Shape, UpcastStep, Upcaster, Version},
     revert::revert_fields,
     serde_attrs::serialization_attributes,
 };
@@ -36,26 +36,28 @@ fn version_too_low_message(target: u16, version: u16) -> String {
     format!("this change is in version {target}, but `version = {version}`; raise `version` to {target}")
 }
 
-/// Returns all versions, oldest first. Versions that cannot be reconstructed because of an error are omitted.
+/// Returns the versions from `since` on, oldest first. Omits those that an error makes unavailable.
 pub(super) fn reconstruct_versions(
     ident: &Ident,
     vis: &Visibility,
     mut fields: Vec<PayloadField>,
+    since: u16,
     (latest, span): (u16, Span),
     changes: Vec<Change>,
     errors: &Diagnostics,
 ) -> Vec<Version> {
     let mut by_version = index_by_version(latest, changes, errors);
+    by_version.retain(|number, _| *number > since);
     let base = base_name(ident, latest);
     let mut is_json = false;
     let mut versions = Vec::new();
     let mut number = latest;
     // Errors about a generated struct point to the `#[changed]` attribute that requires it.
     let mut required_by = ident.span();
-    while number > 1 {
+    while number > since {
         let Some(change) = by_version.remove(&number) else {
             let next_lower = by_version.last_key_value().map(|(next_lower, _)| *next_lower);
-            errors.push_at(span, missing_change_message(next_lower.unwrap_or(1), number));
+            errors.push_at(span, missing_change_message(next_lower.unwrap_or(since), number));
             // Assume that nothing changed, so that the earlier attributes are still validated.
             let Some(next_lower) = next_lower else { break };
             number = next_lower;
@@ -92,15 +94,15 @@ pub(super) fn reconstruct_versions(
             return versions;
         }
     }
-    if number == 1 {
-        let shape = match (latest, is_json) {
-            (1, _) => Shape::Latest,
+    if number == since {
+        let shape = match (latest == since, is_json) {
+            (true, _) => Shape::Latest,
             (_, true) => Shape::Json,
             _ => Shape::Fields(fields),
         };
         versions.push(Version {
             number,
-            ident: version_ident(ident, &base, 1, latest, required_by),
+            ident: version_ident(ident, &base, since, latest, required_by),
             shape,
             step: None,
         });
@@ -114,7 +116,11 @@ fn missing_change_message(previous: u16, number: u16) -> String {
     if number - previous == 1 {
         return format!("missing `#[changed(in = {number}, …)]` to upcast version {previous} to version {number}");
     }
-    let hint = if previous == 1 { ", or use `version = 1` for a new event" } else { "" };
+    let hint = if previous == 1 {
+        format!(", use `version = 1` for a new event, or add `since = {number}` to read no older versions")
+    } else {
+        String::new()
+    };
     let first = previous + 1;
     format!(
         "missing `#[changed(in = …)]` attributes after version {previous}: add one for each version from {first} to \
@@ -181,14 +187,24 @@ fn revert_change(
     change: Change,
     errors: &Diagnostics,
 ) -> (UpcastStep, Vec<PayloadField>) {
-    let Change { span, has_changes, added, renamed, removed, retyped, with, from, json, version: _, has_from: _ } =
-        change;
+    let Change { span, has_changes, is_external, added, renamed, removed, retyped, with, from, json, .. } = change;
     let has_field_changes = !(added.is_empty() && renamed.is_empty() && removed.is_empty() && retyped.is_empty());
+    if is_external && let Some(path) = with.as_ref().or(json.as_ref()) {
+        errors.push_spanned(
+            path,
+            "this function conflicts with `external`, which uses a registered upcaster; remove one",
+        );
+    }
+    let (with, json) = match (is_external, has_field_changes || from.is_some()) {
+        (true, true) => (Some(Upcaster::External), None),
+        (true, false) => (None, Some(Upcaster::External)),
+        (false, _) => (with.map(Upcaster::Path), json.map(Upcaster::Path)),
+    };
     if let Some(old) = from {
         if has_field_changes || json.is_some() {
             errors.push_at(
                 span,
-                "`from` defines the whole previous payload and can only be combined with `in` and `with`",
+                "`from` defines the whole previous payload and can only be combined with `in` and `with` or `external`",
             );
         }
         if is_json {
@@ -197,14 +213,20 @@ fn revert_change(
         }
         return (UpcastStep::Handwritten(old, with), Vec::new());
     }
-    if let Some(path) = json {
+    if let Some(upcaster) = json {
         if has_field_changes || with.is_some() {
             errors.push_at(span, "`json` converts the whole payload and can only be combined with `in`");
         }
-        return (UpcastStep::Json(path), Vec::new());
+        return (UpcastStep::Json(upcaster), Vec::new());
     }
     if is_json {
-        errors.push_at(span, format!("cannot change fields: version {number} is untyped JSON; use `json = path`"));
+        errors.push_at(
+            span,
+            format!(
+                "cannot change fields: version {number} is untyped JSON; use `json = path` or only `external`, or list \
+                 the field changes of the later versions"
+            ),
+        );
         return (UpcastStep::Fields(Vec::new()), Vec::new());
     }
     if !has_changes {
@@ -212,7 +234,7 @@ fn revert_change(
             span,
             format!(
                 "no changes listed for version {number}: expected `added`, `renamed`, `removed`, `retyped`, `with`, \
-                 `from` or `json`"
+                 `from`, `json` or `external`"
             ),
         );
     }

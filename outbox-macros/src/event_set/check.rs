@@ -5,7 +5,7 @@ use syn::{Data, DeriveInput, Fields, Ident, Type, Variant};
 
 use super::{
     model::{EventSet, EventVariant, Split},
-    parse::Args,
+    parse::{Args, variant_source},
 };
 use crate::{diagnostics::Diagnostics, syntax::source_text};
 
@@ -57,16 +57,15 @@ pub(super) fn check(input: DeriveInput, args: Args, errors: &Diagnostics) -> Eve
 }
 
 fn check_variant(variant: &Variant, errors: &Diagnostics) -> Option<EventVariant> {
-    for attribute in variant.attrs.iter().filter(|attribute| attribute.path().is_ident("event")) {
-        errors.push_spanned(attribute, "`#[event(…)]` must be applied to the enum, not to a variant");
-    }
+    let source = variant_source(variant, errors);
     let ident = &variant.ident;
     let Fields::Unnamed(fields) = &variant.fields else {
         errors.push_spanned(variant, invalid_variant_message(ident));
         return None;
     };
     if let (Some(field), 1) = (fields.unnamed.first(), fields.unnamed.len()) {
-        return Some(EventVariant { variant: ident.clone(), ty: field.ty.clone() });
+        let view = source.is_some().then(|| field.ty.clone());
+        return Some(EventVariant { variant: ident.clone(), ty: source.unwrap_or_else(|| field.ty.clone()), view });
     }
     errors.push_spanned(variant, invalid_variant_message(ident));
     None

@@ -10,15 +10,19 @@ use crate::syntax::source_text;
 pub(crate) fn impls(set: &EventSet) -> TokenStream {
     let EventSet { ident, generics, entries, splits, krate } = set;
     let (impl_generics, ty_generics, where_clause) = generics.split_for_impl();
-    let decode_arms = entries.iter().map(|EventVariant { variant, ty }| {
+    let decode_arms = entries.iter().map(|EventVariant { variant, ty, view }| {
+        let load = view.as_ref().map_or_else(
+            || quote!(<#ty as #krate::Payload>::load),
+            |view| quote!(#krate::__private::load_view::<#ty, #view>),
+        );
         quote! {
             if #krate::__private::has_type(raw, <#ty as #krate::Payload>::TYPE, <#ty as #krate::Payload>::FORMERLY) {
-                return <#ty as #krate::Payload>::load(raw)
-                    .map(|event| ::std::vec::Vec::from([Self::#variant(event)]));
+                return #load(raw).map(|event| ::std::vec::Vec::from([Self::#variant(event)]));
             }
         }
     });
     let splits = splits.iter().map(|split| split_arm(split, krate));
+    let required_upcasters = required_upcasters(set);
     let assertions = assert_distinct_types(set);
     let registration = generics.params.is_empty().then(|| {
         quote! {
@@ -29,7 +33,8 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             }
         }
     });
-    let from_impls = entries.iter().map(|EventVariant { variant, ty }| {
+    // Several variants may contain the same view, so views get no `From` impl.
+    let from_impls = entries.iter().filter(|entry| entry.view.is_none()).map(|EventVariant { variant, ty, .. }| {
         quote! {
             #[automatically_derived]
             impl #impl_generics ::core::convert::From<#ty> for #ident #ty_generics #where_clause {
@@ -42,6 +47,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
     quote! {
         #[automatically_derived]
         impl #impl_generics #krate::EventSet for #ident #ty_generics #where_clause {
+            #required_upcasters
             #[inline]
             fn decode(
                 raw: &#krate::RawEvent,
@@ -57,6 +63,18 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
         #assertions
         #registration
     }
+}
+
+fn required_upcasters(EventSet { entries, splits, krate, .. }: &EventSet) -> Option<TokenStream> {
+    let (events, split_events) = (entries.iter().map(|entry| &entry.ty), splits.iter().map(|split| &split.old));
+    (!entries.is_empty() || !splits.is_empty()).then(|| {
+        quote! {
+            fn required_upcasters(steps: &mut ::std::vec::Vec<#krate::__private::ExternalStep>) {
+                #(<#events as #krate::Payload>::external_steps(steps);)*
+                #(<#split_events as #krate::Payload>::external_steps(steps);)*
+            }
+        }
+    })
 }
 
 /// Asserts that no two events share a type name. The macro cannot see the names, so it uses const assertions.

@@ -19,6 +19,8 @@ pub(crate) struct EventSet {
 pub(crate) struct EventVariant {
     pub(crate) variant: Ident,
     pub(crate) ty: Type,
+    /// The type that the variant contains, if `from` converts the event into it.
+    pub(crate) view: Option<Type>,
 }
 
 /// `split(Old, with = path)`, which converts a stored `old` event into zero or more events of the set.

@@ -1,6 +1,6 @@
-//! Parsing of `#[event]` on an enum.
+//! Parsing of `#[event]` on an enum and its variants.
 
-use syn::{DeriveInput, Path, Token, parse::ParseStream};
+use syn::{DeriveInput, Path, Token, Type, Variant, parse::ParseStream};
 
 use super::model::Split;
 use crate::{
@@ -31,6 +31,20 @@ pub(super) fn args(input: &DeriveInput, errors: &Diagnostics) -> Args {
         }));
     }
     Args { splits, krate: krate.into_inner() }
+}
+
+/// Returns the event that `#[event(from = Event)]` names.
+pub(super) fn variant_source(variant: &Variant, errors: &Diagnostics) -> Option<Type> {
+    let mut source = SingleValue::default();
+    for attribute in variant.attrs.iter().filter(|attribute| attribute.path().is_ident("event")) {
+        errors.ok_or_push(attribute.parse_args_with(|input: ParseStream<'_>| {
+            keys::each_key(input, &["from"], errors, |key, input| {
+                source.set(key, key.ty(input, "from = TheirEvent")?, errors);
+                Ok(())
+            })
+        }));
+    }
+    source.into_inner()
 }
 
 /// Parses the contents of `split(…)`.

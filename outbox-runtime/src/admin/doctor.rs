@@ -63,6 +63,8 @@ pub struct Finding {
 
 /// Checks the schema, server settings, clock skew, relays, consumers and the role's privileges. Changes no data.
 ///
+/// It also looks for events that were inserted directly into the log, which takes time proportional to the log's size.
+///
 /// # Errors
 /// Returns [`StoreError`] if the database cannot be queried. Missing tables and a schema version mismatch are reported
 /// as findings instead.
@@ -118,6 +120,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         }
     }
     if has_outbox {
+        findings.push(check_sequences(db).await);
         findings.extend(check_notifications(db).await?);
     }
     for (activity, error) in doctor::probe_privileges(db, &tables).await {
@@ -169,6 +172,23 @@ async fn check_indexes(db: &DatabaseConnection, tables: &BTreeSet<String>) -> Re
     let names: Vec<_> = missing.iter().map(|(table, index)| format!("{index} on {table}")).collect();
     let remedy = "recreate them as in the migration; on PostgreSQL, fix invalid ones with REINDEX INDEX CONCURRENTLY";
     Ok(finding("indexes", Severity::Problem, format!("missing or invalid: {}", names.join(", ")), remedy))
+}
+
+async fn check_sequences(db: &DatabaseConnection) -> Finding {
+    match doctor::bypassed_sequences(db, 5).await {
+        Ok(sequences) if sequences.is_empty() => passed("sequences", "consistent with the log"),
+        Ok(sequences) => {
+            let found = format!("events are numbered beyond outbox_sequences, so saves will fail, in {sequences:?}");
+            let remedy = "rows inserted directly into outbox_events are never published. Move them out of the log, \
+                append them and check again; see \"Producing from SQL\" in the guide";
+            finding("sequences", Severity::Problem, found, remedy)
+        }
+        // A missing privilege or a timeout on a large log must not hide the other findings.
+        Err(error) => {
+            let found = format!("not checked: {}", telemetry::chain(&error));
+            finding("sequences", Severity::Note, found, "check again as `outbox_operator`, without a statement timeout")
+        }
+    }
 }
 
 async fn check_transactions(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {

@@ -1,16 +1,19 @@
 //! Creates, checks and drops the outbox and inbox tables.
 
+use std::collections::BTreeMap;
+
 use sea_orm::{DatabaseConnection, DbBackend};
 
 use crate::{
     db::{Dialect, StoreError, is_outage, is_permission_denied},
-    event::check_emitted_events,
+    event::{AggregateDescriptor, check_emitted_events},
     store::{
         migrations::{
             DEFAULT_LANES, MAX_LANES, Schema,
             apply::{self, Action, MigrateError},
             script,
         },
+        outbox::names,
         stats::overview,
     },
 };
@@ -18,8 +21,11 @@ use crate::{
 /// Creates the outbox and inbox tables, unless they are up to date. Call it at every startup.
 ///
 /// It is independent of your application's migrator, and shares its ledger with `outbox migrate`. If the tables are up
-/// to date, it only reads `outbox_meta` and `consumer_meta`. Otherwise it takes a lock, so any number of instances can
+/// to date, it needs no privilege to change them. Otherwise it takes a lock, so any number of instances can
 /// start together. It waits five minutes for the lock, or on SQLite for the connection's busy timeout.
+///
+/// It also declares the program's aggregates in `outbox_aggregates`, so that the SQL function `outbox_append` accepts
+/// their names. It skips this step if the role lacks the privileges.
 ///
 /// Use [`MigrateOptions`] to create one set of tables, choose the number of lanes or get the SQL.
 ///
@@ -33,7 +39,8 @@ use crate::{
 ///
 /// # Errors
 /// Returns [`MigrateError`] if an unrelated table has one of the names, if the schema has an unsupported version, if
-/// two structs emit the same event, or if a statement fails. After an error or a crash, it is safe to call again.
+/// two structs emit the same event, if an aggregate is declared with another original name, or if a statement fails.
+/// After an error or a crash, it is safe to call again.
 ///
 /// # Cancel safety
 /// This function is cancel safe. A migration that has started finishes in a background task.
@@ -91,13 +98,17 @@ impl MigrateOptions {
     /// # Errors
     /// Fails like [`migrate`], or if the number of lanes is out of range.
     pub async fn run(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
-        self.perform(db, Action::Create { lanes: self.lanes }).await
+        let changed = self.perform(db, Action::Create { lanes: self.lanes }).await?;
+        if self.schemas.contains(&Schema::Outbox) {
+            Box::pin(declare_aggregates(db)).await?;
+        }
+        Ok(changed)
     }
 
     /// Returns the schemas that [`run`](Self::run) would change, without changing the database.
     ///
     /// # Errors
-    /// Returns [`MigrateError`] if `run` would reject the options or the database, or if a query fails.
+    /// Returns [`MigrateError`] if `run` would reject the options or the tables, or if a query fails.
     pub async fn pending(self, db: &DatabaseConnection) -> Result<Vec<Schema>, MigrateError> {
         self.perform(db, Action::DryRun).await
     }
@@ -144,6 +155,38 @@ impl MigrateOptions {
         }
         if pending.is_empty() { Ok(pending) } else { apply::run(db, pending, action).await }
     }
+}
+
+/// Declares the program's aggregates as far as the role allows, and checks them against earlier declarations.
+async fn declare_aggregates(db: &DatabaseConnection) -> Result<(), MigrateError> {
+    let Some(mut declared) = StoreError::unless_denied(names::declared(db).await)? else { return Ok(()) };
+    let missing = undeclared_aggregates(&declared)?;
+    if !missing.is_empty() {
+        StoreError::unless_denied(names::declare(db, &missing).await)?;
+        // A concurrent declaration may have won.
+        declared = names::declared(db).await?;
+        undeclared_aggregates(&declared)?;
+    }
+    Ok(())
+}
+
+/// Returns the sequence names of the aggregates that are missing from `declared`, or fails if one contradicts it.
+///
+/// Omits a name on which the program's own aggregates disagree, so that `outbox_append` rejects it.
+fn undeclared_aggregates(
+    declared: &BTreeMap<String, String>,
+) -> Result<BTreeMap<&'static str, &'static str>, MigrateError> {
+    let mut missing = BTreeMap::new();
+    for &AggregateDescriptor { name, sequence_name, .. } in AggregateDescriptor::all() {
+        if let Some(declared) = declared.get(name).cloned() {
+            if declared != sequence_name {
+                return Err(MigrateError::AggregateConflict { aggregate: name, sequence_name, declared });
+            }
+        } else if AggregateDescriptor::all().all(|other| other.name != name || other.sequence_name == sequence_name) {
+            missing.insert(name, sequence_name);
+        }
+    }
+    Ok(missing)
 }
 
 /// Checks that `schema` is fully migrated and has the version that this build requires.

@@ -6,7 +6,6 @@ use tracing::Instrument as _;
 
 use super::{
     connection::{OutboxTransaction, sealed::ConnectionKind},
-    descriptor::AggregateDescriptor,
     error::SaveError,
     key,
     pending::PendingEvent,
@@ -16,7 +15,7 @@ use super::{
 };
 use crate::{
     db::ConnectionRef,
-    event::{DomainEvent, EventOf},
+    event::{AggregateDescriptor, DomainEvent, EventOf},
     store::outbox::append::NewEvent,
     telemetry::span,
 };

@@ -2,7 +2,6 @@
 
 mod append;
 mod connection;
-mod descriptor;
 mod error;
 mod hook_connection;
 mod idempotency;
@@ -17,7 +16,6 @@ mod transact;
 
 pub use append::Append;
 pub use connection::{OutboxConnection, OutboxTransaction};
-pub use descriptor::AggregateDescriptor;
 pub use error::{LoadError, SaveError};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use pending::PendingEvent;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    event::{DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
+    event::{COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
     telemetry::propagation,
 };
 
@@ -58,6 +58,10 @@ impl<M> PendingEvent<M> {
 
     fn with_body<E: DomainEvent>(body: Body<M>) -> Self {
         let now = Utc::now();
+        let mut headers = propagation::headers();
+        if E::COMPATIBLE_VERSION < E::VERSION {
+            headers.unchecked_mut().insert(COMPATIBLE_VERSION_HEADER.to_owned(), E::COMPATIBLE_VERSION.to_string());
+        }
         Self {
             event_id: Uuid::now_v7(),
             // PostgreSQL rounds to microseconds whereas the driver truncates. Truncate here so that both agree.
@@ -65,7 +69,7 @@ impl<M> PendingEvent<M> {
             available_at: None,
             event_type: E::TYPE,
             schema_version: E::VERSION,
-            headers: propagation::headers(),
+            headers,
             body,
         }
     }

@@ -82,10 +82,14 @@ fn validation_error(envelope: &Envelope) -> Option<String> {
     Some(chain(&error.redacted(&envelope.event_type, envelope.schema_version)))
 }
 
-/// Strips `prefix` from a header name, ignoring case, and lowercases the rest. Returns `None` if the prefix is absent.
-pub(super) fn attribute_name(prefix: &str, name: &str) -> Option<String> {
-    let start = name.get(..prefix.len())?;
-    start.eq_ignore_ascii_case(prefix).then(|| name.get(prefix.len()..).unwrap_or_default().to_ascii_lowercase())
+/// Returns the lowercase name of the attribute in a header, or `None` if the header is not an attribute.
+///
+/// Accepts the prefix of any protocol binding, because SDKs disagree on brokers that have no official one.
+pub(super) fn attribute_name(header: &str) -> Option<String> {
+    ["ce-", "ce_", "cloudEvents_", "cloudEvents:"].into_iter().find_map(|prefix| {
+        let (start, name) = header.split_at_checked(prefix.len())?;
+        start.eq_ignore_ascii_case(prefix).then(|| name.to_ascii_lowercase())
+    })
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Command-line arguments. The doc comments on commands and fields are their help text.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
 use chrono::{DateTime, Utc};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
 use uuid::Uuid;
 
 use crate::{
-    BoxPublisher, DEFAULT_LANES, Publisher,
+    BoxPublisher, DEFAULT_LANES, Publisher, Retention,
     admin::repair::{Audit, Target},
 };
 
@@ -73,7 +73,7 @@ pub struct Cli {
 }
 
 impl Cli {
-    /// Registers a publisher that `replay --to` can select by `name`.
+    /// Registers a publisher that `relay --to` and `replay --to` can select by `name`.
     ///
     /// ```
     /// use outbox_runtime::{LocalBus, clap::Parser as _, cli::Cli};
@@ -105,8 +105,7 @@ impl fmt::Debug for Cli {
 pub(super) enum Command {
     #[command(flatten)]
     Database(DatabaseCommand),
-    /// Check and inspect locked event schemas
-    #[cfg(feature = "testing")]
+    /// Check, inspect and export locked event schemas
     #[command(subcommand)]
     Schema(SchemaCommand),
     /// Print a shell completion script
@@ -143,6 +142,8 @@ pub(super) enum DatabaseCommand {
         #[arg(long, value_name = "ID")]
         set: Option<String>,
     },
+    /// Publish events to a broker until SIGTERM or Ctrl-C
+    Relay(Box<RelayArgs>),
     /// Show the backlog, relays and parked events
     Status,
     /// Refresh the status periodically and show how fast the backlog changes
@@ -161,7 +162,7 @@ pub(super) enum DatabaseCommand {
     #[command(subcommand)]
     Quarantine(QuarantineCommand),
     /// Publish logged events again, to all subscribers
-    Replay(ReplayArgs),
+    Replay(Box<ReplayArgs>),
     /// Delete old published events from the log
     Cleanup {
         /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
@@ -257,11 +258,14 @@ pub(super) struct PageArgs {
     pub(super) after: Option<Uuid>,
 }
 
-#[derive(Clone, Copy, Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(super) struct DisplayArgs {
     /// Show the full payload, including redacted fields and values of unknown event types
     #[arg(long)]
     pub(super) reveal: bool,
+    /// Show the fields that the lock files in this directory do not mark as sensitive
+    #[arg(long, value_name = "DIR")]
+    pub(super) schemas: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -380,20 +384,114 @@ impl QuarantineCommand {
 }
 
 #[derive(derive_more::Debug, Args)]
-pub(super) struct ReplayArgs {
+pub(super) struct BrokerArgs {
     /// Broker URL, or the name of a publisher registered by this program
     #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
     #[debug(skip)]
     pub(super) to: String,
+    /// Topic, subject prefix, exchange or stream; defaults to `outbox`
+    #[arg(long, value_name = "NAME", env = "OUTBOX_DESTINATION", value_parser = parse_destination)]
+    pub(super) destination: Option<String>,
+    /// Base64 secret for signing webhook requests, with an optional `whsec_` prefix
+    #[arg(long, value_name = "SECRET", env = "OUTBOX_WEBHOOK_SECRET", hide_env_values = true)]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    #[debug(skip)]
+    pub(super) webhook_secret: Option<String>,
+    /// CloudEvents `source` attribute; defaults to `urn:outbox:` and the aggregate type
+    #[arg(long, value_name = "URI", env = "OUTBOX_SOURCE", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) source: Option<String>,
+    /// Send the CloudEvents attributes in the body instead of in headers
+    #[arg(long, env = "OUTBOX_STRUCTURED")]
+    pub(super) structured: bool,
     /// PEM file with the certificate authority of the broker
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CA")]
     pub(super) tls_ca: Option<PathBuf>,
     /// PEM file with a client certificate for the broker
-    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CERT", requires = "tls_key")]
     pub(super) tls_cert: Option<PathBuf>,
     /// PEM file with the private key of the client certificate
-    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_KEY", requires = "tls_cert")]
     pub(super) tls_key: Option<PathBuf>,
+}
+
+fn parse_destination(name: &str) -> Result<String, &'static str> {
+    if name.is_empty() || name.len() > 255 || name.contains(char::is_control) {
+        return Err("expected 1 to 255 bytes without control characters");
+    }
+    Ok(name.to_owned())
+}
+
+#[derive(Debug, Args)]
+pub(super) struct RelayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Address on which to serve /metrics, /live and /ready, without authentication
+    #[arg(long, value_name = "IP:PORT", env = "OUTBOX_HTTP_ADDRESS", default_value = "127.0.0.1:9464")]
+    pub(super) http_address: SocketAddr,
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", env = "OUTBOX_LOG_LEVEL", default_value = "info")]
+    pub(super) log_level: tracing::Level,
+    /// How long to keep published events: a duration such as 30d, `forever` or `delete-on-ack`; by default, this relay
+    /// deletes nothing
+    #[arg(long, env = "OUTBOX_RETENTION", value_parser = parse_retention)]
+    pub(super) retention: Option<Retention>,
+    /// ID that is unique among running relays; defaults to a new UUID
+    #[arg(long, value_name = "ID", env = "OUTBOX_RELAY_ID")]
+    pub(super) relay_id: Option<String>,
+    /// Wake up on PostgreSQL notifications, in addition to polling
+    #[cfg(feature = "postgres")]
+    #[arg(long, env = "OUTBOX_LISTEN")]
+    pub(super) listen: bool,
+    /// Maximum interval between polls of an empty outbox
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
+    pub(super) poll_interval: humantime::Duration,
+    /// Time after which other relays take over from a crashed relay
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_LEASE", default_value = "15s")]
+    pub(super) lease: humantime::Duration,
+    /// Maximum time to wait for an acknowledgement; must be shorter than four fifths of the lease
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_PUBLISH_TIMEOUT", default_value = "10s")]
+    pub(super) publish_timeout: humantime::Duration,
+    /// Maximum time to finish publishes and release lanes after a signal
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_SHUTDOWN_TIMEOUT", default_value = "20s")]
+    pub(super) shutdown_timeout: humantime::Duration,
+    /// Target number of events per read
+    #[arg(long, value_name = "EVENTS", env = "OUTBOX_BATCH", default_value_t = 2_000)]
+    pub(super) batch: usize,
+    /// Approximate memory limit for buffered events
+    #[arg(long, value_name = "BYTES", env = "OUTBOX_MAX_BUFFER_BYTES", default_value_t = 64 << 20)]
+    pub(super) max_buffer_bytes: usize,
+    /// Maximum number of concurrent publishes
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_IN_FLIGHT", default_value_t = 256)]
+    pub(super) max_in_flight: usize,
+    /// Maximum number of attempts for an event that the broker rejects; outages do not count
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_ATTEMPTS", default_value_t = 8)]
+    pub(super) max_attempts: u32,
+    /// Policy for events that are rejected permanently or exhaust their attempts
+    #[arg(long, value_enum, value_name = "POLICY", env = "OUTBOX_POISON", default_value_t = Poison::Quarantine)]
+    pub(super) poison: Poison,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Poison {
+    Quarantine,
+    RetryForever,
+    Skip,
+}
+
+/// Rejects `none` and `0`, which could mean either "delete nothing" or "keep nothing".
+fn parse_retention(text: &str) -> Result<Retention, &'static str> {
+    match (text, humantime::parse_duration(text)) {
+        ("forever", _) => Ok(Retention::Forever),
+        ("delete-on-ack", _) => Ok(Retention::None),
+        (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
+        _ => Err("expected a positive duration such as 30d, `forever` or `delete-on-ack`"),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ReplayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,
@@ -429,9 +527,36 @@ pub(super) struct ReplayArgs {
     pub(super) mode: ModeArgs,
 }
 
-#[cfg(feature = "testing")]
 #[derive(Debug, Subcommand)]
 pub(super) enum SchemaCommand {
+    #[cfg(feature = "testing")]
+    #[command(flatten)]
+    Lock(LockCommand),
+    /// Print an AsyncAPI 3 document that describes every locked event version
+    Asyncapi(AsyncApiArgs),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AsyncApiArgs {
+    #[command(flatten)]
+    pub(super) files: LockFileArgs,
+    /// Title of the API
+    #[arg(long, default_value = "Events")]
+    pub(super) title: String,
+    /// Version of the API
+    #[arg(long, default_value = "1.0.0", value_name = "VERSION")]
+    pub(super) api_version: String,
+    /// Topic, subject, exchange or stream to which the events are published
+    #[arg(long, value_name = "NAME")]
+    pub(super) address: Option<String>,
+    /// Prefix of the CloudEvents headers; use `ce_` for Kafka and Redis
+    #[arg(long, default_value = "ce-", value_name = "PREFIX")]
+    pub(super) header_prefix: String,
+}
+
+#[cfg(feature = "testing")]
+#[derive(Debug, Subcommand)]
+pub(super) enum LockCommand {
     /// Check this program's event types against the lock files
     Check {
         #[command(flatten)]
@@ -440,7 +565,7 @@ pub(super) enum SchemaCommand {
         #[arg(long, value_name = "REVISION")]
         against: Option<String>,
     },
-    /// Lock new schema versions without overwriting existing ones
+    /// Lock new schema versions, and update descriptions and redaction rules
     Add {
         #[command(flatten)]
         files: LockFileArgs,
@@ -465,7 +590,6 @@ pub(super) enum SchemaCommand {
     },
 }
 
-#[cfg(feature = "testing")]
 #[derive(Clone, Debug, Args)]
 pub(super) struct LockFileArgs {
     /// Directory that contains the lock files

@@ -6,10 +6,11 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
 use super::{
-    args::{EventsCommand, UnpublishedState},
+    args::{DisplayArgs, EventsCommand, UnpublishedState},
     error::CliError,
+    locked_schema::visible_payload,
     names,
-    output::{Output, format_elapsed, format_time, table, truncate, visible_payload, with_fields},
+    output::{Output, format_elapsed, format_time, table, truncate, with_fields},
 };
 use crate::{
     ArchivedEvent, OrderingKey,
@@ -44,7 +45,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             Ok(list(&found, page.limit))
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
-            Some((event, stored)) => Ok(show(&event, &stored, display.reveal)),
+            Some((event, stored)) => show(&event, &stored, display),
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
             )
@@ -92,8 +93,8 @@ fn to_json(event: &LoggedEvent) -> Value {
     })
 }
 
-fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
-    let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, reveal);
+fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> Result<Output, CliError> {
+    let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {
         let _ = writeln!(text, "{name:<12}{value}");
@@ -120,20 +121,22 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
     if let Some(error) = &event.error {
         line("error", error);
     }
-    let repair = stored.repair.as_ref().map(|repair| {
+    let repair = stored.repair.as_ref().map(|repair| -> Result<Value, CliError> {
         let repaired_at = format_time(repair.repaired_at);
         line("repaired", &format_args!("{} by {}, {repaired_at}: {}", repair.kind, repair.actor, repair.reason));
         let version = repair.schema_version.and_then(|version| u16::try_from(version).ok()).unwrap_or(0);
         let payload = repair.payload.as_ref().filter(|_| repair.kind == "replace");
-        let payload = payload.map(|payload| visible_payload(&event.event_type, version, payload, reveal));
-        json!({
+        let payload =
+            payload.map(|payload| visible_payload(&event.event_type, version, payload, display)).transpose()?;
+        Ok(json!({
             "kind": repair.kind,
             "actor": repair.actor,
             "reason": repair.reason,
             "repaired_at": repaired_at,
             "payload": payload,
-        })
+        }))
     });
+    let repair = repair.transpose()?;
     line("headers", &stored.headers);
     let _ = write!(text, "payload\n{payload:#}");
     let details = [
@@ -142,5 +145,5 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, reveal: bool) -> Output {
         ("payload", payload),
         ("repair", repair.into()),
     ];
-    Output::new(text, with_fields(to_json(event), details))
+    Ok(Output::new(text, with_fields(to_json(event), details)))
 }

@@ -1,16 +1,89 @@
-//! Validates replacement payloads against schema lock files, for programs that do not link the event types.
+//! Validates and redacts payloads with schema lock files, for programs that do not link the event types.
 //!
 //! The files are read directly because `SchemaLock` requires the `testing` feature.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use serde_json::{Number, Value};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Number, Value};
 
-use super::error::CliError;
+use super::{args::DisplayArgs, error::CliError};
+use crate::{EventDescriptor, redacted};
+
+const REDACTED: &str = "[redacted]";
+
+/// One version in a lock file.
+#[derive(Deserialize)]
+pub(super) struct LockedSchema {
+    #[serde(default)]
+    pub(super) examples: Vec<Value>,
+    #[serde(rename = "x-generated-example")]
+    pub(super) generated: Option<Value>,
+    /// Descriptions by the JSON Pointer of their subschema.
+    #[serde(default, rename = "x-descriptions")]
+    pub(super) descriptions: BTreeMap<String, String>,
+    /// `None` if the sensitive fields are unknown.
+    #[serde(rename = "x-redact")]
+    pub(super) redaction: Option<Vec<RedactionRule>>,
+    #[serde(flatten)]
+    pub(super) keywords: Map<String, Value>,
+}
+
+/// The stored form of a [`Redaction`](crate::Redaction).
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum RedactionRule {
+    Fields(Vec<String>),
+    AllExcept(Vec<String>),
+}
+
+/// Returns the payload to print. Masks the fields that either the linked event type or the lock file marks as
+/// sensitive, and all values if neither has rules for this version.
+pub(super) fn visible_payload(
+    event_type: &str,
+    version: u16,
+    payload: &Value,
+    display: &DisplayArgs,
+) -> Result<Value, CliError> {
+    if display.reveal {
+        return Ok(payload.clone());
+    }
+    let rules = match &display.schemas {
+        Some(directory) if event_types(directory)?.iter().any(|locked| locked == event_type) => {
+            read(directory, event_type)?.remove(&version).and_then(|locked| locked.redaction)
+        }
+        _ => None,
+    };
+    Ok(match rules {
+        Some(rules) if EventDescriptor::find(event_type).is_none() => redact(&rules, payload.clone()),
+        rules => redact(&rules.unwrap_or_default(), redacted(event_type, version, payload)),
+    })
+}
+
+fn redact(rules: &[RedactionRule], payload: Value) -> Value {
+    if rules.is_empty() {
+        return payload;
+    }
+    let Value::Object(fields) = payload else { return REDACTED.into() };
+    let mask = |(name, value): (String, Value)| -> (String, Value) {
+        if rules.iter().any(|rule| matches!(rule, RedactionRule::Fields(names) if names.contains(&name))) {
+            (name, REDACTED.into())
+        } else if rules.iter().any(|rule| matches!(rule, RedactionRule::AllExcept(names) if !names.contains(&name))) {
+            // The keys of a flattened map are data too.
+            (REDACTED.into(), REDACTED.into())
+        } else {
+            (name, value)
+        }
+    };
+    fields.into_iter().map(mask).collect()
+}
 
 /// Checks `payload` against the latest version of `event_type` that is locked in `directory`, and returns that version.
 pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> Result<u16, CliError> {
-    let (version, schema) = read_latest(directory, event_type)?;
+    let Some((version, locked)) = read(directory, event_type)?.pop_last() else {
+        return Err(format!("the lock file of `{event_type}` contains no versions").into());
+    };
+    let schema = Value::Object(locked.keywords);
     // schemars gives these integers a format but no upper bound.
     let validator = jsonschema::options()
         .with_number_format("int32", fits::<i32>)
@@ -20,7 +93,7 @@ pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> R
         .should_validate_formats(true)
         .build(&schema)
         .map_err(|error| format!("invalid locked schema for `{event_type}` version {version}: {error}"))?;
-    // Mask all values, because lock files do not record which fields are sensitive.
+    // Mask all values, because an invalid payload may have a sensitive value in any field.
     let problems: Vec<String> = validator
         .iter_errors(payload)
         .map(|error| format!("  payload{}: {}", error.instance_path(), error.masked()))
@@ -31,7 +104,19 @@ pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> R
     Err(format!("replacement does not match `{event_type}` version {version}:\n{}", problems.join("\n")).into())
 }
 
-fn read_latest(directory: &Path, event_type: &str) -> Result<(u16, Value), String> {
+/// Returns the event types that have a lock file, in sorted order.
+pub(super) fn event_types(directory: &Path) -> Result<Vec<String>, String> {
+    let failed = |error: std::io::Error| format!("failed to list the lock files in {}: {error}", directory.display());
+    let mut types = Vec::new();
+    for entry in fs::read_dir(directory).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        types.extend(name.to_str().and_then(|name| name.strip_suffix(".json")).map(str::to_owned));
+    }
+    types.sort_unstable();
+    Ok(types)
+}
+
+pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, LockedSchema>, String> {
     let path = directory.join(format!("{event_type}.json"));
     // The type of a parked event comes from the broker, and must not select a file elsewhere.
     if event_type.contains(std::path::is_separator) {
@@ -39,9 +124,7 @@ fn read_latest(directory: &Path, event_type: &str) -> Result<(u16, Value), Strin
     }
     let file = path.display();
     let text = fs::read_to_string(&path).map_err(|error| format!("failed to read lock file {file}: {error}"))?;
-    let mut versions: BTreeMap<u16, Value> =
-        serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))?;
-    versions.pop_last().ok_or_else(|| format!("lock file {file} contains no versions"))
+    serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))
 }
 
 fn fits<T: TryFrom<i128>>(number: &Number) -> bool {

@@ -1,8 +1,8 @@
 //! The `outbox` command line. Requires the `cli` feature.
 //!
 //! The standalone binary works with any database that has the tables. When [embedded](Cli) in your application, the
-//! commands can also validate replacement payloads without `--schemas`, show the fields that are not redacted and
-//! replay to your own publishers.
+//! commands can also validate replacement payloads and show the fields that are not redacted without `--schemas`, and
+//! relay or replay to your own publishers.
 //!
 //! ```no_run
 //! use outbox_runtime::{clap::Parser as _, cli};
@@ -15,6 +15,7 @@
 
 // These modules use only the crate's public API, so that other front ends can offer the same operations.
 mod args;
+mod asyncapi;
 mod broker;
 mod cleanup;
 mod doctor;
@@ -22,11 +23,13 @@ mod error;
 mod events;
 mod locked_schema;
 mod migrate;
+mod monitoring;
 mod names;
 mod output;
 mod producer;
 mod prompt;
 mod quarantine;
+mod relay;
 mod replay;
 mod run;
 #[cfg(feature = "testing")]

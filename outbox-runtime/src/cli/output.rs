@@ -6,8 +6,6 @@ use chrono::{DateTime, SecondsFormat, Utc};
 use comfy_table::{Table, presets::NOTHING};
 use serde_json::Value;
 
-use crate::redacted;
-
 /// The result of a command in both output formats.
 #[derive(Debug)]
 pub(super) struct Output {
@@ -25,11 +23,6 @@ impl Output {
 /// Replaces control characters other than newlines, so that stored text cannot inject terminal escape sequences.
 pub(super) fn sanitize(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n', " ")
-}
-
-/// Returns the payload, redacted unless `reveal` is set.
-pub(super) fn visible_payload(event_type: &str, version: u16, payload: &Value, reveal: bool) -> Value {
-    if reveal { payload.clone() } else { redacted(event_type, version, payload) }
 }
 
 /// Adds `fields` to a JSON object.

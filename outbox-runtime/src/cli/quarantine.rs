@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::{PageArgs, QuarantineCommand, RepairArgs},
+    args::{DisplayArgs, PageArgs, QuarantineCommand, RepairArgs},
     error::CliError,
     locked_schema, names,
-    output::{Output, format_elapsed, format_time, plural, table, truncate, visible_payload, with_fields},
+    output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
 };
 use crate::admin::{
@@ -25,7 +25,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
     }
     match command {
         QuarantineCommand::List { page, .. } => list(db, target, *page).await,
-        QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display.reveal).await,
+        QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
         QuarantineCommand::Retry { event_id: Some(id), mode, .. } => retry(db, target, *id, mode.dry_run).await,
         QuarantineCommand::Retry { all: true, aggregate_type, event_type, mode, .. } => {
             let filter = RepairFilter { aggregate_type: aggregate_type.as_deref(), event_type: event_type.as_deref() };
@@ -68,9 +68,14 @@ async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Re
     Ok(Output::new(text, events.iter().map(to_json).collect()))
 }
 
-async fn show(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, reveal: bool) -> Result<Output, CliError> {
+async fn show(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    display: &DisplayArgs,
+) -> Result<Output, CliError> {
     let event = find(db, target, event_id).await?;
-    let payload = visible_payload(&event.event_type, event.schema_version, &event.payload, reveal);
+    let payload = locked_schema::visible_payload(&event.event_type, event.schema_version, &event.payload, display)?;
     let text = format!(
         "event       {event_id}\n\
          type        {} version {}\n\

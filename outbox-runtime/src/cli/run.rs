@@ -10,12 +10,12 @@ use clap::CommandFactory as _;
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::{
-    args::{Cli, Command, DatabaseCommand},
-    cleanup, doctor,
+    args::{Cli, Command, DatabaseCommand, SchemaCommand},
+    asyncapi, cleanup, doctor,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
-    producer, quarantine, replay, status, top,
+    producer, quarantine, relay, replay, status, top,
 };
 use crate::{
     StoreError,
@@ -41,7 +41,7 @@ pub async fn run(cli: Cli) -> ExitCode {
 
 /// Runs the command like [`run`], but writes results to `out` and errors to `err`.
 ///
-/// Prompts and progress still use the terminal.
+/// Prompts and progress still use the terminal, and `relay` still logs to standard error.
 ///
 /// ```
 /// use outbox_runtime::{clap::Parser as _, cli::{self, Cli}};
@@ -83,12 +83,13 @@ pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write
 /// Removes the database and broker URLs from an error message. Drivers quote them, including any password.
 fn redact_urls(cli: &Cli, message: String) -> String {
     let broker_url = match &cli.command {
-        Command::Database(DatabaseCommand::Replay(args)) if args.to.contains("://") => Some(args.to.as_str()),
+        Command::Database(DatabaseCommand::Relay(args)) => Some(args.broker.to.as_str()),
+        Command::Database(DatabaseCommand::Replay(args)) => Some(args.broker.to.as_str()),
         _ => None,
     };
     cli.database_url()
         .into_iter()
-        .chain(broker_url)
+        .chain(broker_url.filter(|url| url.contains("://")))
         .fold(message, |message, url| message.replace(url, "<redacted URL>"))
 }
 
@@ -109,7 +110,8 @@ async fn execute(
             result
         }
         #[cfg(feature = "testing")]
-        Command::Schema(command) => super::schema::run(command).map(Some),
+        Command::Schema(SchemaCommand::Lock(command)) => super::schema::run(command).map(Some),
+        Command::Schema(SchemaCommand::Asyncapi(args)) => asyncapi::run(args).map(Some),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(*shell, &mut Cli::command(), "outbox", &mut script);
@@ -137,6 +139,10 @@ async fn execute_on(
     Ok(Some(match command {
         DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
         DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
+        DatabaseCommand::Relay(args) => {
+            Box::pin(relay::run(db, args, &cli.publishers)).await?;
+            return Ok(None);
+        }
         DatabaseCommand::Status => status::run(db).await?,
         DatabaseCommand::Top { interval, count } => {
             top::run(db, *interval, *count, cli.json, out).await?;
@@ -152,11 +158,11 @@ async fn execute_on(
 
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
-    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Replay, Status, Top};
+    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Status, Top};
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
-        Quarantine(_) | Events(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => vec![Schema::Outbox],
+        Quarantine(_) | Events(_) | Relay(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => vec![Schema::Outbox],
         Status | Top { .. } => admin::installed_schemas(db).await?,
         // These commands handle a mismatch themselves.
         Migrate { .. } | Doctor => Vec::new(),

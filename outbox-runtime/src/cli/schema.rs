@@ -1,25 +1,25 @@
-//! `outbox schema`. Requires the `testing` feature.
+//! The `outbox schema` commands that require the `testing` feature.
 
 use serde_json::{Value, json};
 
 use super::{
-    args::SchemaCommand,
+    args::LockCommand,
     error::{CliError, EXIT_PROBLEMS_FOUND},
     output::{Output, plural, table},
 };
 use crate::schema::{SchemaLock, diff};
 
-pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
+pub(super) fn run(command: &LockCommand) -> Result<Output, CliError> {
     match command {
-        SchemaCommand::Check { files, against } => {
+        LockCommand::Check { files, against } => {
             let mut lock = SchemaLock::new(&files.schemas);
             if let Some(revision) = against {
                 lock = lock.against(revision);
             }
             Ok(check(&lock))
         }
-        SchemaCommand::Add { files } => Ok(check(&SchemaLock::new(&files.schemas).add_missing(true))),
-        SchemaCommand::Show { files, event_type: None } => {
+        LockCommand::Add { files } => Ok(check(&SchemaLock::new(&files.schemas).add_missing(true))),
+        LockCommand::Show { files, event_type: None } => {
             let types = SchemaLock::new(&files.schemas).event_types()?;
             let text = if types.is_empty() {
                 format!("No locked schemas in {}.", files.schemas.display())
@@ -28,7 +28,7 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
             };
             Ok(Output::new(text, json!(types)))
         }
-        SchemaCommand::Show { files, event_type: Some(event_type) } => {
+        LockCommand::Show { files, event_type: Some(event_type) } => {
             let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
             if schemas.is_empty() {
                 return Err(format!("`{event_type}` is not locked; list locked types with `outbox schema show`").into());
@@ -36,7 +36,7 @@ pub(super) fn run(command: &SchemaCommand) -> Result<Output, CliError> {
             let json: Value = schemas.iter().map(|(version, schema)| (version.to_string(), schema.clone())).collect();
             Ok(Output::new(format!("{json:#}"), json))
         }
-        SchemaCommand::Diff { files, event_type, old, new } => {
+        LockCommand::Diff { files, event_type, old, new } => {
             let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
             let version = |number| {
                 schemas.get(number).ok_or_else(|| {
@@ -63,12 +63,22 @@ fn check(lock: &SchemaLock) -> Output {
             if !report.added.is_empty() {
                 text = format!("{text}\n\n{}", table(&["ADDED", "VERSION"], rows));
             }
+            if !report.outdated.is_empty() {
+                let types = report.outdated.join(", ");
+                text = format!("{text}\n\nRun `outbox schema add` to update descriptions and redaction rules: {types}");
+            }
             let added: Vec<_> = report
                 .added
                 .iter()
                 .map(|added| json!({ "event_type": added.event_type, "version": added.version }))
                 .collect();
-            Output::new(text, json!({ "event_types": report.event_types, "added": added, "problems": [] }))
+            let json = json!({
+                "event_types": report.event_types,
+                "added": added,
+                "outdated": report.outdated,
+                "problems": [],
+            });
+            Output::new(text, json)
         }
         Err(error) => {
             let problems: Vec<_> = error.problems.iter().map(ToString::to_string).collect();

@@ -3,11 +3,12 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    config::{Config, OrderPolicy, UnknownTypes},
+    config::{Config, OlderVersions, OrderPolicy, UnknownTypes},
     delivery::Delivery,
     effects::Effects,
     error::{ConsumeError, HandlerError},
@@ -23,7 +24,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::{PoolQuota, Tx},
-    event::EventSet,
+    event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
     store::inbox::{Inbox, RetryOrder},
     telemetry::chain,
@@ -129,6 +130,38 @@ impl<H> Consumer<H> {
         self
     }
 
+    /// Sets the policy for events that are older than `#[event(since = …)]` allows. Defaults to
+    /// [`OlderVersions::Quarantine`].
+    pub fn older_versions(mut self, policy: OlderVersions) -> Self {
+        self.config.older_versions = policy;
+        self
+    }
+
+    /// Supplies a step that an event marks as `external`, for this consumer and its rebuilds only.
+    ///
+    /// Annotate the closure's first parameter with the older struct, such as `OrderPlacedV1`. The closure must be
+    /// deterministic, because an event can be decoded several times. If it fails, the event is quarantined.
+    ///
+    /// The consumer fails at startup with [`ConsumeError::Upcaster`] unless each external step of the events that it
+    /// handles has exactly one closure or [`#[upcaster]`](macro@crate::upcaster) function.
+    pub fn upcaster<Old: 'static, New: ExternalFrom<Old>>(
+        mut self,
+        upcaster: impl Fn(Old, &EventContext) -> Result<New, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.upcasters.push(Upcaster::typed(upcaster));
+        self
+    }
+
+    /// Supplies a step like [`upcaster`](Self::upcaster), for a version `FROM` of `E` that has no struct, as in
+    /// `json_upcaster::<OrderPlaced, 1>(|json, context| …)`.
+    pub fn json_upcaster<E: ExternalFromJson<FROM>, const FROM: u16>(
+        mut self,
+        upcaster: impl Fn(Value, &EventContext) -> Result<Value, BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        self.config.upcasters.push(Upcaster::json::<E, FROM, _>(upcaster));
+        self
+    }
+
     /// Sets how often to retry an event that was parked because it needs a newer consumer. Defaults to 1 minute.
     ///
     /// Every instance also retries such events at startup. These retries do not count as attempts.
@@ -212,6 +245,18 @@ impl<H> Consumer<H> {
     /// without the option first. Each aggregate is counted in [`ConsumerStatus::joined_mid_stream`].
     pub fn join_mid_stream(mut self, enabled: bool) -> Self {
         self.config.join_mid_stream = enabled;
+        self
+    }
+
+    /// Sets whether to apply [foreign](crate::EventContext::is_foreign) events: CloudEvents that no outbox produced.
+    /// Defaults to `false`, which quarantines them. They can be retried after enabling this option.
+    ///
+    /// Foreign events are deduplicated by `source` and `id`, which are in [`Delivery::headers`]. They have no sequence,
+    /// so they are processed as with [`OrderPolicy::Ignore`], while other events still follow the
+    /// [order policy](Self::order). They are in no log, so a consumer that has processed one cannot be rebuilt.
+    #[doc(alias = "CloudEvents")]
+    pub fn accept_foreign_events(mut self, enabled: bool) -> Self {
+        self.config.accept_foreign_events = enabled;
         self
     }
 
@@ -466,8 +511,15 @@ impl<H: Handlers> Consumer<H> {
         if config.handler_timeout.is_zero() {
             return Err(ConsumeError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
         }
+        let mut steps = Vec::new();
+        H::required_upcasters(&mut steps);
+        config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolQuota::of(&db), MemoryBudget::new(config.max_buffer_bytes));
-        let retry_order = if config.is_ordered() { RetryOrder::Sequence } else { RetryOrder::DueTime };
+        let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
+            (true, false) => RetryOrder::Sequence,
+            (true, true) => RetryOrder::Mixed,
+            (false, _) => RetryOrder::DueTime,
+        };
         let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumeError::Tables)?;
         Ok(Processor::new(Instance { name, config, db, quota, memory, store, status, shutdown }, handlers))
     }

@@ -3,7 +3,11 @@
 use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 
 use super::{error::HandlerError, retention::InboxRetention};
-use crate::{backoff::RetryPolicy, db::Tx};
+use crate::{
+    backoff::RetryPolicy,
+    db::Tx,
+    event::{FOREIGN_PRODUCER, LocalUpcasters},
+};
 
 pub(super) const DEFAULT_CONCURRENCY: usize = 16;
 
@@ -14,8 +18,10 @@ pub(super) struct Config {
     pub(super) gap_alert_after: Duration,
     pub(super) upgrade_retry_interval: Duration,
     pub(super) unknown_types: UnknownTypes,
+    pub(super) older_versions: OlderVersions,
     pub(super) order: OrderPolicy,
     pub(super) join_mid_stream: bool,
+    pub(super) accept_foreign_events: bool,
     /// `None` for [`DEFAULT_CONCURRENCY`].
     pub(super) concurrency: Option<usize>,
     pub(super) handler_timeout: Duration,
@@ -23,11 +29,17 @@ pub(super) struct Config {
     pub(super) max_buffer_bytes: usize,
     pub(super) batch_size: usize,
     pub(super) retention: InboxRetention,
+    pub(super) upcasters: LocalUpcasters,
 }
 
 impl Config {
     pub(super) fn is_ordered(&self) -> bool {
         self.order != OrderPolicy::Ignore
+    }
+
+    /// Returns whether the events with this ordering key are applied in sequence. Foreign events have none.
+    pub(super) fn is_key_ordered(&self, key: &str) -> bool {
+        self.is_ordered() && key.split('/').next() != Some(FOREIGN_PRODUCER)
     }
 }
 
@@ -38,14 +50,17 @@ impl Default for Config {
             gap_alert_after: Duration::from_mins(1),
             upgrade_retry_interval: Duration::from_mins(1),
             unknown_types: UnknownTypes::default(),
+            older_versions: OlderVersions::default(),
             order: OrderPolicy::default(),
             join_mid_stream: false,
+            accept_foreign_events: false,
             concurrency: None,
             handler_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(30),
             max_buffer_bytes: 64 * 1024 * 1024,
             batch_size: 1,
             retention: InboxRetention::default(),
+            upcasters: LocalUpcasters::default(),
         }
     }
 }
@@ -163,6 +178,18 @@ impl fmt::Debug for Reconciler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reconciler").finish_non_exhaustive()
     }
+}
+
+/// How a consumer treats an event that is older than a handler's `#[event(since = …)]` allows.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OlderVersions {
+    /// Quarantines the event, which blocks its aggregate until it is [repaired](crate::admin::repair).
+    #[default]
+    Quarantine,
+    /// Calls only the handlers that can read the event, and advances the position. If there are none, counts the event
+    /// in [`ConsumerStatus::ignored`](crate::ConsumerStatus::ignored).
+    Skip,
 }
 
 /// How a consumer treats an event whose type is in none of its event sets.

@@ -98,7 +98,8 @@ impl Delivery {
         self.event.context.occurred_at
     }
 
-    /// Returns the event's headers.
+    /// Returns the event's headers. For a [foreign event](crate::Consumer::accept_foreign_events), these are its
+    /// CloudEvents attributes, including the original `id` and `source`.
     pub fn headers(&self) -> &Headers {
         &self.event.context.headers
     }

@@ -4,7 +4,7 @@ use std::{error::Error, iter::successors};
 
 use crate::{
     db::{StoreError, is_permission_denied},
-    event::BoxError,
+    event::{BoxError, UpcasterError},
     transport::SourceError,
 };
 
@@ -21,6 +21,9 @@ pub enum ConsumeError {
     /// The configuration is invalid. The source was not read.
     #[error("invalid consumer configuration: {0}")]
     InvalidConfig(String),
+    /// A handled event has a missing or duplicate upcaster. The source was not read.
+    #[error(transparent)]
+    Upcaster(#[from] UpcasterError),
     /// The source failed permanently.
     #[error("failed to read from the event source")]
     Source(#[from] SourceError),

@@ -14,6 +14,7 @@ use futures_util::FutureExt as _;
 use tracing::Instrument as _;
 
 use super::{
+    config::{Config, OlderVersions},
     delivery::Delivery,
     effects::{EffectContext, Effects},
     error::HandlerError,
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::{
     db::Tx,
-    event::{DecodeError, EventSet, REPLAY_HEADER, RawEvent, UNREADABLE_EVENT},
+    event::{DecodeError, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, RawEvent, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -43,19 +44,40 @@ pub trait Dispatch {
     /// Whether the list contains an effects closure.
     const HAS_EFFECTS: bool;
 
+    /// Appends the `external` steps of all event sets in the list.
+    fn required_upcasters(steps: &mut Vec<ExternalStep>);
+
     /// Returns the work that must precede [`dispatch`](Self::dispatch) for this event.
-    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure>;
+    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure>;
 
     /// Calls each effects closure whose set contains the event.
     async fn run_effects(
         &self,
+        decoder: &Decoder,
         event: &RawEvent,
         delivery: &Delivery,
         context: &Arc<EffectContext>,
     ) -> Result<(), Failure>;
 
-    /// Calls each handler whose set contains the event. Returns whether any set in the list contains it.
-    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure>;
+    /// Calls each handler whose set contains the event. Returns the greatest result of any set in the list.
+    async fn dispatch(
+        &self,
+        decoder: &Decoder,
+        event: &RawEvent,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure>;
+}
+
+/// Whether an event set accepts an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Handling {
+    /// The set does not contain the event's type.
+    UnknownType,
+    /// The event is too old for the set, and the policy is [`OlderVersions::Skip`].
+    Skipped,
+    /// The set decoded the event.
+    Accepted,
 }
 
 /// The work that an event's external effects require. Each variant includes the previous one.
@@ -72,42 +94,69 @@ pub enum EffectMode {
 /// Calls [`Dispatch::effect_mode`], which may run the application's upcasts, and converts a panic to a failure.
 ///
 /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
-pub(super) fn effect_mode<H: Dispatch>(handlers: &H, event: &RawEvent) -> Result<EffectMode, Failure> {
+pub(super) fn effect_mode<H: Dispatch>(
+    handlers: &H,
+    decoder: &Decoder,
+    event: &RawEvent,
+) -> Result<EffectMode, Failure> {
     if event.event_type == UNREADABLE_EVENT {
         let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
         return Err(Failure::Unreadable(problem.to_owned()));
     }
-    let result = catch_unwind(AssertUnwindSafe(|| handlers.effect_mode(event)));
+    let result = catch_unwind(AssertUnwindSafe(|| handlers.effect_mode(decoder, event)));
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
 /// Calls [`Dispatch::run_effects`] and converts a panic to a failure.
 pub(super) async fn run_effects<H: Dispatch>(
     handlers: &H,
+    decoder: &Decoder,
     delivery: &Delivery,
     context: &Arc<EffectContext>,
 ) -> Result<(), Failure> {
-    let result = AssertUnwindSafe(handlers.run_effects(delivery.event(), delivery, context)).catch_unwind().await;
+    let result =
+        AssertUnwindSafe(handlers.run_effects(decoder, delivery.event(), delivery, context)).catch_unwind().await;
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
 /// Calls [`Dispatch::dispatch`] and converts a panic to a failure. Events that the handlers emit name the delivered
 /// event as their cause.
-pub(super) async fn dispatch<H: Dispatch>(handlers: &H, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
+pub(super) async fn dispatch<H: Dispatch>(
+    handlers: &H,
+    decoder: &Decoder,
+    delivery: &Delivery,
+    tx: &Tx,
+) -> Result<Handling, Failure> {
     let event: &RawEvent = delivery.event();
     let context = &event.context;
     let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
-    let future = AssertUnwindSafe(handlers.dispatch(event, delivery, tx)).catch_unwind();
+    let future = AssertUnwindSafe(handlers.dispatch(decoder, event, delivery, tx)).catch_unwind();
     let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
-/// Decodes an event into its parts, or returns `None` if its type is not in the set `E`.
-fn decode<E: EventSet>(event: &RawEvent) -> Result<Option<Vec<E>>, Failure> {
-    match E::decode(event) {
-        Ok(parts) => Ok(Some(parts)),
-        Err(DecodeError::UnknownType { .. }) => Ok(None),
-        Err(error) => Err(Failure::Decode(error)),
+/// Decodes events with the settings of one consumer.
+#[derive(Debug)]
+pub struct Decoder {
+    upcasters: LocalUpcasters,
+    older_versions: OlderVersions,
+}
+
+impl Decoder {
+    pub(super) fn new(config: &Config) -> Self {
+        Self { upcasters: config.upcasters.clone(), older_versions: config.older_versions }
+    }
+
+    /// Decodes an event into its parts. There are none unless the set `E` accepts it.
+    fn decode<E: EventSet>(&self, event: &RawEvent) -> Result<(Handling, Vec<E>), Failure> {
+        match self.upcasters.scope(|| E::decode(event)) {
+            Ok(parts) => Ok((Handling::Accepted, parts)),
+            Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, Vec::new())),
+            Err(DecodeError::OlderVersion { .. }) if self.older_versions == OlderVersions::Skip => {
+                Ok((Handling::Skipped, Vec::new()))
+            }
+            Err(error) => Err(Failure::Decode(error)),
+        }
     }
 }
 
@@ -118,16 +167,24 @@ pub struct NoHandlers;
 impl Dispatch for NoHandlers {
     const HAS_EFFECTS: bool = false;
 
-    fn effect_mode(&self, _: &RawEvent) -> Result<EffectMode, Failure> {
+    fn required_upcasters(_: &mut Vec<ExternalStep>) {}
+
+    fn effect_mode(&self, _: &Decoder, _: &RawEvent) -> Result<EffectMode, Failure> {
         Ok(EffectMode::None)
     }
 
-    async fn run_effects(&self, _: &RawEvent, _: &Delivery, _: &Arc<EffectContext>) -> Result<(), Failure> {
+    async fn run_effects(
+        &self,
+        _: &Decoder,
+        _: &RawEvent,
+        _: &Delivery,
+        _: &Arc<EffectContext>,
+    ) -> Result<(), Failure> {
         Ok(())
     }
 
-    async fn dispatch(&self, _: &RawEvent, _: &Delivery, _: &Tx) -> Result<bool, Failure> {
-        Ok(false)
+    async fn dispatch(&self, _: &Decoder, _: &RawEvent, _: &Delivery, _: &Tx) -> Result<Handling, Failure> {
+        Ok(Handling::UnknownType)
     }
 }
 
@@ -161,26 +218,38 @@ where
 {
     const HAS_EFFECTS: bool = Before::HAS_EFFECTS;
 
-    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure> {
-        self.before.effect_mode(event)
+    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
+        Before::required_upcasters(steps);
+        E::required_upcasters(steps);
+    }
+
+    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
+        self.before.effect_mode(decoder, event)
     }
 
     async fn run_effects(
         &self,
+        decoder: &Decoder,
         event: &RawEvent,
         delivery: &Delivery,
         context: &Arc<EffectContext>,
     ) -> Result<(), Failure> {
-        self.before.run_effects(event, delivery, context).await
+        self.before.run_effects(decoder, event, delivery, context).await
     }
 
-    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
-        let was_handled = self.before.dispatch(event, delivery, tx).await?;
-        let Some(parts) = decode::<E>(event)? else { return Ok(was_handled) };
-        for (part, decoded) in (0..).zip(parts) {
-            self.handler.clone()(decoded, delivery.for_part(part), tx).await.map_err(Failure::from_handler)?;
+    async fn dispatch(
+        &self,
+        decoder: &Decoder,
+        event: &RawEvent,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure> {
+        let before = self.before.dispatch(decoder, event, delivery, tx).await?;
+        let (handling, parts) = decoder.decode::<E>(event)?;
+        for (part, payload) in (0..).zip(parts) {
+            self.handler.clone()(payload, delivery.for_part(part), tx).await.map_err(Failure::from_handler)?;
         }
-        Ok(true)
+        Ok(before.max(handling))
     }
 }
 
@@ -226,38 +295,54 @@ where
 {
     const HAS_EFFECTS: bool = true;
 
-    fn effect_mode(&self, event: &RawEvent) -> Result<EffectMode, Failure> {
-        let mode = if decode::<E>(event)?.unwrap_or_default().is_empty() {
+    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
+        Before::required_upcasters(steps);
+        E::required_upcasters(steps);
+    }
+
+    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
+        let (_, parts) = decoder.decode::<E>(event)?;
+        let mode = if parts.is_empty() {
             EffectMode::None
         } else if self.is_suppressed(event) {
             EffectMode::LoadResponses
         } else {
             EffectMode::Run
         };
-        Ok(self.before.effect_mode(event)?.max(mode))
+        Ok(self.before.effect_mode(decoder, event)?.max(mode))
     }
 
     async fn run_effects(
         &self,
+        decoder: &Decoder,
         event: &RawEvent,
         delivery: &Delivery,
         context: &Arc<EffectContext>,
     ) -> Result<(), Failure> {
-        self.before.run_effects(event, delivery, context).await?;
+        self.before.run_effects(decoder, event, delivery, context).await?;
         if self.is_suppressed(event) {
             return Ok(());
         }
-        let parts = decode::<E>(event)?.unwrap_or_default();
-        for (part, decoded) in (0..).zip(parts) {
+        let (_, parts) = decoder.decode::<E>(event)?;
+        for (part, payload) in (0..).zip(parts) {
             let effects = Effects::new(Arc::clone(context), part);
-            self.closure.clone()(decoded, delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
+            self.closure.clone()(payload, delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
         }
         Ok(())
     }
 
-    async fn dispatch(&self, event: &RawEvent, delivery: &Delivery, tx: &Tx) -> Result<bool, Failure> {
+    async fn dispatch(
+        &self,
+        decoder: &Decoder,
+        event: &RawEvent,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure> {
         // An event that only has effects still counts as handled.
-        Ok(self.before.dispatch(event, delivery, tx).await? || decode::<E>(event)?.is_some())
+        match self.before.dispatch(decoder, event, delivery, tx).await? {
+            Handling::Accepted => Ok(Handling::Accepted),
+            before => decoder.decode::<E>(event).map(|(handling, _)| before.max(handling)),
+        }
     }
 }
 

@@ -61,6 +61,9 @@ pub(super) struct ReadyEvent {
 
 impl ReadyEvent {
     pub(super) fn continuity(&self, join_mid_stream: bool) -> Continuity {
+        if self.event.context.is_foreign() {
+            return Continuity::Next;
+        }
         ordering::continuity(self.position, self.event.context.aggregate_sequence, join_mid_stream)
     }
 }
@@ -158,11 +161,14 @@ impl<'a> InboxTx<'a> {
             if ready.via == ReadyVia::Parked {
                 store.parked.remove(tx, event_id).await?;
             }
-            // Without ordering, the position may already be past this event.
-            store.positions.advance(tx, &key, sequence.max(ready.position)).await?;
+            // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
+            // must not set one, because that would prevent rebuilds.
+            if is_new || !ready.event.context.is_foreign() {
+                store.positions.advance(tx, &key, sequence.max(ready.position)).await?;
+            }
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
-                ReadyVia::Parked if !instance.config.is_ordered() => true,
+                ReadyVia::Parked if !instance.config.is_key_ordered(&key) => true,
                 ReadyVia::Parked | ReadyVia::Delivered { has_blocked_events: true } => {
                     store.parked.unblock_head(tx, &key, sequence).await?
                 }
@@ -218,7 +224,7 @@ impl<'a> InboxTx<'a> {
         origin: DeliveryOrigin,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
-        let is_ordered = self.instance.config.is_ordered();
+        let is_ordered = self.instance.config.is_ordered() && !event.context.is_foreign();
         if origin == DeliveryOrigin::Source
             && is_ordered
             && failed.is_none()
@@ -441,7 +447,7 @@ impl<'a> InboxTx<'a> {
         let Some(entry) = self.next_parked(key, failed).await? else {
             return Ok(Plan::Commit(Outcome::Unchanged));
         };
-        if self.instance.config.is_ordered() {
+        if self.instance.config.is_key_ordered(key) {
             self.plan_head(key, entry, position, failed).await
         } else {
             self.next_attempt(entry, position, failed).await
@@ -449,7 +455,7 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn next_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Option<ParkedEntry>, StoreError> {
-        if self.instance.config.is_ordered() {
+        if self.instance.config.is_key_ordered(key) {
             self.store.parked.head(self.tx, key).await
         } else if let Some(failed) = failed {
             self.store.parked.get(self.tx, failed.info.event_id).await
@@ -511,9 +517,10 @@ impl<'a> InboxTx<'a> {
             Ok(envelope) => (envelope.memory_size(), Arc::new(envelope.into_raw())),
             Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
         };
-        let continuity = ordering::continuity(position, entry.sequence, self.instance.config.join_mid_stream);
+        let ready = ReadyEvent { event, attempt, position, via: ReadyVia::Parked };
+        let continuity = ready.continuity(self.instance.config.join_mid_stream);
         let retry = ParkedRetry {
-            ready: ReadyEvent { event, attempt, position, via: ReadyVia::Parked },
+            ready,
             // With ordering, only a reconciler can admit an event that is out of order.
             is_reconciled: self.instance.config.is_ordered() && continuity == Continuity::OutOfOrder,
             info,

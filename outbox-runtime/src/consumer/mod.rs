@@ -42,7 +42,7 @@ mod timeout;
 mod types;
 
 pub use builder::Consumer;
-pub use config::{Gap, GapAction, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
+pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub use delivery::Delivery;
 pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
 pub(crate) use error::into_boxed;

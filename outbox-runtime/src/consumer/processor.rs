@@ -10,7 +10,7 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
-    handler::{self, Dispatch, EffectMode},
+    handler::{self, Decoder, Dispatch, EffectMode, Handling},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     ordering,
@@ -63,11 +63,12 @@ enum BatchError {
 pub(super) struct Processor<H> {
     instance: Arc<Instance>,
     handlers: H,
+    decoder: Decoder,
 }
 
 impl<H> Processor<H> {
     pub(super) fn new(instance: Instance, handlers: H) -> Self {
-        Self { instance: Arc::new(instance), handlers }
+        Self { decoder: Decoder::new(&instance.config), instance: Arc::new(instance), handlers }
     }
 
     pub(super) fn instance(&self) -> &Instance {
@@ -111,7 +112,7 @@ impl<H: Dispatch> Processor<H> {
         let context = Arc::new(EffectContext::new(Arc::clone(&self.instance), Arc::clone(delivery.event())));
         let finished = tokio::select! {
             biased;
-            result = handler::run_effects(&self.handlers, delivery, &context) => Some(result),
+            result = handler::run_effects(&self.handlers, &self.decoder, delivery, &context) => Some(result),
             () = context.expired() => None,
         };
         let result = match finished {
@@ -198,7 +199,12 @@ impl<H: Dispatch> Processor<H> {
             return Ok(Outcome::Duplicate { more_due });
         }
         let (event, attempt) = (&ready.event, ready.attempt);
-        let mode = match handler::effect_mode(&self.handlers, event) {
+        if event.context.is_foreign() && !self.instance.config.accept_foreign_events {
+            let problem = "event was not produced by an outbox; set `Consumer::accept_foreign_events` and retry it";
+            let failure = Failure::Unreadable(problem.into());
+            return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
+        }
+        let mode = match handler::effect_mode(&self.handlers, &self.decoder, event) {
             Ok(mode) => mode,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
         };
@@ -222,7 +228,7 @@ impl<H: Dispatch> Processor<H> {
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
-        let finished = timeout(limit, handler::dispatch(&self.handlers, delivery, tx)).await;
+        let finished = timeout(limit, handler::dispatch(&self.handlers, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -230,14 +236,17 @@ impl<H: Dispatch> Processor<H> {
             return Err(AttemptError::failed(info, failure));
         };
         let failure = match result {
-            Ok(true) => return Ok(Outcome::Applied { info, more_due, continuity }),
+            Ok(Handling::Accepted) => return Ok(Outcome::Applied { info, more_due, continuity }),
+            Ok(Handling::Skipped) => return Ok(Outcome::Ignored { info, more_due, continuity }),
             // The placeholder of a skipped event never needs a handler.
-            Ok(false)
+            Ok(Handling::UnknownType)
                 if self.instance.config.unknown_types == UnknownTypes::Skip || event.event_type == SKIPPED_EVENT =>
             {
                 return Ok(Outcome::Ignored { info, more_due, continuity });
             }
-            Ok(false) => Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() }),
+            Ok(Handling::UnknownType) => {
+                Failure::Decode(DecodeError::UnknownType { event_type: event.event_type.clone() })
+            }
             Err(failure) => with_pool_hint(failure),
         };
         Err(AttemptError::failed(info, failure))
@@ -311,7 +320,7 @@ impl<H: Dispatch> Processor<H> {
             let sequence = event.context.aggregate_sequence;
             if progress.has_parked
                 || !ordering::is_next(position, sequence)
-                || !matches!(handler::effect_mode(&self.handlers, event), Ok(EffectMode::None))
+                || !matches!(handler::effect_mode(&self.handlers, &self.decoder, event), Ok(EffectMode::None))
             {
                 break;
             }

@@ -125,8 +125,9 @@ impl Scheduler {
             }
         }
         let event = Arc::new(envelope.into_raw());
-        let delivery =
-            UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable: true, _memory: memory };
+        // A batch detects duplicates by their sequence.
+        let is_batchable = !event.context.is_foreign();
+        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable, _memory: memory };
         self.push(key, Task::Deliver(delivery));
     }
 

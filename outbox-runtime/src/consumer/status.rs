@@ -52,7 +52,7 @@ pub struct ConsumerStatus {
     pub joined_mid_stream: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
-    /// Events that were skipped because no handler accepts their type.
+    /// Events that were skipped because no handler accepts their type or version.
     pub ignored: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
@@ -228,7 +228,7 @@ impl StatusReporter {
             Outcome::Ignored { info: AttemptInfo { event_id, aggregate_type, aggregate_id, sequence, .. }, .. } => {
                 tracing::debug!(
                     consumer = &*self.consumer, %event_id, aggregate_type, aggregate_id, sequence,
-                    "no handler for event type; skipping event"
+                    "no handler for event type or version; skipping event"
                 );
             }
             Outcome::GapOverdue(AttemptInfo {

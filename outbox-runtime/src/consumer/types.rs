@@ -126,7 +126,7 @@ pub(super) enum Outcome {
         more_due: bool,
         continuity: Continuity,
     },
-    /// No handler accepts the event's type. The position advanced.
+    /// No handler accepts the event's type or version. The position advanced.
     Ignored {
         info: AttemptInfo,
         more_due: bool,
@@ -185,7 +185,7 @@ pub(super) struct HandlerTimeout {
 pub enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
-    /// The source could not parse the broker's message as an event.
+    /// The broker's message is malformed, or is a foreign event that the consumer does not accept.
     Unreadable(String),
     /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),

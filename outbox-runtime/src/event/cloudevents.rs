@@ -2,14 +2,19 @@
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use chrono::{DateTime, SecondsFormat, Utc};
 use serde::de::Error as _;
 use serde_json::{Map, Value, json};
 
-use super::envelope::{Envelope, EventContext};
+use super::{
+    envelope::{Envelope, EventContext},
+    foreign,
+};
 
 const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 const JSON_CONTENT_TYPE: &str = "application/json";
+const REQUIRED_ATTRIBUTES: [&str; 4] = ["id", "source", "type", "specversion"];
 /// Attribute names that never map to an event header of the same name.
 pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
     "specversion",
@@ -45,6 +50,7 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `producerid`, `sequencename`, `sequenceid` | The [ordering key](crate::OrderingKey) |
 /// | `sequence` | The event's sequence number for that key |
 /// | `schemaversion` | The payload's schema version |
+/// | `compatibleversion` | The oldest version whose readers can read the payload, if below `schemaversion` |
 /// | `traceparent` etc. | Event headers with unreserved names that consist of lowercase ASCII letters and digits |
 /// | `headers` | All other event headers, as a JSON object |
 ///
@@ -81,7 +87,7 @@ pub struct CloudEventMessage {
 #[non_exhaustive]
 pub enum CloudEventError {
     /// An attribute is missing or malformed.
-    #[error("CloudEvents attribute `{name}` is {problem}; check that an outbox published this message")]
+    #[error("CloudEvents attribute `{name}` is {problem}; check the producer of this message")]
     Attribute {
         /// The attribute name, without the protocol binding's prefix.
         name: &'static str,
@@ -175,6 +181,8 @@ impl CloudEvents {
     /// Decodes a message in binary or structured mode, depending on `content_type`.
     ///
     /// `attributes` must contain only CloudEvents attributes, with the protocol binding's prefix removed.
+    /// A message without attributes is decoded in structured mode. An event without this library's extension attributes
+    /// is [foreign](EventContext::is_foreign).
     ///
     /// # Errors
     /// Returns [`CloudEventError`] if the body or a required attribute is missing or malformed.
@@ -183,29 +191,86 @@ impl CloudEvents {
         content_type: &str,
         body: &[u8],
     ) -> Result<Envelope, CloudEventError> {
-        let invalid_body = |source| CloudEventError::Body { source };
-        if !content_type.starts_with(STRUCTURED_CONTENT_TYPE) {
-            let attributes = attributes.into_iter();
-            let attributes =
-                attributes.map(|(name, value)| (name.as_ref().to_ascii_lowercase(), value.as_ref().to_owned()));
-            return build_envelope(attributes.collect(), serde_json::from_slice(body).map_err(invalid_body)?);
+        let mut attributes: BTreeMap<String, String> = attributes
+            .into_iter()
+            .map(|(name, value)| (name.as_ref().to_ascii_lowercase(), value.as_ref().to_owned()))
+            .collect();
+        let media_type = content_type.get(..STRUCTURED_CONTENT_TYPE.len()).unwrap_or_default();
+        // The NATS binding sends structured messages without a content type.
+        if attributes.is_empty() || media_type.eq_ignore_ascii_case(STRUCTURED_CONTENT_TYPE) {
+            return decode_structured(body);
         }
-        // Deserializing directly into a map would quote the body in the error, which could leak sensitive data.
-        let Value::Object(mut document) = serde_json::from_slice(body).map_err(invalid_body)? else {
-            return Err(invalid_body(serde_json::Error::custom("expected a JSON object")));
-        };
-        let payload = document.remove("data").unwrap_or(Value::Null);
-        let into_string = |value| match value {
-            Value::String(text) => text,
-            other => other.to_string(),
-        };
-        build_envelope(document.into_iter().map(|(name, value)| (name, into_string(value))).collect(), payload)
+        if !foreign::is_foreign(&attributes) {
+            return build_envelope(attributes, serde_json::from_slice(body).map_err(invalid_body)?);
+        }
+        if !content_type.is_empty() {
+            attributes.insert("datacontenttype".into(), content_type.into());
+        }
+        let data = foreign::parse_data(&attributes, body).map_err(invalid_body)?;
+        build_foreign(attributes, data)
     }
+}
+
+fn invalid(name: &'static str, problem: &'static str) -> CloudEventError {
+    CloudEventError::Attribute { name, problem }
+}
+
+fn invalid_body(source: serde_json::Error) -> CloudEventError {
+    CloudEventError::Body { source }
+}
+
+fn parse_time(time: &str) -> Result<DateTime<Utc>, CloudEventError> {
+    let time = DateTime::parse_from_rfc3339(time).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
+    Ok(time.with_timezone(&Utc))
+}
+
+fn decode_structured(body: &[u8]) -> Result<Envelope, CloudEventError> {
+    // Deserializing directly into a map would quote the body in the error, which could leak sensitive data.
+    let Value::Object(mut document) = serde_json::from_slice(body).map_err(invalid_body)? else {
+        return Err(invalid_body(serde_json::Error::custom("expected a JSON object")));
+    };
+    for name in REQUIRED_ATTRIBUTES {
+        if document.get(name).is_some_and(|value| !value.is_string()) {
+            return Err(invalid(name, "not a string"));
+        }
+    }
+    let mut data = document.remove("data").unwrap_or(Value::Null);
+    let mut attributes: BTreeMap<String, String> = document
+        .into_iter()
+        .filter_map(|(name, value)| match value {
+            Value::Null => None,
+            Value::String(text) => Some((name, text)),
+            other => Some((name, other.to_string())),
+        })
+        .collect();
+    if !foreign::is_foreign(&attributes) {
+        return build_envelope(attributes, data);
+    }
+    if let Some(encoded) = attributes.remove("data_base64") {
+        if !data.is_null() {
+            return Err(invalid("data_base64", "not allowed together with `data`"));
+        }
+        let bytes = BASE64_STANDARD.decode(encoded).map_err(|_| invalid("data_base64", "not Base64"))?;
+        data = foreign::parse_data(&attributes, &bytes).map_err(invalid_body)?;
+    }
+    build_foreign(attributes, data)
+}
+
+fn build_foreign(attributes: BTreeMap<String, String>, data: Value) -> Result<Envelope, CloudEventError> {
+    for name in REQUIRED_ATTRIBUTES {
+        if attributes.get(name).is_none_or(String::is_empty) {
+            return Err(invalid(name, "missing"));
+        }
+    }
+    if attributes.get("specversion").is_some_and(|version| version != "1.0") {
+        return Err(invalid("specversion", "not 1.0"));
+    }
+    let time = attributes.get("time").map(String::as_str).map(parse_time).transpose()?;
+    Ok(foreign::envelope(attributes, time, data))
 }
 
 fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> Result<Envelope, CloudEventError> {
     let mut take = |name| attributes.remove(name).ok_or(CloudEventError::Attribute { name, problem: "missing" });
-    let invalid = |name, problem| CloudEventError::Attribute { name, problem };
     let event_id = take("id")?.parse().map_err(|_| invalid("id", "not a UUID"))?;
     let event_type = take("type")?;
     let aggregate_id = take("subject")?;
@@ -213,8 +278,7 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
     let aggregate_sequence = take("sequence")?.parse().map_err(|_| invalid("sequence", "not an integer"))?;
     let schema_version =
         take("schemaversion")?.parse().map_err(|_| invalid("schemaversion", "not a version number"))?;
-    let occurred_at =
-        DateTime::parse_from_rfc3339(&take("time")?).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
+    let occurred_at = parse_time(&take("time")?)?;
     let producer_id = attributes.remove("producerid").unwrap_or_default();
     let sequence_name = attributes.remove("sequencename").filter(|name| *name != aggregate_type);
     let sequence_id = attributes.remove("sequenceid").filter(|id| *id != aggregate_id);
@@ -230,7 +294,7 @@ fn build_envelope(mut attributes: BTreeMap<String, String>, payload: Value) -> R
         producer_id,
         sequence_name,
         sequence_id,
-        occurred_at: occurred_at.with_timezone(&Utc),
+        occurred_at,
         headers,
     };
     Ok(Envelope { context, event_type, schema_version, payload })

@@ -8,6 +8,7 @@ use super::{
     error::DecodeError,
     payload::{EventSet, Payload},
     redact::Redactor,
+    upcaster::ExternalStep,
 };
 
 /// The set that contains only this event.
@@ -18,6 +19,10 @@ impl<P: Payload> EventSet for P {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
         P::load(raw).map(|event| vec![event])
+    }
+
+    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
+        P::external_steps(steps);
     }
 }
 
@@ -42,7 +47,7 @@ pub(crate) fn has_type_of<P: Payload>(raw: &RawEvent) -> bool {
     has_type(raw, P::TYPE, P::FORMERLY)
 }
 
-/// Checks that `raw` has the type of `P` and a version in `1..=P::VERSION`.
+/// Checks that `raw` has the type of `P` and a version that `P` can read without upcasting.
 pub(crate) fn check_type_and_version<P: Payload>(raw: &RawEvent) -> Result<(), DecodeError> {
     if !has_type_of::<P>(raw) {
         return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
@@ -50,15 +55,27 @@ pub(crate) fn check_type_and_version<P: Payload>(raw: &RawEvent) -> Result<(), D
     if raw.version == 0 {
         return Err(DecodeError::BadVersion { event_type: P::TYPE, found: raw.version });
     }
-    if raw.version > P::VERSION {
-        return Err(DecodeError::NewerVersion { event_type: P::TYPE, found: raw.version, known: P::VERSION });
+    if raw.version < P::VERSION {
+        return Err(DecodeError::OlderVersion { event_type: P::TYPE, found: raw.version, oldest: P::VERSION });
+    }
+    if raw.version > P::VERSION && raw.compatible_version() > P::VERSION {
+        return Err(newer_version::<P>(raw));
     }
     Ok(())
+}
+
+fn newer_version<P: Payload>(raw: &RawEvent) -> DecodeError {
+    DecodeError::NewerVersion { event_type: P::TYPE, found: raw.version, known: P::VERSION }
 }
 
 /// Deserializes `raw` as version `P::VERSION`, without upcasting.
 pub(crate) fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
     check_type_and_version::<P>(raw)?;
+    if raw.version > P::VERSION {
+        // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is
+        // dropped, because it may quote a field that the newer version redacts.
+        return P::deserialize(&raw.payload).map_err(|_| newer_version::<P>(raw));
+    }
     deserialize_payload(&raw.payload)
 }
 

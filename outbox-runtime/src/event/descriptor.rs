@@ -8,7 +8,10 @@ use schemars::{
     generate::{Contract, SchemaSettings},
 };
 
-use super::{envelope::RawEvent, error::DecodeError};
+use super::{
+    envelope::{COMPATIBLE_VERSION_HEADER, Envelope, RawEvent},
+    error::DecodeError,
+};
 
 /// Metadata about an event type, registered by `#[derive(DomainEvent)]`.
 ///
@@ -34,6 +37,8 @@ pub struct EventDescriptor {
     pub oldest_version: u16,
     /// The schema version of the declared struct.
     pub latest_version: u16,
+    /// The oldest schema version whose readers can read `latest_version`.
+    pub compatible_version: u16,
     /// The path of the Rust type, for diagnostics.
     pub rust_path: &'static str,
     /// Whether the event is retired: it can be decoded but not emitted.
@@ -132,6 +137,19 @@ pub struct EventSetDescriptor {
 }
 
 inventory::collect!(EventSetDescriptor);
+
+/// Corrects the [`COMPATIBLE_VERSION_HEADER`] of an event whose version a repair has changed. If this program does not
+/// declare the new version, the event claims no compatibility.
+pub(crate) fn reset_compatible_version(event: &mut Envelope) {
+    let declared = EventDescriptor::all()
+        .filter(|known| known.latest_version == event.schema_version && known.matches_type(&event.event_type))
+        .map(|known| known.compatible_version)
+        .min();
+    match declared.filter(|version| *version < event.schema_version) {
+        Some(version) => event.context.headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), version.to_string()),
+        None => event.context.headers.remove(COMPATIBLE_VERSION_HEADER),
+    };
+}
 
 /// Checks that at least one registered event set can decode and upcast `event`. If no set contains its type,
 /// uses the event's struct, which a handler can take directly.

@@ -17,6 +17,9 @@ pub const SKIPPED_EVENT: &str = "outbox.skipped";
 /// Consumers quarantine these events. The payload describes the message and its location in the broker.
 pub const UNREADABLE_EVENT: &str = "outbox.unreadable";
 
+/// The producer ID of [foreign](EventContext::is_foreign) events. The ID of an outbox cannot contain a colon.
+pub(crate) const FOREIGN_PRODUCER: &str = "outbox:foreign";
+
 /// The maximum length of a producer ID, in characters.
 pub const MAX_PRODUCER_ID: usize = 64;
 /// The maximum length of an aggregate type, in characters.
@@ -28,6 +31,9 @@ pub const MAX_AGGREGATE_ID: usize = 255;
 
 /// The header that carries the replay ID on replayed events.
 pub const REPLAY_HEADER: &str = "outbox-replay";
+
+/// The header with the oldest schema version whose readers can read the event. Absent if that is the event's version.
+pub const COMPATIBLE_VERSION_HEADER: &str = "compatibleversion";
 
 /// String headers attached to an event, such as `traceparent`.
 #[doc(alias = "metadata")]
@@ -46,7 +52,8 @@ pub struct EventContext {
     /// The event's number in the sequence that [`ordering_key`](Self::ordering_key) identifies. Sequences start at 1
     /// and have no gaps.
     pub aggregate_sequence: i64,
-    /// The ID of the outbox that stored the event. Empty if the event did not come from an outbox.
+    /// The ID of the outbox that stored the event. `outbox:foreign` for a [foreign](Self::is_foreign) event, and
+    /// empty if unknown.
     #[serde(default)]
     pub producer_id: String,
     /// The name of the event's sequence, if it differs from `aggregate_type`, as it does after a rename.
@@ -63,6 +70,14 @@ pub struct EventContext {
 }
 
 impl EventContext {
+    /// Returns whether this is a CloudEvents message that no outbox produced.
+    ///
+    /// Its `event_id` is derived from the attributes `source` and `id`, and its `headers` contain all attributes. Its
+    /// `aggregate_id` is the `subject`, if any. It has no sequence, so `aggregate_sequence` is always 1.
+    pub fn is_foreign(&self) -> bool {
+        self.producer_id == FOREIGN_PRODUCER
+    }
+
     /// Returns the key of the sequence in which the event was numbered.
     pub fn ordering_key(&self) -> OrderingKey<'_> {
         OrderingKey {
@@ -137,6 +152,13 @@ impl RawEvent {
     /// Creates an event with a default context. Useful for testing upcasters and event sets.
     pub fn new(event_type: impl Into<String>, version: u16, payload: serde_json::Value) -> Self {
         Self { event_type: event_type.into(), version, payload, context: EventContext::default() }
+    }
+
+    /// Returns the oldest schema version whose readers can read the payload. This is the event's own version, unless
+    /// it has a valid [`COMPATIBLE_VERSION_HEADER`].
+    pub fn compatible_version(&self) -> u16 {
+        let declared = self.context.headers.get(COMPATIBLE_VERSION_HEADER).and_then(|value| value.parse::<u16>().ok());
+        declared.filter(|version| (1..self.version).contains(version)).unwrap_or(self.version)
     }
 }
 

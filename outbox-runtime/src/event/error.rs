@@ -1,4 +1,4 @@
-//! Errors from decoding and upcasting.
+//! Errors from decoding and upcasting, and formatting of error chains.
 
 /// A type-erased error returned by user code, such as upcasters.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
@@ -35,6 +35,19 @@ pub enum DecodeError {
         /// The latest supported schema version.
         known: u16,
     },
+    /// The event has an older schema version than `#[event(since = …)]` allows.
+    #[error(
+        "`{event_type}` version {found} is older than the oldest supported version {oldest}; lower `since`, or skip \
+         such events with `OlderVersions::Skip`"
+    )]
+    OlderVersion {
+        /// The event type.
+        event_type: &'static str,
+        /// The stored schema version.
+        found: u16,
+        /// The oldest supported schema version.
+        oldest: u16,
+    },
     /// The schema version is 0. Versions start at 1.
     #[error("invalid version {found} of `{event_type}`: versions start at 1")]
     BadVersion {
@@ -67,4 +80,23 @@ pub enum DecodeError {
         #[source]
         source: BoxError,
     },
+}
+
+const MAX_CHAIN_CHARS: usize = 2_000;
+
+/// Formats an error and its sources, separated by colons, for logging or storage. Truncates long messages.
+pub(crate) fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(next) = cause {
+        let message = next.to_string();
+        // Some errors already include their source in their own message.
+        if !text.ends_with(&message) {
+            text.push_str(": ");
+            text.push_str(&message);
+        }
+        cause = next.source();
+    }
+    // PostgreSQL cannot store U+0000 in text.
+    text.chars().map(|c| if c == '\0' { '\u{fffd}' } else { c }).take(MAX_CHAIN_CHARS).collect()
 }

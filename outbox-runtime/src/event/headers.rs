@@ -1,16 +1,20 @@
 //! Validation of the headers that an application attaches to its events.
 
-use super::{cloudevents::RESERVED_ATTRIBUTES, envelope::Headers};
+use super::{
+    cloudevents::RESERVED_ATTRIBUTES,
+    envelope::{COMPATIBLE_VERSION_HEADER, Headers},
+};
 
 /// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
 ///
-/// Set it with [`correlated`](crate::correlated). An event emitted by a handler inherits the correlation ID of the
+/// Set it with `outbox_runtime::correlated`. An event emitted by a handler inherits the correlation ID of the
 /// event being handled, or uses that event's ID if it has none.
 pub const CORRELATION_HEADER: &str = "correlationid";
 /// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
 pub const CAUSATION_HEADER: &str = "causationid";
 
-const LIBRARY_HEADERS: [&str; 4] = [CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];
+const LIBRARY_HEADERS: [&str; 5] =
+    [COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];
 const MAX_NAME_BYTES: usize = 64;
 const MAX_VALUE_BYTES: usize = 1024;
 /// Many HTTP servers accept only 100 headers.
@@ -145,11 +149,19 @@ mod tests {
         for name in ["", "a b", "ä", "n".repeat(65).as_str()] {
             assert!(matches!(check(name, ""), Err(HeaderError::InvalidName { .. })), "{name}");
         }
-        for name in ["id", "Sequence", "correlationId", "traceparent", "outbox-replay"] {
+        for name in ["id", "Sequence", "correlationId", "CompatibleVersion", "traceparent", "outbox-replay"] {
             assert!(matches!(check(name, ""), Err(HeaderError::Reserved { .. })), "{name}");
         }
         assert!(matches!(check("a", &"ä".repeat(513)), Err(HeaderError::ValueTooLarge { bytes: 1026, .. })));
         assert!(matches!(check("a", "\0"), Err(HeaderError::Nul { .. })));
+    }
+
+    #[test]
+    fn sql_function_knows_every_reserved_name() {
+        let sql = include_str!("../store/migrations/functions_postgres.sql");
+        for name in RESERVED_ATTRIBUTES.iter().chain(&LIBRARY_HEADERS) {
+            assert!(sql.contains(&format!("'{name}'")), "{name}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::{
     envelope::{EventContext, RawEvent},
     error::{BoxError, DecodeError},
+    upcaster::ExternalStep,
 };
 
 /// A specific schema version of an event payload.
@@ -36,13 +37,21 @@ pub trait Payload: Sized {
     const VERSION: u16;
     /// Former values of [`TYPE`](Self::TYPE). Events stored under these names can still be decoded.
     const FORMERLY: &'static [&'static str] = &[];
+    /// The oldest version whose readers can read this one, as declared by `#[changed(…, compatible)]`.
+    const COMPATIBLE_VERSION: u16 = Self::VERSION;
+    /// Whether the struct is marked `retired`, which `#[changed(from = …)]` requires.
+    const RETIRED: bool = false;
 
     /// Decodes a stored event, upcasting it if it has an older version.
     ///
     /// # Errors
-    /// Returns [`DecodeError::NewerVersion`] if the event's version exceeds [`VERSION`](Self::VERSION), or another
-    /// [`DecodeError`] if its type or payload does not match or an upcaster fails.
+    /// Returns [`DecodeError::NewerVersion`] if the event's version exceeds [`VERSION`](Self::VERSION) and is not
+    /// compatible with it, or another [`DecodeError`] if its type or payload does not match or an upcaster fails.
     fn load(raw: &RawEvent) -> Result<Self, DecodeError>;
+
+    /// Appends the `external` steps that lead to this version.
+    #[doc(hidden)]
+    fn external_steps(_: &mut Vec<ExternalStep>) {}
 }
 
 /// Allows large events to be boxed in the variants of an [`EventSet`].
@@ -68,9 +77,15 @@ impl<P: Payload> Payload for Box<P> {
     const TYPE: &'static str = P::TYPE;
     const VERSION: u16 = P::VERSION;
     const FORMERLY: &'static [&'static str] = P::FORMERLY;
+    const COMPATIBLE_VERSION: u16 = P::COMPATIBLE_VERSION;
+    const RETIRED: bool = P::RETIRED;
 
     fn load(raw: &RawEvent) -> Result<Self, DecodeError> {
         P::load(raw).map(Self::new)
+    }
+
+    fn external_steps(steps: &mut Vec<ExternalStep>) {
+        P::external_steps(steps);
     }
 }
 
@@ -186,4 +201,8 @@ pub trait EventSet: Sized {
     /// # Errors
     /// Returns [`DecodeError::UnknownType`] if the event is not in this set. Otherwise fails like [`Payload::load`].
     fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError>;
+
+    /// Appends the `external` steps of all events in the set.
+    #[doc(hidden)]
+    fn required_upcasters(_: &mut Vec<ExternalStep>) {}
 }

@@ -120,8 +120,8 @@ impl RelayState {
             .pop_front()
             .or_else(|| self.next_operation(now).map(Command::Database))
             .or_else(|| self.next_batch(now).map(Command::Publish))
-            // Searching for a batch may have queued holds for scheduled events.
-            .or_else(|| self.next_hold_operation(now).map(Command::Database))
+            // Searching for a batch may have queued holds for scheduled events, which also frees space for a read.
+            .or_else(|| self.next_operation(now).map(Command::Database))
     }
 
     /// Returns when a command can next become due without any input, given that there was none at `now`.

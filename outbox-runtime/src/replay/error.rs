@@ -94,7 +94,7 @@ pub enum ReplayError {
          producer's log to a new consumer instead"
     )]
     OtherProducer {
-        /// The ID of the other producer. Empty if its events did not come from an outbox.
+        /// The [ID](crate::EventContext::producer_id) of the other producer.
         producer_id: String,
     },
     /// Another rebuild of the consumer has not finished.

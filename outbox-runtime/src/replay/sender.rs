@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    event::{self, DecodeError, Envelope, REPLAY_HEADER, SKIPPED_EVENT},
+    event::{self, DecodeError, Envelope, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError},
     store::outbox::replays::LogRow,
     telemetry,
     transport::PublishError,
@@ -209,7 +209,11 @@ fn check_payload(event: &Envelope) -> Result<(), DecodeError> {
     }
     match event::check_decodable(&event.clone().into_raw()) {
         // Another binary wrote the event, and its consumers may be able to decode it.
-        Err(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. }) => Ok(()),
+        Err(DecodeError::NewerVersion { .. } | DecodeError::OlderVersion { .. } | DecodeError::UnknownType { .. }) => {
+            Ok(())
+        }
+        // Only the consumers may have the upcaster.
+        Err(error) if matches!(UpcasterError::cause_of(&error), Some(UpcasterError::Missing { .. })) => Ok(()),
         result => result,
     }
 }

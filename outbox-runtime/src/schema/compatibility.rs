@@ -6,6 +6,8 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
+use super::normalize::fingerprint;
+
 /// The compatibility of a schema version with its predecessor.
 ///
 /// The `Display` output includes the recommended deployment order.
@@ -33,7 +35,7 @@ impl fmt::Display for Compatibility {
         f.write_str(match (self.breaks_consumers, self.breaks_producers) {
             (false, false) => {
                 "additive: old and new payloads match both schemas; deploy consumers first, because they park events \
-                 of a newer version until they are upgraded"
+                 of a newer version until they are upgraded, unless it is declared `compatible`"
             }
             (true, false) => {
                 "breaking for consumers: new payloads do not match the old schema; deploy all consumers first, \
@@ -58,13 +60,19 @@ pub(super) enum Strictness {
     Lossless,
     /// The reader ignores unknown fields unless it denies them, as serde does.
     Lenient,
+    /// Like `Lenient`, but the writer must have all of the reader's fields, so that none silently becomes absent.
+    Additive,
 }
 
 /// Checks that `reader` accepts every payload of `writer`. The error is the path of the first incompatible value, which
 /// is empty for the root.
 pub(super) fn check_readable(reader: &Value, writer: &Value, strictness: Strictness) -> Result<(), String> {
+    compare(reader, writer, strictness, false)
+}
+
+fn compare(reader: &Value, writer: &Value, strictness: Strictness, is_exact: bool) -> CheckResult {
     let roots = (std::ptr::from_ref(reader), std::ptr::from_ref(writer));
-    let mut comparison = Comparison { reader, writer, strictness, in_progress: vec![roots] };
+    let mut comparison = Comparison { reader, writer, strictness, is_exact, in_progress: vec![roots] };
     comparison.check(reader, writer, true)
 }
 
@@ -73,14 +81,16 @@ pub(super) fn check_readable(reader: &Value, writer: &Value, strictness: Strictn
 pub(super) fn is_equivalent(one: &Value, other: &Value) -> bool {
     one == other
         || (contains_ref(one)
-            && check_readable(one, other, Strictness::Lossless).is_ok()
-            && check_readable(other, one, Strictness::Lossless).is_ok())
+            && compare(one, other, Strictness::Lossless, true).is_ok()
+            && compare(other, one, Strictness::Lossless, true).is_ok())
 }
 
 struct Comparison<'a> {
     reader: &'a Value,
     writer: &'a Value,
     strictness: Strictness,
+    /// Whether to also reject differences that leave each schema readable by the other.
+    is_exact: bool,
     /// Pairs of definitions currently being compared. Assuming that they are compatible ends the recursion.
     in_progress: Vec<(*const Value, *const Value)>,
 }
@@ -89,6 +99,11 @@ type CheckResult = Result<(), String>;
 
 impl Comparison<'_> {
     fn check(&mut self, reader: &Value, writer: &Value, is_root: bool) -> CheckResult {
+        // Resolving a reference discards the keywords next to it, such as the tag of an enum variant.
+        let are_refs = reader.get("$ref").is_some() && writer.get("$ref").is_some();
+        if self.is_exact && are_refs && fingerprint(reader) != fingerprint(writer) {
+            return Err(String::new());
+        }
         let (resolved_reader, resolved_writer) = (resolve_ref(self.reader, reader), resolve_ref(self.writer, writer));
         if !std::ptr::eq(resolved_reader, reader) || !std::ptr::eq(resolved_writer, writer) {
             let pair = (std::ptr::from_ref(resolved_reader), std::ptr::from_ref(resolved_writer));
@@ -148,6 +163,8 @@ impl Comparison<'_> {
     ) -> CheckResult {
         let actual = writer_keywords.get(keyword);
         let is_satisfied = match keyword {
+            "uniqueItems" | "format" | "pattern" if self.is_exact => actual == Some(constraint),
+            "additionalProperties" if self.is_exact => actual.is_some(),
             "type" => actual.is_some_and(|ty| allows_type(constraint, ty)),
             "enum" => {
                 actual.and_then(Value::as_array).is_some_and(|all| all.iter().all(|one| contains(constraint, one)))
@@ -207,6 +224,10 @@ impl Comparison<'_> {
                 {
                     return Err(name.clone());
                 }
+                // This is the form of `deny_unknown_fields` next to a flattened enum.
+                None if reader_keywords.get("unevaluatedProperties") == Some(&Value::Bool(false)) => {
+                    return Err(name.clone());
+                }
                 None => {}
             }
         }
@@ -217,14 +238,16 @@ impl Comparison<'_> {
         let is_object = writer_keywords.get("type").is_none_or(|ty| ty == "object");
         let allows_extra = reader_keywords
             .get("additionalProperties")
-            .map_or(self.strictness == Strictness::Lenient, |constraint| *constraint != false);
+            .map_or(self.strictness != Strictness::Lossless, |constraint| *constraint != false);
         if has_branches && is_object && !allows_extra {
             return Err(String::new());
         }
         let was_written = |name: &&String| writer_fields.is_some_and(|fields| fields.contains_key(*name));
         let reader_only = reader_fields.into_iter().flat_map(Map::keys).find(|name| !was_written(name));
+        let rejects_reader_only =
+            self.strictness == Strictness::Additive || (is_root && self.strictness == Strictness::Lossless);
         match reader_only {
-            Some(name) if is_root && self.strictness == Strictness::Lossless => Err(name.clone()),
+            Some(name) if rejects_reader_only => Err(name.clone()),
             _ => Ok(()),
         }
     }
@@ -466,6 +489,21 @@ mod tests {
         };
         assert_lossless(&tree("number"), &tree("integer"), None);
         assert_lossless(&tree("integer"), &tree("number"), Some("leaf"));
+    }
+
+    #[test]
+    fn recursion_does_not_hide_differences() {
+        let tree = |field: &Value| object(&json!({ "field": field, "next": { "$ref": "#" } }), &[]);
+        let variant = |tag: &str| json!({ "$ref": "#", "properties": { "kind": { "enum": [tag] } } });
+        for (one, other) in [
+            (json!({ "type": "array" }), json!({ "type": "array", "uniqueItems": true })),
+            (json!({ "type": "object" }), json!({ "type": "object", "additionalProperties": false })),
+            (json!({ "format": "int" }), json!({ "format": "int64" })),
+            (variant("Left"), variant("Right")),
+        ] {
+            let (one, other) = (tree(&one), tree(&other));
+            assert!(!is_equivalent(&one, &other) && !is_equivalent(&other, &one), "{one}\n{other}");
+        }
     }
 
     #[test]

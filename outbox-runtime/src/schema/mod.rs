@@ -8,6 +8,7 @@
 //!
 //! - a schema changed without a new version,
 //! - the `#[changed]` attributes do not reproduce a locked schema,
+//! - older readers cannot read a version that is declared `compatible`,
 //! - a locked event type is no longer declared, or
 //! - an example payload cannot be upcast to the latest version.
 //!
@@ -25,10 +26,11 @@
 //! | Command | Effect |
 //! | --- | --- |
 //! | `cargo test` | Checks the lock files without modifying them |
-//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions, but never overwrites locked ones |
+//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and updates metadata, but never changes a locked schema |
 //! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that revision are unchanged |
 
 mod compatibility;
+mod descriptions;
 mod diff;
 mod generate;
 mod lock;
@@ -63,7 +65,7 @@ macro_rules! assert_schemas_locked {
     ($directory:expr $(,)?) => {{
         let manifest_dir = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
         match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory)).check() {
-            ::core::result::Result::Ok(report) if report.added.is_empty() => {}
+            ::core::result::Result::Ok(report) if report.added.is_empty() && report.outdated.is_empty() => {}
             // Write to stderr directly, because the test harness hides `eprintln!` output of passing tests.
             ::core::result::Result::Ok(report) => {
                 use ::std::io::Write as _;

@@ -11,6 +11,7 @@ const ANNOTATIONS: [&str; 9] =
 /// Removes annotations and Rust type names, and sorts keys and unordered lists.
 pub(super) fn normalize(mut schema: Schema) -> Value {
     normalize_keywords(&mut schema);
+    schema.ensure_object();
     let mut value = schema.to_value();
     number_definitions(&mut value);
     sort_keys(value)
@@ -21,6 +22,15 @@ fn normalize_keywords(schema: &mut Schema) {
     let Some(keywords) = schema.as_object_mut() else { return };
     for annotation in ANNOTATIONS {
         keywords.remove(annotation);
+    }
+    // schemars turns `true` into an object to add a description.
+    if keywords.is_empty() {
+        *schema = true.into();
+        return;
+    }
+    // `transform_subschemas` skips this keyword.
+    if let Some(Ok(unevaluated)) = keywords.get_mut("unevaluatedProperties").map(<&mut Schema>::try_from) {
+        normalize_keywords(unevaluated);
     }
     if let Some(only) = keywords.remove("const") {
         keywords.insert("enum".into(), Value::Array(vec![only]));
@@ -36,13 +46,21 @@ fn normalize_keywords(schema: &mut Schema) {
         }
     }
     if let Some(Value::Array(branches)) = keywords.get_mut("oneOf") {
-        // References still contain Rust type names, which must not affect the order.
-        branches.sort_by_cached_key(|branch| {
-            let mut branch = sort_keys(branch.clone());
-            visit_refs(&mut branch, &mut |target| target.clear());
-            branch.to_string()
-        });
+        branches.sort_by_cached_key(|branch| without_ref_targets(branch.clone()));
     }
+}
+
+/// Returns a text that is equal for a subschema and its normalized form.
+pub(super) fn fingerprint(subschema: &Value) -> String {
+    let mut schema = Schema::try_from(subschema.clone()).unwrap_or_default();
+    normalize_keywords(&mut schema);
+    without_ref_targets(schema.to_value())
+}
+
+/// Formats a schema without the targets of its references, which may still contain Rust type names.
+fn without_ref_targets(mut schema: Value) -> String {
+    visit_refs(&mut schema, &mut |target| target.clear());
+    sort_keys(schema).to_string()
 }
 
 /// Merges unit variants into one `enum`. schemars emits a separate branch for each documented variant.

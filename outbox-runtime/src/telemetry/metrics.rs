@@ -101,7 +101,7 @@ define_metrics! {
         "Events at or below the consumer's position that are not in its inbox.";
 
     CONSUMER_IGNORED: Counter("outbox_consumer_ignored_events_total", ["consumer"]),
-        "Events skipped because no handler accepts their type.";
+        "Events skipped because no handler accepts their type or version.";
 
     CONSUMER_NEWER_VERSION: Counter("outbox_consumer_newer_version_events_total", ["consumer"]),
         "Events parked until the consumer is upgraded.";

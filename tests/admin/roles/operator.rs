@@ -63,6 +63,8 @@ async fn inspect(db: &DatabaseConnection) {
     assert!(admin::aggregate_types(db, admin::Schema::Outbox).await.unwrap().contains("order"));
     let listed = events::list(db, &events::EventFilter::default(), 1).await.unwrap();
     assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
+    let orders = events::EventFilter { aggregate_type: Some("order"), ..events::EventFilter::default() };
+    assert_eq!(events::list(db, &orders, 1).await.unwrap().len(), 1);
     let findings = admin::examine(db).await.unwrap();
     // MySQL hides some tables from this role, which must not be mistaken for an outdated schema.
     let tables = findings.iter().filter(|finding| finding.subject == "tables");

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    IdempotencyKey, Notifier, SaveError, Tx, TxPolicy,
+    IdempotencyKey, MigrateOptions, Notifier, SaveError, Tx, TxPolicy,
     admin::{self, Publication},
     save_all, transact, transact_once,
 };
+use sea_orm::ConnectionTrait as _;
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
@@ -37,6 +38,12 @@ async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
     account.credit(6);
     account.delete(db).await.unwrap();
     assert_eq!(fixture.db.rows("outbox_events").await, 7);
+    fixture.db.run("DELETE FROM outbox_aggregates").await;
+    MigrateOptions::default().outbox_only().run(db).await.unwrap();
+    assert!(fixture.db.rows("outbox_aggregates").await > 0);
+    if fixture.db.kind == Kind::Postgres {
+        db.execute_unprepared("SELECT outbox_append('order', '1', 'order.noted', 1, '{}')").await.unwrap();
+    }
     if let Some(notifier) = notifier {
         let status = notifier.status();
         notifier.stop().await.unwrap();

@@ -4,13 +4,16 @@ use proc_macro2::{Span, TokenStream};
 use quote::{ToTokens as _, format_ident, quote, quote_spanned};
 use syn::{Attribute, Ident, Path, spanned::Spanned as _};
 
-use super::super::{
-    changed::Conversion,
-    check::EventDefinition,
-    layout::may_be_transparent,
-    model::{FieldOrigin, FieldSource, PayloadField, Shape, UpcastStep, Version},
-    serde_attrs::remove_keys,
-    versions::base_name,
+use super::{
+    super::{
+        changed::Conversion,
+        check::EventDefinition,
+        layout::may_be_transparent,
+        model::{FieldOrigin, FieldSource, PayloadField, Shape, UpcastStep, Upcaster, Version},
+        serde_attrs::remove_keys,
+        versions::base_name,
+    },
+    external,
 };
 
 pub(super) fn expand(event: &EventDefinition) -> TokenStream {
@@ -176,12 +179,24 @@ fn payload_impl(event: &EventDefinition, version: &Version) -> TokenStream {
         (_, Some(previous), _) => quote!(#krate::__private::parse_or_upcast::<Self, #previous>(raw)),
         (_, None, _) => quote!(#krate::__private::parse(raw)),
     };
+    let previous_type = match step {
+        Some(UpcastStep::Handwritten(old, _)) => Some(quote!(#old)),
+        _ => previous.map(|previous| quote!(#previous)),
+    };
+    let compatible = previous_type
+        .filter(|_| event.compatible_versions.contains(number))
+        .map(|old| quote!(const COMPATIBLE_VERSION: u16 = <#old as #krate::Payload>::COMPATIBLE_VERSION;));
+    let external_steps = external::steps_method(event, version);
+    let retired = (event.retired && matches!(shape, Shape::Latest)).then(|| quote! { const RETIRED: bool = true; });
     quote! {
         #[automatically_derived]
         impl #krate::Payload for #ident {
             const TYPE: &'static str = #event_type;
             const VERSION: u16 = #number;
             const FORMERLY: &'static [&'static str] = &[#(#formerly),*];
+            #compatible
+            #retired
+            #external_steps
             // Defers code generation to the crates that decode the event.
             #[inline]
             fn load(raw: &#krate::RawEvent) -> ::core::result::Result<Self, #krate::DecodeError> {
@@ -204,7 +219,9 @@ fn upcast_impl(event: &EventDefinition, old: Option<&Version>, new: &Version) ->
     let name = &new.ident;
     let result = quote!(::core::result::Result<Self, #krate::BoxError>);
     let upcast = |old: TokenStream, body: TokenStream| {
+        let marker = external::marker_impl(event, &old, new);
         quote! {
+            #marker
             #[automatically_derived]
             #[allow(clippy::useless_conversion)]
             #(#lint_allows)*
@@ -219,12 +236,13 @@ fn upcast_impl(event: &EventDefinition, old: Option<&Version>, new: &Version) ->
     match (&new.step, old) {
         (Some(UpcastStep::Handwritten(old_type, with)), _) => {
             let assertion = assert_previous_version(event, old_type, new.number - 1);
-            let upcast =
-                with.as_ref().map(|with| upcast(quote!(#old_type), call_upcaster(with, &quote!(#old_type), krate)));
+            let upcast = with
+                .as_ref()
+                .map(|with| upcast(quote!(#old_type), call_upcaster(event, with, &quote!(#old_type), new)));
             quote!(#assertion #upcast)
         }
         (Some(UpcastStep::Function(with)), Some(previous @ Version { ident: old, .. })) => {
-            let (used, call) = (mark_fields_used(previous), call_upcaster(with, &quote!(#old), krate));
+            let (used, call) = (mark_fields_used(previous), call_upcaster(event, with, &quote!(#old), new));
             upcast(quote!(#old), quote!(#used #call))
         }
         (Some(UpcastStep::Fields(sources)), Some(previous @ Version { ident: old, .. })) => {
@@ -232,7 +250,7 @@ fn upcast_impl(event: &EventDefinition, old: Option<&Version>, new: &Version) ->
             upcast(quote!(#old), quote!(#used ::core::result::Result::Ok(Self { #(#fields,)* })))
         }
         (Some(UpcastStep::Json(with)), Some(Version { ident: old, .. })) => {
-            let span = span_at(with);
+            let (with, span) = upcaster_function(event, with, new);
             let binding = quote_spanned! {span=>
                 let convert: fn(
                     #krate::__private::Json,
@@ -259,8 +277,20 @@ fn mark_fields_used(old: &Version) -> TokenStream {
     quote!(let _ = (cx, &old, #(&old.#fields,)*);)
 }
 
-fn call_upcaster(with: &Path, old: &TokenStream, krate: &TokenStream) -> TokenStream {
-    let span = span_at(with);
+/// Returns an expression that coerces to a function pointer, and the span at which to bind it.
+fn upcaster_function(event: &EventDefinition, upcaster: &Upcaster, new: &Version) -> (TokenStream, Span) {
+    match upcaster {
+        Upcaster::Path(path) => (quote!(#path), span_at(path)),
+        Upcaster::External => {
+            let step = external::step(event, new);
+            (quote!(|old, cx| #step.run(old, cx)), Span::call_site())
+        }
+    }
+}
+
+fn call_upcaster(event: &EventDefinition, with: &Upcaster, old: &TokenStream, new: &Version) -> TokenStream {
+    let krate = &event.krate;
+    let (with, span) = upcaster_function(event, with, new);
     let binding = quote_spanned! {span=>
         let convert: fn(#old, &#krate::EventContext) -> ::core::result::Result<Self, #krate::BoxError> = #with;
     };
@@ -307,18 +337,22 @@ fn field_initializer(FieldSource { field, ty, origin }: &FieldSource) -> TokenSt
     }
 }
 
-/// Asserts at compile time that `from` names the previous version. Version 0 marks an invalid event whose error has
-/// already been reported.
+/// Asserts at compile time that `from` names the previous version and is retired. Version 0 marks an invalid event
+/// whose error has already been reported.
 fn assert_previous_version(event: &EventDefinition, old_type: &Path, previous: u16) -> TokenStream {
     let EventDefinition { event_type, krate, .. } = event;
     let message = format!("`from` must name version {previous} of `{event_type}`");
+    let not_retired = "`from` must name a `retired` event, because it defines the next version; to map a producer's \
+                       event to your own type, put `#[event(from = TheirEvent)]` on a variant of an `EventSet`";
     let span = span_at(old_type);
     quote_spanned! {span=>
-        const _: () = ::core::assert!(
-            <#old_type as #krate::Payload>::VERSION == 0
-                || <#old_type as #krate::Payload>::VERSION == #previous
+        const _: () = if <#old_type as #krate::Payload>::VERSION != 0 {
+            ::core::assert!(<#old_type as #krate::Payload>::RETIRED, #not_retired);
+            ::core::assert!(
+                <#old_type as #krate::Payload>::VERSION == #previous
                     && #krate::__private::same_name(<#old_type as #krate::Payload>::TYPE, #event_type),
-            #message
-        );
+                #message
+            );
+        };
     }
 }

@@ -1,5 +1,6 @@
 //! Code generation for `#[derive(DomainEvent)]`.
 
+mod external;
 mod history;
 
 use proc_macro2::TokenStream;
@@ -62,6 +63,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 formerly: &[#(#formerly),*],
                 oldest_version: #oldest,
                 latest_version: #version,
+                compatible_version: <#ident as #krate::Payload>::COMPATIBLE_VERSION,
                 rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#ident)),
                 retired: #retired,
                 redactions: &[#(#redactions),*],

@@ -9,7 +9,7 @@ use super::{
     types::{Action, Audit, Reason, RepairFilter, StuckEvent},
 };
 use crate::{
-    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT},
+    event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
     store::{
         inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
         outbox::repair::SKIP_MARKER_VERSION,
@@ -66,7 +66,11 @@ pub(super) async fn replace(
     let tx = begin(db, consumer, event_id, Action::Replace).await?;
     let replacement = stored_envelope(tx.row()).and_then(|envelope| {
         let (payload, schema_version) = make_payload(&envelope.event_type)?;
-        Ok(Envelope { schema_version, payload, ..envelope.clone() })
+        let mut replacement = Envelope { schema_version, payload, ..envelope.clone() };
+        if schema_version != envelope.schema_version {
+            reset_compatible_version(&mut replacement);
+        }
+        Ok(replacement)
     });
     match replacement {
         Ok(envelope) => Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?),
@@ -85,7 +89,11 @@ pub(super) async fn skip(
 ) -> Result<(), RepairError> {
     let tx = begin(db, consumer, event_id, Action::Skip).await?;
     let marker = skip_marker(tx.row(), audit.reason);
-    if tx.row().aggregate_sequence <= tx.position() || tx.has_duplicate_sequence().await? {
+    // A foreign event has no sequence to fill, and advancing its position would prevent rebuilds.
+    if marker.context.is_foreign()
+        || tx.row().aggregate_sequence <= tx.position()
+        || tx.has_duplicate_sequence().await?
+    {
         return Ok(tx.discard(&marker, audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)

@@ -298,12 +298,22 @@ pub fn validate_payload(event_type: &str, payload: &Value) -> Result<u16, Repair
     let descriptor =
         EventDescriptor::find(event_type).ok_or_else(|| RepairError::UnknownType(event_type.to_owned()))?;
     let version = descriptor.latest_version;
+    validate_version(event_type, version, payload).map(|()| version)
+}
+
+/// Checks that `payload` deserializes as `version` of `event_type` and upcasts to the current version.
+///
+/// Call this before passing an older version to [`replace_unchecked`]. It uses the linked `#[upcaster]` functions with
+/// a default context, but not the closures of a consumer.
+///
+/// # Errors
+/// Returns the errors of [`validate_payload`].
+pub fn validate_version(event_type: &str, version: u16, payload: &Value) -> Result<(), RepairError> {
     if let Some(field) = event::find_redaction_placeholder(event_type, version, payload) {
         return Err(RepairError::Redacted(field));
     }
     event::check_decodable(&RawEvent::new(event_type, version, payload.clone())).map_err(|error| match error {
         DecodeError::UnknownType { event_type } => RepairError::UnknownType(event_type),
         error => RepairError::Undecodable(error),
-    })?;
-    Ok(version)
+    })
 }

@@ -202,7 +202,7 @@ fn decode_message(message: &BorrowedMessage<'_>) -> Envelope {
         let value = String::from_utf8_lossy(header.value.unwrap_or_default());
         if header.key.eq_ignore_ascii_case("content-type") {
             content_type = value;
-        } else if let Some(name) = decode::attribute_name("ce_", header.key) {
+        } else if let Some(name) = decode::attribute_name(header.key) {
             attributes.insert(name, value.into_owned());
         }
     }

@@ -66,6 +66,7 @@ struct SubscriptionConfig {
     group: String,
     stream: String,
     subject: String,
+    is_partitioned: bool,
     ack_wait: Duration,
 }
 
@@ -74,7 +75,8 @@ impl NatsSource {
     pub fn new(client: Client, group: impl Into<String>) -> Self {
         let (stream, subject, ack_wait) =
             (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
-        let config = SubscriptionConfig { client, group: group.into(), stream, subject, ack_wait };
+        let config =
+            SubscriptionConfig { client, group: group.into(), stream, subject, is_partitioned: true, ack_wait };
         Self {
             config,
             messages: None,
@@ -87,6 +89,18 @@ impl NatsSource {
     /// `outbox`.
     pub fn stream(mut self, name: impl Into<String>, subject: impl Into<String>) -> Self {
         (self.config.stream, self.config.subject) = (name.into(), subject.into());
+        self.config.is_partitioned = true;
+        self
+    }
+
+    /// Reads `subject`, which may contain wildcards, from `stream` instead of reading partitions. Use this for
+    /// [foreign events](crate::Consumer::accept_foreign_events).
+    ///
+    /// Creates one durable JetStream consumer named after the group, so each subject of a stream needs its own group.
+    /// The instances share up to 32 unacknowledged messages, in no particular order.
+    pub fn plain_subject(mut self, stream: impl Into<String>, subject: impl Into<String>) -> Self {
+        (self.config.stream, self.config.subject) = (stream.into(), subject.into());
+        self.config.is_partitioned = false;
         self
     }
 
@@ -103,15 +117,20 @@ impl NatsSource {
 impl SubscriptionConfig {
     fn subscribe(&self) -> impl Future<Output = Result<Messages, BoxError>> + Send + use<> {
         let (context, stream) = (jetstream::new(self.client.clone()), self.stream.clone());
-        let config = |partition| pull::Config {
-            durable_name: Some(format!("{}-{partition}", self.group)),
-            filter_subject: format!("{}.{partition}", self.subject),
+        let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
+            durable_name: Some(name),
+            filter_subject,
             ack_policy: AckPolicy::Explicit,
             ack_wait: self.ack_wait,
-            max_ack_pending: 1,
+            max_ack_pending,
             ..Default::default()
         };
-        let configs: Vec<pull::Config> = (0..PARTITIONS).map(config).collect();
+        let Self { group, subject, .. } = self;
+        let configs: Vec<pull::Config> = if self.is_partitioned {
+            (0..PARTITIONS).map(|index| config(format!("{group}-{index}"), format!("{subject}.{index}"), 1)).collect()
+        } else {
+            vec![config(group.clone(), subject.clone(), PARTITIONS.into())]
+        };
         async move {
             let stream = &context.get_stream(stream).await?;
             let open = async |config: pull::Config| {
@@ -153,7 +172,7 @@ fn decode_message(message: &Message) -> Envelope {
         let name: &str = name.as_ref();
         if name.eq_ignore_ascii_case("content-type") {
             content_type = value.as_str();
-        } else if let Some(name) = decode::attribute_name("ce-", name) {
+        } else if let Some(name) = decode::attribute_name(name) {
             attributes.insert(name, percent::decode(value.as_str()).into_owned());
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use chrono::DateTime;
 use futures_util::{
     FutureExt as _,
     stream::{self, BoxStream, SelectAll, StreamExt as _},
@@ -53,6 +54,7 @@ struct SubscriptionConfig {
     connector: RabbitConnector,
     group: String,
     exchange: String,
+    plain_queue: Option<String>,
     prefetch: u16,
     quorum_queues: bool,
 }
@@ -85,13 +87,24 @@ impl RabbitSource {
     /// Reading fails with a fatal error if the group name exceeds 252 bytes or the exchange name exceeds 255.
     pub fn new(connector: RabbitConnector, group: impl Into<String>) -> Self {
         let (group, exchange) = (group.into(), DEFAULT_DESTINATION.into());
-        let config = SubscriptionConfig { connector, group, exchange, prefetch: 8, quorum_queues: false };
+        let config =
+            SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: 8, quorum_queues: false };
         Self { config, subscription: None, subscribing: ResumableFuture::default() }
     }
 
     /// Sets the exchange to which the queues are bound. Defaults to `outbox`.
     pub fn exchange(mut self, name: impl Into<String>) -> Self {
         self.config.exchange = name.into();
+        self
+    }
+
+    /// Reads an existing queue instead of the group's partitions. Use this for
+    /// [foreign events](crate::Consumer::accept_foreign_events).
+    ///
+    /// Declares and binds nothing, so the group, exchange and queue type are unused. The source is unavailable while
+    /// the queue does not exist.
+    pub fn plain_queue(mut self, name: impl Into<String>) -> Self {
+        self.config.plain_queue = Some(name.into());
         self
     }
 
@@ -116,6 +129,12 @@ const DURABLE: QueueDeclareOptions =
 impl SubscriptionConfig {
     /// Rejects names that AMQP cannot represent. Truncating them would make partitions or groups share a queue.
     fn check_names(&self) -> Result<(), BrokerError> {
+        if let Some(queue) = &self.plain_queue
+            && (queue.is_empty() || ShortString::try_new(queue.as_str()).is_err())
+        {
+            let reason = "use a name of 1 to 255 bytes";
+            return Err(BrokerError::InvalidConfig { name: "plain_queue", value: queue.clone(), reason });
+        }
         if ShortString::try_new(format!("{}.{}", self.group, PARTITIONS - 1)).is_err() {
             let reason = "its queue names would be too long for RabbitMQ; use at most 252 bytes";
             return Err(BrokerError::InvalidConfig { name: "group", value: self.group.clone(), reason });
@@ -169,6 +188,13 @@ impl SubscriptionConfig {
             Subscription { connection: self.connector.connect().await?, deliveries: SelectAll::new() };
         let channel = with_timeout(subscription.connection.create_channel()).await?;
         with_timeout(channel.basic_qos(self.prefetch, BasicQosOptions::default())).await?;
+        if let Some(queue) = &self.plain_queue {
+            let (name, options) = (ShortString::truncated(queue.as_str()), BasicConsumeOptions::default());
+            let subscribing = channel.basic_consume(name, ShortString::default(), options, FieldTable::default());
+            let deliveries = with_timeout(subscribing).await?;
+            subscription.deliveries.push(deliveries.map(Some).chain(stream::iter([None])).boxed());
+            return Ok(subscription);
+        }
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
         with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
@@ -221,12 +247,33 @@ impl Source for RabbitSource {
     }
 }
 
+/// Converts a header to the string form of an attribute. The AMQP binding also allows native types.
+fn attribute_value(name: &str, value: &AMQPValue) -> Option<String> {
+    Some(match value {
+        AMQPValue::LongString(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
+        AMQPValue::ByteArray(bytes) => String::from_utf8_lossy(bytes.as_slice()).into_owned(),
+        AMQPValue::Boolean(flag) => flag.to_string(),
+        AMQPValue::Timestamp(seconds) => DateTime::from_timestamp(i64::try_from(*seconds).ok()?, 0)?.to_rfc3339(),
+        AMQPValue::LongLongInt(millis) if name == "time" => DateTime::from_timestamp_millis(*millis)?.to_rfc3339(),
+        AMQPValue::ShortShortInt(number) => number.to_string(),
+        AMQPValue::ShortShortUInt(number) => number.to_string(),
+        AMQPValue::ShortInt(number) => number.to_string(),
+        AMQPValue::ShortUInt(number) => number.to_string(),
+        AMQPValue::LongInt(number) => number.to_string(),
+        AMQPValue::LongUInt(number) => number.to_string(),
+        AMQPValue::LongLongInt(number) => number.to_string(),
+        _ => return None,
+    })
+}
+
 fn decode_message(delivery: &Delivery) -> Envelope {
     let mut attributes = BTreeMap::new();
     let headers = delivery.properties.headers().as_ref();
     for (name, value) in headers.into_iter().flat_map(FieldTable::inner) {
-        if let (Some(name), AMQPValue::LongString(value)) = (decode::attribute_name("ce-", name.as_str()), value) {
-            attributes.insert(name, String::from_utf8_lossy(value.as_bytes()).into_owned());
+        if let Some(name) = decode::attribute_name(name.as_str())
+            && let Some(value) = attribute_value(&name, value)
+        {
+            attributes.insert(name, value);
         }
     }
     let content_type = delivery.properties.content_type().as_ref().map_or("", ShortString::as_str);

@@ -1,6 +1,8 @@
 //! Redis key names.
 //!
-//! All keys start with the stream name in braces. This hash tag puts them in one cluster slot, as the scripts require.
+//! The stream name in braces is a hash tag, which puts all keys in one cluster slot, as the scripts require.
+
+use crate::broker::partition::PARTITIONS;
 
 /// Returns the key of a partition's stream.
 pub(super) fn stream_key(stream: &str, partition: u16) -> String {
@@ -12,16 +14,38 @@ pub(super) fn stream_key(stream: &str, partition: u16) -> String {
 pub(super) struct GroupKeys {
     pub(super) stream: String,
     pub(super) group: String,
+    /// If `false`, `stream` is the key of the only stream.
+    pub(super) is_partitioned: bool,
 }
 
 impl GroupKeys {
+    pub(super) fn partitions(&self) -> u16 {
+        if self.is_partitioned { PARTITIONS } else { 1 }
+    }
+
+    pub(super) fn stream_key(&self, partition: u16) -> String {
+        if self.is_partitioned { stream_key(&self.stream, partition) } else { self.stream.clone() }
+    }
+
     /// Returns the key of the sorted set of members, scored by lease expiry.
     pub(super) fn members(&self) -> String {
-        format!("{{{}}}:{}:members", self.stream, self.group)
+        self.group_key("members")
     }
 
     /// Returns the key of the hash that maps each partition to its owner.
     pub(super) fn owners(&self) -> String {
-        format!("{{{}}}:{}:owners", self.stream, self.group)
+        self.group_key("owners")
+    }
+
+    fn group_key(&self, name: &str) -> String {
+        let Self { stream, group, .. } = self;
+        if self.is_partitioned {
+            format!("{{{stream}}}:{group}:{name}")
+        } else if stream.contains('{') {
+            // Keep the stream's own hash tag.
+            format!("{stream}:{group}:{name}:tagged")
+        } else {
+            format!("{{{stream}}}:{group}:{name}:plain")
+        }
     }
 }

@@ -8,8 +8,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::keys::{GroupKeys, stream_key};
-use crate::broker::partition::PARTITIONS;
+use super::keys::GroupKeys;
 
 /// Maximum number of entries fetched per stream in one read.
 const READ_COUNT: usize = 16;
@@ -133,14 +132,15 @@ impl Reader {
         let script = Script::new(include_str!("rebalance.lua"));
         let mut invocation = script.prepare_invoke();
         invocation.key(self.keys.members()).key(self.keys.owners());
-        invocation.arg(&self.member).arg(u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX)).arg(PARTITIONS);
+        invocation.arg(&self.member).arg(u64::try_from(self.lease.as_millis()).unwrap_or(u64::MAX));
+        invocation.arg(self.keys.partitions());
         let (kept, acquired): (Vec<u16>, Vec<u16>) = invocation.invoke_async(&mut self.connection).await?;
         self.streams.retain(|_, stream| kept.contains(&stream.partition));
         // After a reconnect, this member may own partitions that the new reader does not track yet. Treat them as newly
         // acquired.
         let tracked: Vec<u16> = self.streams.values().map(|stream| stream.partition).collect();
         for partition in acquired.into_iter().chain(kept.into_iter().filter(|partition| !tracked.contains(partition))) {
-            let name = stream_key(&self.keys.stream, partition);
+            let name = self.keys.stream_key(partition);
             let mut create = redis::cmd("XGROUP");
             create.arg("CREATE").arg(&name).arg(&self.keys.group).arg("0").arg("MKSTREAM");
             match create.query_async::<()>(&mut self.connection).await {

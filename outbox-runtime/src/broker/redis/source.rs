@@ -54,7 +54,7 @@ impl RedisSource {
         crate::broker::tls::ensure_crypto_provider();
         Self {
             client,
-            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: group.into() },
+            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: group.into(), is_partitioned: true },
             member: Uuid::now_v7().to_string(),
             lease: Duration::from_secs(15),
             buffered: VecDeque::new(),
@@ -67,6 +67,18 @@ impl RedisSource {
     /// Sets the stream name, which must match [the publisher's](crate::RedisPublisher::stream). Defaults to `outbox`.
     pub fn stream(mut self, name: &str) -> Self {
         self.keys.stream = name.into();
+        self.keys.is_partitioned = true;
+        self
+    }
+
+    /// Reads the single stream at `key` instead of partitions. Use this for
+    /// [foreign events](crate::Consumer::accept_foreign_events). One instance reads, and the others are standbys.
+    ///
+    /// An entry has its body in the field `data`. In binary mode, it also has a field for each attribute, such as
+    /// `ce_id`, and optionally `content-type`.
+    pub fn plain_stream(mut self, key: &str) -> Self {
+        self.keys.stream = key.into();
+        self.keys.is_partitioned = false;
         self
     }
 
@@ -134,7 +146,7 @@ fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
             b"content-type" => content_type = text(),
             b"data" => body = value,
             name => {
-                if let Some(name) = decode::attribute_name("ce_", &String::from_utf8_lossy(name)) {
+                if let Some(name) = decode::attribute_name(&String::from_utf8_lossy(name)) {
                     attributes.insert(name, text());
                 }
             }

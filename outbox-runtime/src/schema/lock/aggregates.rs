@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::error::LockProblem;
-use crate::aggregate::AggregateDescriptor;
+use crate::event::AggregateDescriptor;
 
 const FILE_NAME: &str = "aggregates.txt";
 

@@ -2,7 +2,10 @@
 
 use std::{fmt, io, path::PathBuf};
 
-use crate::{event::DecodeError, schema::compatibility::Compatibility};
+use crate::{
+    event::{DecodeError, UpcasterError},
+    schema::compatibility::Compatibility,
+};
 
 /// An error returned when a schema lock check fails.
 ///
@@ -114,6 +117,25 @@ pub enum LockProblem {
         /// Whether the locked schema was itself reconstructed from the changelog, and so may be wrong.
         from_changelog: bool,
     },
+    /// The latest version is declared `compatible`, but readers of an older version may be unable to read it.
+    #[error(
+        "`{event_type}` version {version} is declared compatible with version {reader}, but its readers may fail or \
+         lose data{}\n  {}\n\
+         help: remove `compatible` from the `#[changed(…)]` attribute of this change, and deploy consumers first",
+        location_suffix(.field_path), .differences.join("\n  ")
+    )]
+    NotCompatible {
+        /// The event type.
+        event_type: String,
+        /// The latest version.
+        version: u16,
+        /// The newest version for which the claim is false, or cannot be verified because it has no schema.
+        reader: u16,
+        /// The path of the incompatible field, or an empty string for the whole payload.
+        field_path: String,
+        /// The differences from the reader's schema to the latest one.
+        differences: Vec<String>,
+    },
     /// A version is missing from the lock file.
     #[error(
         "`{event_type}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {}{}",
@@ -158,7 +180,7 @@ pub enum LockProblem {
          note: events with such a payload would be quarantined\n\
          help: fix the upcaster or, if this payload cannot occur, add realistic payloads to that version's \
          `\"examples\": […]` in {}",
-        crate::telemetry::chain(.source), .path.display()
+        crate::event::chain(.source), .path.display()
     )]
     ExampleFailed {
         /// The event type.
@@ -173,6 +195,9 @@ pub enum LockProblem {
         #[source]
         source: Box<DecodeError>,
     },
+    /// A test payload reached an `external` step that does not have exactly one `#[upcaster]` function.
+    #[error("{0}\nnote: if only consumers supply this step, set `SchemaLock::allow_missing_upcasters`")]
+    Upcaster(UpcasterError),
     /// A version has no example payload, and none could be generated from its schema.
     #[error(
         "cannot generate an example payload for `{event_type}` version {version}; add one to that version's \
@@ -193,7 +218,7 @@ pub enum LockProblem {
         "`{rust_path}` version {version} can serialize payloads that it cannot deserialize: {}\n\
          help: a field with `skip_serializing_if` needs a field-level `#[serde(default)]`, because older versions do \
          not inherit the struct's default",
-        crate::telemetry::chain(.source)
+        crate::event::chain(.source)
     )]
     RequiredFieldOmitted {
         /// The path of the event struct.

@@ -14,7 +14,7 @@ use super::{
     report::{LockReport, LockedVersion},
 };
 use crate::{
-    event::{DecodeError, EventDescriptor, RawEvent},
+    event::{DecodeError, EventDescriptor, RawEvent, UpcasterError},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable, is_equivalent},
         diff::diff,
@@ -29,6 +29,7 @@ pub(super) struct LockOptions<'a> {
     pub(super) directory: &'a Path,
     pub(super) add_missing: bool,
     pub(super) random_payloads: u32,
+    pub(super) allow_missing_upcasters: bool,
 }
 
 /// A schema version as declared in the code.
@@ -44,7 +45,7 @@ struct FileChecker<'a> {
     event_type: &'a str,
     declared: &'a BTreeMap<u16, DeclaredVersion>,
     latest: &'static EventDescriptor,
-    random_payloads: u32,
+    options: &'a LockOptions<'a>,
 }
 
 /// Checks the lock files for all names of an event type. Only the file for the current name is updated.
@@ -64,8 +65,7 @@ pub(super) fn check_event_type(
     let former_names = descriptors.iter().flat_map(|event| type_names(event)).filter(|name| *name != event_type);
     for former in former_names.collect::<BTreeSet<&str>>() {
         match LockFile::read(options.directory, former) {
-            Ok(file) => FileChecker { event_type: former, declared, latest, random_payloads: options.random_payloads }
-                .check_file(&file, problems),
+            Ok(file) => FileChecker { event_type: former, declared, latest, options }.check_file(&file, problems),
             Err(problem) => problems.push(problem),
         }
     }
@@ -75,8 +75,9 @@ pub(super) fn check_event_type(
     };
     // Add examples before checking, because they may resolve a `MissingExample` problem.
     let mut is_changed = options.add_missing && add_examples(&mut file, declared);
-    let checker = FileChecker { event_type, declared, latest, random_payloads: options.random_payloads };
+    let checker = FileChecker { event_type, declared, latest, options };
     checker.check_file(&file, problems);
+    problems.extend(checker.check_compatible_version(&file));
     let mut added = Vec::new();
     for (number, version) in declared {
         if file.versions.contains_key(number) {
@@ -110,9 +111,11 @@ pub(super) fn check_event_type(
     }
 }
 
-/// Returns the current and former names of an event type.
+/// Returns the current and former names of an event type that can have a lock file.
 pub(super) fn type_names(event: &'static EventDescriptor) -> impl Iterator<Item = &'static str> {
-    std::iter::once(event.event_type).chain(event.formerly.iter().copied())
+    // Another producer's name for the event has no lock file, and may not be a valid file name.
+    let is_file_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
+    std::iter::once(event.event_type).chain(event.formerly.iter().copied().filter(is_file_name))
 }
 
 /// Adds newly declared examples to locked versions. Returns whether `file` changed.
@@ -180,6 +183,23 @@ impl FileChecker<'_> {
         }
     }
 
+    /// Checks the latest version, which is the only one emitted, against every reader that it claims to support.
+    fn check_compatible_version(&self, file: &LockFile) -> Option<LockProblem> {
+        let version = self.latest.latest_version;
+        let writer = &self.declared.get(&version)?.writer_schema;
+        (self.latest.compatible_version..version).rev().find_map(|reader| {
+            // A reconstructed version shares the current nested types and attributes. Deployed readers do not.
+            let locked = file.versions.get(&reader).map(|locked| &locked.schema);
+            let schema = locked.or_else(|| self.declared.get(&reader).map(|declared| &declared.writer_schema));
+            let (field_path, differences) = match schema {
+                Some(schema) => (check_readable(schema, writer, Strictness::Additive).err()?, diff(schema, writer)),
+                None => (String::new(), vec![format!("version {reader} has neither a struct nor a locked schema")]),
+            };
+            let event_type = self.event_type.to_owned();
+            Some(LockProblem::NotCompatible { event_type, version, reader, field_path, differences })
+        })
+    }
+
     /// Checks that the examples and random payloads of every locked version upcast to the latest version.
     fn check_payloads(&self, file: &LockFile, problems: &mut Vec<LockProblem>) {
         for (&version, locked) in &file.versions {
@@ -188,14 +208,21 @@ impl FileChecker<'_> {
                 problems.push(LockProblem::MissingExample { event_type, version, path });
                 continue;
             }
-            let random = (0..self.random_payloads).filter_map(|seed| random_payload(&locked.schema, seed.into()));
+            let random =
+                (0..self.options.random_payloads).filter_map(|seed| random_payload(&locked.schema, seed.into()));
             // Rust types can be stricter than their schemas, so ignore payloads that could never have been emitted.
             let random = random.filter(|payload| self.deserializes(version, payload));
             let failure = locked.payloads().iter().cloned().chain(random).find_map(|payload| {
                 let failure = self.decode(version, &payload).err()?;
-                Some((payload, Box::new(failure)))
+                let is_allowed = self.options.allow_missing_upcasters
+                    && matches!(UpcasterError::cause_of(&failure), Some(UpcasterError::Missing { .. }));
+                (!is_allowed).then(|| (payload, Box::new(failure)))
             });
             if let Some((payload, source)) = failure {
+                if let Some(error) = UpcasterError::cause_of(&source) {
+                    // Every version before the step would report the same problem.
+                    return problems.push(LockProblem::Upcaster(error.clone()));
+                }
                 problems.push(LockProblem::ExampleFailed { event_type, version, payload, path, source });
             }
         }
@@ -223,6 +250,7 @@ impl FileChecker<'_> {
             examples: version.examples.clone(),
             generated,
             from_changelog: number < self.latest.latest_version,
+            ..LockEntry::default()
         }
     }
 }

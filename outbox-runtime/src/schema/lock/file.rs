@@ -10,13 +10,18 @@ use std::{
 use serde_json::{Map, Value};
 
 use super::error::LockProblem;
-use crate::schema::normalize::sort_keys;
+use crate::schema::{
+    descriptions::Descriptions,
+    normalize::{normalize, sort_keys},
+};
 
 /// The standard JSON Schema keyword, used for examples provided by the user.
 const EXAMPLES_KEY: &str = "examples";
 /// Holds a generated example, which is used only if the user provides none.
 const GENERATED_EXAMPLE_KEY: &str = "x-generated-example";
 const FROM_CHANGELOG_KEY: &str = "x-from-changelog";
+const DESCRIPTIONS_KEY: &str = "x-descriptions";
+const REDACTION_KEY: &str = "x-redact";
 
 /// Keeps temporary file names unique within the process.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
@@ -30,6 +35,9 @@ pub(super) struct LockEntry {
     /// Whether the schema was reconstructed from the changelog because a newer version existed when it was locked. Such
     /// a schema may not match the stored payloads.
     pub(super) from_changelog: bool,
+    pub(super) descriptions: Descriptions,
+    /// The redaction rules, which the CLI interprets. `None` if they are unknown.
+    pub(super) redaction: Option<Value>,
 }
 
 impl LockEntry {
@@ -45,7 +53,12 @@ impl LockEntry {
         };
         let generated = keywords.remove(GENERATED_EXAMPLE_KEY);
         let from_changelog = keywords.remove(FROM_CHANGELOG_KEY) == Some(Value::Bool(true));
-        Ok(Self { schema: Value::Object(keywords), examples, generated, from_changelog })
+        let descriptions: Descriptions =
+            keywords.remove(DESCRIPTIONS_KEY).map(serde_json::from_value).transpose()?.unwrap_or_default();
+        let redaction = keywords.remove(REDACTION_KEY);
+        // The file may have been edited, or written by a release that normalized less.
+        let schema = normalize(keywords.into());
+        Ok(Self { schema, examples, generated, from_changelog, descriptions, redaction })
     }
 
     fn to_value(&self) -> Value {
@@ -54,6 +67,10 @@ impl LockEntry {
             if !self.examples.is_empty() {
                 keywords.insert(EXAMPLES_KEY.into(), self.examples.clone().into());
             }
+            if !self.descriptions.is_empty() {
+                keywords.insert(DESCRIPTIONS_KEY.into(), self.descriptions.clone().into_iter().collect());
+            }
+            keywords.extend(self.redaction.clone().map(|rules| (REDACTION_KEY.to_owned(), rules)));
             if self.from_changelog {
                 keywords.insert(FROM_CHANGELOG_KEY.into(), true.into());
             }

@@ -5,6 +5,7 @@ mod error;
 mod event_type;
 mod file;
 mod git;
+mod metadata;
 mod report;
 mod schema_lock;
 

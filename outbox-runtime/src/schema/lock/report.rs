@@ -30,6 +30,9 @@ pub struct LockReport {
     pub event_types: usize,
     /// The versions that this check added to the lock files.
     pub added: Vec<LockedVersion>,
+    /// The event types whose stored descriptions or redaction rules differ from the code.
+    /// [`add_missing`](crate::schema::SchemaLock::add_missing) updates them instead.
+    pub outdated: Vec<String>,
 }
 
 /// A version that a check added to a lock file. See [`LockReport`].
@@ -53,6 +56,13 @@ impl fmt::Display for LockReport {
             if let Some(compatibility) = compatibility {
                 write!(f, ", {compatibility}")?;
             }
+        }
+        if !self.outdated.is_empty() {
+            write!(
+                f,
+                "\nthe descriptions or redaction rules of `{}` are outdated; run `OUTBOX_LOCK=add cargo test`",
+                self.outdated.join("`, `")
+            )?;
         }
         Ok(())
     }

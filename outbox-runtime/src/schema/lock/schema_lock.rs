@@ -13,6 +13,7 @@ use super::{
     event_type::{LockOptions, check_event_type, type_names},
     file::{LockFile, list_event_types},
     git::check_against_revision,
+    metadata::refresh_metadata,
     report::LockReport,
 };
 use crate::event::EventDescriptor;
@@ -47,12 +48,19 @@ pub struct SchemaLock {
     add_missing: bool,
     revision: Option<String>,
     random_payloads: u32,
+    allow_missing_upcasters: bool,
 }
 
 impl SchemaLock {
     /// Creates a read-only check for the lock files in `directory`, which does not have to exist.
     pub fn new(directory: impl Into<PathBuf>) -> Self {
-        Self { directory: directory.into(), add_missing: false, revision: None, random_payloads: 0 }
+        Self {
+            directory: directory.into(),
+            add_missing: false,
+            revision: None,
+            random_payloads: 0,
+            allow_missing_upcasters: false,
+        }
     }
 
     /// Creates a check configured from the environment.
@@ -68,7 +76,7 @@ impl SchemaLock {
     /// Sets whether missing versions, examples and aggregate names are added to the lock files. Defaults to `false`.
     ///
     /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one. Locked
-    /// schemas are never overwritten.
+    /// schemas are never overwritten, but their descriptions and redaction rules are updated.
     pub fn add_missing(mut self, add_missing: bool) -> Self {
         self.add_missing = add_missing;
         self
@@ -87,6 +95,14 @@ impl SchemaLock {
     /// The payloads are the same on every run. Use this if your upcasters must accept every valid payload.
     pub fn random_payloads(mut self, count: u32) -> Self {
         self.random_payloads = count;
+        self
+    }
+
+    /// Sets whether an `external` step may lack an `#[upcaster]` function in this program. Defaults to `false`.
+    ///
+    /// Enable this if consumers supply the step. Payloads are then checked only up to that step.
+    pub fn allow_missing_upcasters(mut self, allow: bool) -> Self {
+        self.allow_missing_upcasters = allow;
         self
     }
 
@@ -144,11 +160,12 @@ impl SchemaLock {
             problems.push(LockProblem::NoEvents);
         }
         check_case_collisions(&types, &mut problems);
-        let mut report = LockReport { event_types: types.len(), added: Vec::new() };
+        let mut report = LockReport { event_types: types.len(), ..LockReport::default() };
         let options = LockOptions {
             directory: &self.directory,
             add_missing: self.add_missing,
             random_payloads: self.random_payloads,
+            allow_missing_upcasters: self.allow_missing_upcasters,
         };
         for (event_type, descriptors) in &mut types {
             descriptors.sort_by_key(|event| (event.latest_version, event.rust_path));
@@ -156,6 +173,9 @@ impl SchemaLock {
             check_duplicate_versions(descriptors, &mut problems);
             if problems.len() == before {
                 check_event_type(&options, event_type, descriptors, &mut report, &mut problems);
+            }
+            if problems.len() == before {
+                problems.extend(refresh_metadata(&options, descriptors, &mut report).err());
             }
         }
         if !types.is_empty() {

@@ -15,7 +15,7 @@ use crate::{
         dialect::{millis, mysql},
         read_committed,
     },
-    event::Envelope,
+    event::{Envelope, FOREIGN_PRODUCER},
 };
 
 /// Why an event is parked.
@@ -93,6 +93,8 @@ pub(crate) enum RetryOrder {
     Sequence,
     /// Each event is retried when it is due, regardless of earlier ones.
     DueTime,
+    /// `DueTime` for foreign events, and `Sequence` for all others.
+    Mixed,
 }
 
 /// The parked events of one consumer.
@@ -244,7 +246,7 @@ impl ParkedEvents {
         let (now, eligible) = (self.scope.dialect().now(), self.eligible_for_retry());
         let order = match self.order {
             RetryOrder::Sequence => "ORDER BY retry_at",
-            RetryOrder::DueTime => "GROUP BY ordering_key ORDER BY min(retry_at)",
+            RetryOrder::DueTime | RetryOrder::Mixed => "GROUP BY ordering_key ORDER BY min(retry_at)",
         };
         let sql = format!(
             "SELECT ordering_key FROM consumer_parked p
@@ -272,11 +274,13 @@ impl ParkedEvents {
     fn eligible_for_retry(&self) -> String {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
+        let is_head = format!(
+            "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked}
+               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id))"
+        );
         match self.order {
-            RetryOrder::Sequence => format!(
-                "{no_rebuild} AND NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked}
-                   AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id))"
-            ),
+            RetryOrder::Sequence => format!("{no_rebuild} AND {is_head}"),
+            RetryOrder::Mixed => format!("{no_rebuild} AND (p.ordering_key LIKE '{FOREIGN_PRODUCER}/%' OR {is_head})"),
             RetryOrder::DueTime => no_rebuild.to_owned(),
         }
     }

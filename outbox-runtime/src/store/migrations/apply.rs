@@ -24,11 +24,24 @@ const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(DATABASE()))";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrateError {
-    /// An unrelated table or view has a name that the library needs. Nothing was changed.
+    /// An unrelated table, view or function has a name that the library needs. Nothing was changed.
     #[error("cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it and try again")]
     NameConflict {
-        /// The name of the table or view.
+        /// The name of the table or view, or the signature of the function.
         name: &'static str,
+    },
+    /// An aggregate's original name differs from the one in `outbox_aggregates`, so it would start a second sequence.
+    #[error(
+        "cannot declare aggregate `{aggregate}`: its original name is `{declared}` in `outbox_aggregates`, but \
+         `{sequence_name}` in this program; correct `formerly`, or delete the row if it is wrong"
+    )]
+    AggregateConflict {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The original name according to `#[aggregate]`.
+        sequence_name: &'static str,
+        /// The original name according to the database.
+        declared: String,
     },
     /// The number of lanes is out of range.
     #[error("lane count must be between 1 and {max}, got {lanes}", max = MAX_LANES)]
@@ -88,7 +101,7 @@ pub(crate) async fn run(
     .await
 }
 
-/// An existing table or view that has one of a schema's names.
+/// An existing table, view or function that has one of a schema's names.
 struct Object {
     name: &'static str,
     /// Whether it is known to be left over from an earlier migration.
@@ -166,9 +179,13 @@ impl Session {
     /// Returns the objects in the order in which to drop them.
     async fn objects(&self, schema: Schema) -> Result<Vec<Object>, StoreError> {
         let sql = match self.dialect {
-            // A new table would hide one later in the search path.
+            // A new table would hide one later in the search path. Functions outlive their tables.
             Dialect::Postgres => {
-                "SELECT CAST(relname AS text) AS name, 0 AS marked FROM pg_class WHERE pg_table_is_visible(oid)"
+                "SELECT CAST(relname AS text) AS name, 0 AS marked FROM pg_class WHERE pg_table_is_visible(oid)
+                 UNION ALL
+                 SELECT format('%s(%s)', proname, oidvectortypes(proargtypes)),
+                        CAST(prosrc LIKE '%outbox_aggregates%' AS integer)
+                 FROM pg_proc WHERE proname LIKE 'outbox%' AND pg_function_is_visible(oid)"
             }
             // A view cannot have a comment, so it is recognized by its definition, which outlives its tables.
             Dialect::MySql => {
@@ -190,7 +207,7 @@ impl Session {
         for row in self.tx.query_all_raw(self.dialect.statement(sql, [])).await? {
             marks.insert(row.try_get::<String>("", "name")?, row.try_get::<i32>("", "marked")? == 1);
         }
-        let names = schema.views().iter().chain(schema.tables());
+        let names = schema.functions().iter().chain(schema.views()).chain(schema.tables());
         Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? })).collect())
     }
 
@@ -230,7 +247,13 @@ impl Session {
 
     async fn drop_objects(&self, schema: Schema, objects: &[Object]) -> Result<(), StoreError> {
         for Object { name, .. } in objects {
-            let kind = if schema.views().contains(name) { "VIEW" } else { "TABLE" };
+            let kind = if schema.functions().contains(name) {
+                "FUNCTION"
+            } else if schema.views().contains(name) {
+                "VIEW"
+            } else {
+                "TABLE"
+            };
             self.tx.execute_unprepared(&format!("DROP {kind} {name}")).await?;
         }
         Ok(())

@@ -26,6 +26,7 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_events",
     "outbox_pending",
     "outbox_sequences",
+    "outbox_aggregates",
     "outbox_lanes",
     "outbox_relays",
     "outbox_holds",
@@ -80,6 +81,16 @@ impl Schema {
     fn views(self) -> &'static [&'static str] {
         match self {
             Self::Outbox => &["outbox_status"],
+            Self::Inbox => &[],
+        }
+    }
+
+    /// Returns the signatures of the schema's functions, which exist only on PostgreSQL.
+    fn functions(self) -> &'static [&'static str] {
+        match self {
+            Self::Outbox => {
+                &["outbox_append(text, text, text, integer, jsonb, jsonb)", "outbox_declare_aggregate(text, text)"]
+            }
             Self::Inbox => &[],
         }
     }

@@ -60,6 +60,13 @@ CREATE TABLE outbox_sequences (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The original name of each declared aggregate type.
+CREATE TABLE outbox_aggregates (
+  aggregate_type varchar(64) NOT NULL PRIMARY KEY,
+  sequence_name varchar(64) NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Lane leases. The fence increases with every claim.
 CREATE TABLE outbox_lanes (
   lane smallint PRIMARY KEY,

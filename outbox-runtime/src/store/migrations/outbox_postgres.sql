@@ -52,6 +52,12 @@ CREATE TABLE outbox_sequences (
   PRIMARY KEY (sequence_name, sequence_id)
 );
 
+-- The original name of each declared aggregate type.
+CREATE TABLE outbox_aggregates (
+  aggregate_type text NOT NULL PRIMARY KEY,
+  sequence_name text NOT NULL
+);
+
 -- Lane leases. The fence increases with every claim.
 CREATE TABLE outbox_lanes (
   lane smallint PRIMARY KEY,

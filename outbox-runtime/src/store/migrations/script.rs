@@ -6,7 +6,9 @@ use crate::db::Dialect;
 /// Returns a script that creates `schema` and records its version in the last statement.
 pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
     let tables = match (schema, dialect) {
-        (Schema::Outbox, Dialect::Postgres) => include_str!("outbox_postgres.sql"),
+        (Schema::Outbox, Dialect::Postgres) => {
+            concat!(include_str!("outbox_postgres.sql"), "\n", include_str!("functions_postgres.sql"))
+        }
         (Schema::Outbox, Dialect::MySql) => include_str!("outbox_mysql.sql"),
         (Schema::Outbox, Dialect::Sqlite) => include_str!("outbox_sqlite.sql"),
         (Schema::Inbox, Dialect::Postgres) => include_str!("inbox_postgres.sql"),

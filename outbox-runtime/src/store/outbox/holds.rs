@@ -362,7 +362,7 @@ pub(crate) async fn due(
            COALESCE(r.schema_version, e.schema_version), {content},
            COALESCE(e.occurred_at, h.since), COALESCE(e.producer_id, (SELECT producer_id FROM outbox_meta)),
            h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, CAST(NULL AS {integer}), {omitted},
-           h.state, h.attempt_count, h.retry_at,
+           e.schema_version AS stored_version, h.state, h.attempt_count, h.retry_at,
            p.event_id IS NOT NULL AS is_pending
          FROM {holds} LEFT JOIN outbox_pending p ON p.event_id = h.event_id
          LEFT JOIN outbox_events e ON e.event_id = h.event_id

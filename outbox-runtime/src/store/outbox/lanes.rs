@@ -7,7 +7,7 @@ use std::{
 
 use sea_orm::{ConnectionTrait, DatabaseConnection, FromQueryResult, QueryResult, Value};
 use serde_json::json;
-use xxhash_rust::xxh3::xxh3_64;
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     db::{
@@ -20,14 +20,16 @@ use crate::{
 
 /// Returns the hash from which [`lane_of`] derives a lane.
 ///
-/// The append statement applies the modulo, so a producer cannot use a stale lane count.
+/// The append statement applies the modulo, so a producer cannot use a stale lane count. `outbox_append` computes the
+/// same hash in SQL, so it must be one that PostgreSQL has built in.
 pub(crate) fn lane_hash(aggregate_type: &str, aggregate_id: &str) -> i64 {
-    (xxh3_64(&[aggregate_type.as_bytes(), aggregate_id.as_bytes()].join(&0)) & 0x7fff_ffff).cast_signed()
+    let digest = Sha256::new().chain_update(aggregate_type).chain_update(b"\0").chain_update(aggregate_id).finalize();
+    digest.into_iter().take(3).fold(0_i64, |hash, byte| hash * 256 + i64::from(byte))
 }
 
 /// Returns the lane of an aggregate, or `None` if `lanes` is 0.
 ///
-/// The lane is the low 31 bits of `xxh3_64(aggregate_type ‖ 0x00 ‖ aggregate_id)` modulo `lanes`. This is part of the
+/// The lane is the top 24 bits of `SHA-256(aggregate_type ‖ 0x00 ‖ aggregate_id)` modulo `lanes`. This is part of the
 /// stored format and is stable across versions and platforms. For an aggregate renamed with `formerly`, pass its
 /// original name.
 ///

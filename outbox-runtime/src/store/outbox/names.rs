@@ -1,10 +1,35 @@
 //! Resolves aggregate types to the sequence names by which the log is indexed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use sea_orm::{DatabaseConnection, Value};
 
 use crate::db::{Dialect, StoreError, autocommit};
+
+/// Returns the sequence name of each declared aggregate type.
+pub(crate) async fn declared(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
+    let select = Dialect::of(db)?.statement("SELECT aggregate_type, sequence_name FROM outbox_aggregates", []);
+    let rows = autocommit::query_all(db, || select.clone()).await?;
+    rows.iter().map(|row| Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))).collect()
+}
+
+/// Declares one or more aggregate types with their sequence names. Existing declarations are kept.
+///
+/// The rows are inserted in key order, so concurrent calls cannot deadlock.
+pub(crate) async fn declare(db: &DatabaseConnection, names: &BTreeMap<&str, &str>) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (mut rows, mut values) = (Vec::new(), Vec::new());
+    for (&aggregate_type, &sequence_name) in names {
+        values.extend([Value::from(aggregate_type), Value::from(sequence_name)]);
+        rows.push(format!("(${}, ${})", values.len() - 1, values.len()));
+    }
+    let into = format!("INTO outbox_aggregates (aggregate_type, sequence_name) VALUES {}", rows.join(", "));
+    let sql = match dialect {
+        Dialect::MySql => format!("INSERT IGNORE {into}"),
+        Dialect::Postgres | Dialect::Sqlite => format!("INSERT {into} ON CONFLICT DO NOTHING"),
+    };
+    autocommit::execute(db, &dialect.statement(sql, values)).await.map(drop)
+}
 
 /// Returns the names of all sequences.
 pub(crate) async fn sequence_names(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
@@ -18,14 +43,19 @@ pub(crate) async fn sequence_names(db: &DatabaseConnection) -> Result<BTreeSet<S
 
 /// Returns the name of the sequences of `aggregate_type`. It differs only for the new name of a renamed aggregate.
 ///
-/// A new name is found by index if the aggregate `aggregate_id` has an event with that name. Otherwise the log is read
-/// backwards to the name's latest event, or completely if the name is unknown.
+/// A new name is undeclared if its service does not call `migrate`. It is then found by index if the aggregate
+/// `aggregate_id` has an event with that name. Otherwise the log is read backwards to the name's latest event, or
+/// completely if the name is unknown.
 pub(crate) async fn resolve(
     db: &DatabaseConnection,
     aggregate_type: &str,
     aggregate_id: Option<&str>,
 ) -> Result<String, StoreError> {
     const SELECT: &str = "SELECT sequence_name FROM outbox_events WHERE aggregate_type = $1";
+    let mut declarations = StoreError::unless_denied(declared(db).await)?.unwrap_or_default();
+    if let Some(name) = declarations.remove(aggregate_type) {
+        return Ok(name);
+    }
     let names = sequence_names(db).await?;
     if names.contains(aggregate_type) {
         return Ok(aggregate_type.to_owned());

@@ -16,7 +16,7 @@ use crate::{
         Dialect, StoreError,
         autocommit::{self, Plan},
     },
-    event::{Envelope, Headers},
+    event::{Envelope, Headers, reset_compatible_version},
 };
 
 /// The problem of an event that has no log row.
@@ -75,6 +75,14 @@ pub(super) fn schema_version(row: &QueryResult, index: usize) -> Result<u16, DbE
     u16::try_from(version).map_err(|_| DbErr::Type(format!("invalid schema_version {version}")))
 }
 
+/// Corrects the headers if a repair changed the event's version from that in the column `stored_version`.
+pub(super) fn repair_headers(envelope: &mut Envelope, row: &QueryResult) -> Result<(), DbErr> {
+    if row.try_get_by::<Option<i32>, _>("stored_version")? != Some(i32::from(envelope.schema_version)) {
+        reset_compatible_version(envelope);
+    }
+    Ok(())
+}
+
 /// A row that was selected with [`PayloadColumns`].
 pub(super) trait PayloadRow: Send {
     /// Returns the event and its [`omitted_bytes`], or `None` if the row needs no payload.
@@ -124,7 +132,8 @@ async fn fetch<T: PayloadRow>(db: &DatabaseConnection, mut rows: HashMap<Uuid, &
     // A repair may have been stored since the rows were selected, so this reads everything that a repair changes.
     let sql = format!(
         "SELECT j.event_id, CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
-           COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}')
+           COALESCE(r.schema_version, e.schema_version), COALESCE(r.payload, e.payload), COALESCE(e.headers, '{{}}'),
+           e.schema_version AS stored_version
          FROM {} j LEFT JOIN outbox_events e ON e.event_id = j.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = j.event_id WHERE e.event_id IS NOT NULL OR r.kind = 'skip'",
         dialect.uuid_table("$1")
@@ -151,5 +160,5 @@ fn fill(envelope: &mut Envelope, row: &QueryResult) -> Result<(), DbErr> {
     envelope.schema_version = schema_version(row, 2)?;
     envelope.payload = row.try_get_by_index(3)?;
     envelope.context.headers = headers(row, 4)?;
-    Ok(())
+    repair_headers(envelope, row)
 }

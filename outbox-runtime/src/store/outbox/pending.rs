@@ -123,7 +123,7 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes
          CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
          COALESCE({repair}.schema_version, e.schema_version), {content},
          e.occurred_at, e.producer_id, e.sequence_name, e.sequence_id,
-         {is_held}, CASE WHEN p.available_at > {} THEN {} END, {omitted}",
+         {is_held}, CASE WHEN p.available_at > {} THEN {} END, {omitted}, e.schema_version AS stored_version",
         dialect.now(),
         dialect.millis_until("p.available_at")
     )
@@ -345,11 +345,11 @@ pub(super) fn pending_row(dialect: Dialect, row: &QueryResult) -> Result<Pending
     })
 }
 
-/// Decodes columns 3 to 13 of [`columns`].
+/// Decodes columns 3 to 13 of [`columns`], and `stored_version`.
 pub(super) fn envelope(dialect: Dialect, row: &QueryResult, event_id: Uuid) -> Result<Envelope, DbErr> {
     let text = |index| row.try_get_by_index::<String>(index);
     let (aggregate_type, aggregate_id, name, id) = (text(3)?, text(4)?, text(12)?, text(13)?);
-    Ok(Envelope {
+    let mut envelope = Envelope {
         context: EventContext {
             event_id,
             producer_id: text(11)?,
@@ -364,5 +364,7 @@ pub(super) fn envelope(dialect: Dialect, row: &QueryResult, event_id: Uuid) -> R
         event_type: text(6)?,
         schema_version: payloads::schema_version(row, 7)?,
         payload: row.try_get_by_index(8)?,
-    })
+    };
+    payloads::repair_headers(&mut envelope, row)?;
+    Ok(envelope)
 }

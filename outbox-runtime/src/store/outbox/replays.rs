@@ -405,7 +405,7 @@ pub(crate) async fn read(
              WHERE {SAME_SEQUENCE} AND h.aggregate_sequence <= e.aggregate_sequence
                AND (h.state IN ('quarantined', 'scheduled')
                  OR h.state = 'retrying' AND h.since <= {now} - {stalled_after} AND h.retry_at > {now})
-           ) AS is_held
+           ) AS is_held, e.schema_version AS stored_version
          FROM outbox_events e {index}
          LEFT JOIN outbox_pending p ON p.event_id = e.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = e.event_id

@@ -80,6 +80,25 @@ async fn fetch_names(db: &DatabaseConnection, sql: &str) -> Result<BTreeSet<Stri
     Ok(rows.iter().map(|row| row.try_get("", "name")).collect::<Result<_, _>>()?)
 }
 
+/// Returns up to `limit` sequences, as `name/ID`, with a logged number that `outbox_sequences` has not assigned.
+///
+/// Reads the log's whole sequence index.
+pub(crate) async fn bypassed_sequences(db: &DatabaseConnection, limit: u16) -> Result<Vec<String>, StoreError> {
+    let sql = format!(
+        "SELECT e.sequence_name, e.sequence_id
+         FROM (SELECT sequence_name, sequence_id, max(aggregate_sequence) AS logged FROM outbox_events
+               GROUP BY sequence_name, sequence_id) e
+         LEFT JOIN outbox_sequences s ON s.sequence_name = e.sequence_name AND s.sequence_id = e.sequence_id
+         WHERE e.logged > COALESCE(s.last_sequence, 0) ORDER BY e.sequence_name, e.sequence_id LIMIT {limit}"
+    );
+    let mut sequences = Vec::new();
+    for row in fetch(db, &sql, &[]).await? {
+        let (name, id): (String, String) = (row.try_get_by_index(0)?, row.try_get_by_index(1)?);
+        sequences.push(format!("{name}/{id}"));
+    }
+    Ok(sequences)
+}
+
 /// Returns how far the database clock is ahead of the local clock, and the margin of error (half the round trip).
 pub(crate) async fn clock_skew(db: &DatabaseConnection) -> Result<(TimeDelta, Duration), StoreError> {
     let dialect = Dialect::of(db)?;

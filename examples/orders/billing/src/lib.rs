@@ -1,12 +1,11 @@
 //! The billing service: creates a bill for each order.
+//!
+//! It still reads version 1 of `order.placed`. The producer is at version 3, but declares its changes compatible.
+#![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
-use outbox_runtime::{NatsPublisher, NatsSource, prelude::*};
+use orders_contracts::BillWritten;
+use outbox_runtime::{NatsPublisher, NatsSource, async_nats, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
-
-use crate::{
-    events::{BillWritten, OrderPlaced},
-    service,
-};
 
 #[aggregate(root = Bill, name = "bill", events(BillWritten))]
 #[sea_orm::model]
@@ -31,6 +30,14 @@ impl Bill {
     }
 }
 
+/// The fields of version 1 that this service needs.
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "order.placed", version = 1)]
+struct OrderPlaced {
+    order: Uuid,
+    cents: i64,
+}
+
 #[derive(Debug, EventSet)]
 enum ConsumedEvent {
     Placed(OrderPlaced),
@@ -38,15 +45,17 @@ enum ConsumedEvent {
 
 /// Creates the bill. It commits together with its event and the inbox row, so a redelivered order is not billed again.
 async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let ConsumedEvent::Placed(OrderPlaced { order, cents, .. }) = event;
+    let ConsumedEvent::Placed(OrderPlaced { order, cents }) = event;
     Bill::create(order, cents).save(tx).await?;
     Ok(())
 }
 
-pub async fn run() -> Result<(), BoxError> {
-    let (db, nats) = (service::database("billing", Entity).await?, service::nats().await?);
+/// Starts the service's relay and consumer.
+///
+/// # Errors
+/// Returns an error if the database is unavailable or has not been migrated.
+pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<Service, BoxError> {
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
     let consumer = Consumer::builder(db, "billing").on(bill).run(NatsSource::new(nats, "billing"));
-    let service = Service::builder().relay(relay).consumer(consumer).start().await?;
-    service.run_until(service::shutdown_signal()).await?
+    Ok(Service::builder().relay(relay).consumer(consumer).start().await?)
 }

@@ -1,12 +1,11 @@
 //! The inventory service: reserves stock for each order.
+//!
+//! It reads version 3 of `order.placed`, using the struct from the contracts crate.
+#![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
-use outbox_runtime::{NatsPublisher, NatsSource, prelude::*};
+use orders_contracts::{ITEMS, OrderPlaced, StockReserved};
+use outbox_runtime::{NatsPublisher, NatsSource, async_nats, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
-
-use crate::{
-    events::{ITEMS, OrderPlaced, StockReserved},
-    service,
-};
 
 const INITIAL_STOCK: i32 = 10_000;
 
@@ -19,13 +18,16 @@ pub struct Model {
     pub item: String,
     /// The quantity in stock. Negative if the item is on backorder.
     pub pieces: i32,
+    /// The number of orders with express delivery.
+    pub express_orders: i32,
 }
 
 impl ActiveModelBehavior for ActiveModel {}
 
 impl Stock {
-    fn reserve(&mut self, order: Uuid, pieces: i32) {
+    fn reserve(&mut self, order: Uuid, pieces: i32, express: bool) {
         self.pieces = Set(self.pieces.as_ref() - pieces);
+        self.express_orders = Set(self.express_orders.as_ref() + i32::from(express));
         self.emit(StockReserved { order });
     }
 }
@@ -36,19 +38,25 @@ enum ConsumedEvent {
 }
 
 async fn reserve(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let ConsumedEvent::Placed(OrderPlaced { order, item, pieces, .. }) = event;
+    let ConsumedEvent::Placed(OrderPlaced { order, item, pieces, express, .. }) = event;
     let mut stock = Stock::load(tx, item).await?; // locks the row, which serializes orders for this item
-    stock.reserve(order, pieces);
+    stock.reserve(order, pieces, express);
     stock.save(tx).await?;
     Ok(())
 }
 
-pub async fn run() -> Result<(), BoxError> {
-    let (db, nats) = (service::database("inventory", Entity).await?, service::nats().await?);
-    let rows = ITEMS.map(|(item, _)| ActiveModel { item: Set(item.into()), pieces: Set(INITIAL_STOCK) });
+/// Starts the service's relay and consumer.
+///
+/// # Errors
+/// Returns an error if the database is unavailable or has not been migrated.
+pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<Service, BoxError> {
+    let rows = ITEMS.map(|(item, _)| ActiveModel {
+        item: Set(item.into()),
+        pieces: Set(INITIAL_STOCK),
+        express_orders: Set(0),
+    });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
     let consumer = Consumer::builder(db, "inventory").on(reserve).run(NatsSource::new(nats, "inventory"));
-    let service = Service::builder().relay(relay).consumer(consumer).start().await?;
-    service.run_until(service::shutdown_signal()).await?
+    Ok(Service::builder().relay(relay).consumer(consumer).start().await?)
 }

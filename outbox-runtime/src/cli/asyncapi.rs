@@ -1,0 +1,123 @@
+//! `outbox schema asyncapi`.
+
+use schemars::{
+    Schema,
+    generate::SchemaSettings,
+    transform::{RecursiveTransform, Transform as _},
+};
+use serde_json::{Map, Value, json};
+
+use super::{
+    args::AsyncApiArgs,
+    error::CliError,
+    locked_schema::{self, LockedSchema},
+    output::{Output, with_fields},
+};
+
+const CHANNEL_DESCRIPTION: &str = "CloudEvents 1.0 in binary mode, delivered at least once. Ignore types that you do \
+    not handle, including `outbox.skipped`, which takes the place of an event that an operator has skipped.";
+
+pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
+    let directory = &args.files.schemas;
+    let (mut schemas, mut messages, mut references) = (Map::new(), Map::new(), Map::new());
+    for event_type in locked_schema::event_types(directory)? {
+        let versions = locked_schema::read(directory, &event_type)?;
+        let latest_description = versions.values().rev().find_map(|locked| locked.descriptions.get(""));
+        for (version, locked) in &versions {
+            let key = format!("{event_type}.v{version}");
+            let location = format!("#/components/schemas/{key}");
+            let mut message = json!({
+                "name": event_type,
+                "title": format!("{event_type} version {version}"),
+                "headers": headers(&args.header_prefix, &event_type, *version),
+                "payload": { "$ref": location },
+                "examples": examples(locked),
+                "x-schema-version": version,
+            });
+            if let Some(description) = locked.descriptions.get("").or(latest_description) {
+                message = with_fields(message, [("description", description.as_str().into())]);
+            }
+            references.insert(key.clone(), json!({ "$ref": format!("#/components/messages/{key}") }));
+            schemas.insert(key.clone(), payload_schema(locked, &location));
+            messages.insert(key, message);
+        }
+    }
+    if messages.is_empty() {
+        let directory = directory.display();
+        return Err(format!("no locked schemas in {directory}; create them with `OUTBOX_LOCK=add cargo test`").into());
+    }
+    let document = json!({
+        "asyncapi": "3.0.0",
+        "info": { "title": args.title, "version": args.api_version },
+        "defaultContentType": "application/json",
+        "channels": {
+            "events": { "address": args.address, "description": CHANNEL_DESCRIPTION, "messages": references },
+        },
+        "operations": { "publish": { "action": "send", "channel": { "$ref": "#/channels/events" } } },
+        "components": { "messages": messages, "schemas": schemas },
+    });
+    Ok(Output::new(format!("{document:#}"), document))
+}
+
+fn examples(locked: &LockedSchema) -> Value {
+    let payloads = if locked.examples.is_empty() { locked.generated.as_slice() } else { locked.examples.as_slice() };
+    payloads.iter().map(|payload| json!({ "payload": payload })).collect()
+}
+
+/// Describes the attributes. The constant ones distinguish messages whose payloads have the same schema.
+fn headers(prefix: &str, event_type: &str, version: u16) -> Value {
+    let constant = |value: &str| json!({ "type": "string", "const": value });
+    let text = |description: &str| json!({ "type": "string", "description": description });
+    let prefixed = |(name, schema): (&str, Value)| (format!("{prefix}{name}"), schema);
+    let required = [
+        ("specversion", constant("1.0")),
+        ("type", constant(event_type)),
+        ("schemaversion", constant(&version.to_string())),
+        ("id", text("The event ID, which is the same for every delivery.")),
+        ("source", text("A URI that identifies the producer.")),
+        ("time", text("The time the event was emitted, in RFC 3339 format.")),
+        ("aggregatetype", text("The aggregate type.")),
+        ("subject", text("The aggregate ID.")),
+        ("sequencename", text("Part of the ordering key.")),
+        ("sequenceid", text("Part of the ordering key.")),
+        ("sequence", text("The event's number within its ordering key, starting at 1.")),
+    ];
+    let optional = [
+        ("producerid", text("Part of the ordering key.")),
+        ("compatibleversion", text("The oldest schema version whose readers can read this payload.")),
+    ];
+    let names: Vec<String> = required.iter().map(|(name, _)| format!("{prefix}{name}")).collect();
+    let properties: Map<String, Value> = required.into_iter().chain(optional).map(prefixed).collect();
+    json!({ "type": "object", "required": names, "properties": properties })
+}
+
+/// Converts a locked schema from JSON Schema 2020-12 to draft 7, on which AsyncAPI's schema format is based.
+///
+/// References are resolved against the whole document, so they are prefixed with the schema's `location`.
+fn payload_schema(locked: &LockedSchema, location: &str) -> Value {
+    let mut value = Value::Object(locked.keywords.clone());
+    for (pointer, text) in &locked.descriptions {
+        if let Some(Ok(schema)) = value.pointer_mut(pointer).map(<&mut Schema>::try_from) {
+            schema.insert("description".into(), text.as_str().into());
+        }
+    }
+    let mut schema = Schema::try_from(value).unwrap_or_default();
+    for mut conversion in SchemaSettings::draft07().transforms {
+        conversion.transform(&mut schema);
+    }
+    if let Some(definitions) = schema.remove("$defs") {
+        schema.insert("definitions".into(), definitions);
+    }
+    let relocate = |schema: &mut Schema| {
+        if let Some(Value::String(target)) = schema.get_mut("$ref")
+            && let Some(pointer) = target.strip_prefix('#')
+        {
+            *target = format!("{location}{}", pointer.replacen("/$defs/", "/definitions/", 1));
+        }
+    };
+    RecursiveTransform(relocate).transform(&mut schema);
+    if let Some(rules) = locked.redaction.as_ref().filter(|rules| !rules.is_empty()) {
+        schema.insert("x-redact".into(), json!(rules));
+    }
+    schema.to_value()
+}

@@ -1,0 +1,159 @@
+//! CloudEvents that no outbox produced.
+
+use std::collections::BTreeSet;
+
+use outbox_runtime::{
+    CloudEventError, CloudEvents, Consumer, ConsumerStatus, Delivery, Envelope, OrderPolicy, Tx,
+    admin::repair::{self, Audit, RepairFilter, Target},
+    replay::{Replay, ReplayError, Selection},
+};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use super::{
+    fixture::*,
+    shop::{book, shop, unbook},
+};
+use crate::support::{TestDb, each_database};
+
+const BILLING: Target<'static> = Target::Consumer("billing");
+
+/// Decodes a minimal structured event with the given changes, sent without a content type.
+fn decode(changes: &Value) -> Result<Envelope, CloudEventError> {
+    let mut event = json!({ "specversion": "1.0", "id": "A234-1234-1234", "source": "/bank", "type": "ledger.added" });
+    event.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    CloudEvents::decode(Vec::<(String, String)>::new(), "", event.to_string().as_bytes())
+}
+
+/// Returns an event with a fixed subject, and therefore a fixed ordering key.
+fn foreign(id: &str) -> Envelope {
+    decode(&json!({ "id": id, "subject": "f", "data": { "amount": 1 } })).unwrap()
+}
+
+fn start(db: &TestDb, order: OrderPolicy) -> (Broker, watch::Receiver<ConsumerStatus>) {
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .accept_foreign_events(true)
+        .order(order)
+        .batch(8)
+        .retries(fast_retries())
+        .on(async |event: Added, delivery: Delivery, tx: &Tx| {
+            let id = delivery.headers().get("id").cloned().unwrap_or_default();
+            anyhow::ensure!(!id.starts_with("broken") && (id != "flaky" || delivery.attempt() > 1), "failed");
+            add(event, delivery, tx).await
+        });
+    let ((broker, source), status) = (Broker::new(), consumer.status());
+    tokio::spawn(consumer.run(source));
+    (broker, status)
+}
+
+#[test]
+fn event_id_depends_only_on_source_and_id() {
+    let id = |changes: Value| decode(&changes).unwrap().context.event_id;
+    assert_eq!(id(json!({})).to_string(), "b1b5ddfe-203b-5185-886a-bd5ab97ffec4");
+    assert_eq!(id(json!({})), id(json!({ "subject": "a", "time": null, "sequence": "007" })));
+    assert_ne!(id(json!({ "source": "/a", "id": "bc" })), id(json!({ "source": "/ab", "id": "c" })));
+}
+
+#[test]
+fn ordering_keys_are_bounded() {
+    let key = |id: u32| decode(&json!({ "id": id.to_string() })).unwrap().context.ordering_key().to_string();
+    let keys: BTreeSet<String> = (0..3000).map(key).collect();
+    assert!((900..=1024).contains(&keys.len()), "{}", keys.len());
+}
+
+#[test]
+fn malformed_event_is_rejected() {
+    for changes in [
+        json!({ "id": "" }),
+        json!({ "id": 7 }),
+        json!({ "source": null }),
+        json!({ "specversion": "0.3" }),
+        json!({ "time": "yesterday" }),
+        json!({ "data_base64": "?" }),
+        json!({ "data_base64": "e30=", "data": {} }),
+        json!({ "type": "outbox.skipped" }),
+    ] {
+        assert!(decode(&changes).is_err(), "{changes}");
+    }
+}
+
+#[test]
+fn damaged_outbox_event_is_not_foreign() {
+    let extensions = ["aggregatetype", "sequence", "schemaversion", "sequencename", "sequenceid"];
+    let custom = CloudEvents::default().source("/shop");
+    let cases = [(custom.clone(), 0..1), (custom.clone(), 1..2), (custom, 0..4), (CloudEvents::default(), 0..5)];
+    for (format, lost) in cases {
+        let (mut message, lost) = (format.encode(&event("a", 1)), &extensions[lost]);
+        message.attributes.retain(|(name, _)| !lost.contains(&&**name));
+        assert!(CloudEvents::decode(message.attributes, &message.content_type, &message.body).is_err(), "{lost:?}");
+    }
+}
+
+each_database! {
+    async fn foreign_events_are_independent_while_others_stay_ordered(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+        broker.settle(&event("a", 2)).await;
+        for id in ["broken 1", "broken 2", "flaky", "1", "2", "1", "broken 1"] {
+            broker.settle(&foreign(id)).await;
+        }
+        broker.settle(&event("a", 1)).await;
+        let status = until(&mut status, |status| status.applied == 5 && status.quarantined == 2).await;
+        assert_eq!((status.duplicates, status.conflicts, status.out_of_order), (2, 0, 0));
+        assert_eq!(effects(&db.conn, "f").await.len(), 3);
+        assert_eq!(effects(&db.conn, "a").await, [1, 2]);
+        assert_eq!(db.count("SELECT count(*) FROM consumer_positions").await, 2);
+    }
+}
+
+each_database! {
+    async fn concurrent_instances_apply_a_foreign_event_once(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut first, _) = start(&db, OrderPolicy::Reject);
+        let (mut second, _) = start(&db, OrderPolicy::Ignore);
+        for event in ["1", "2", "3"].map(foreign) {
+            tokio::join!(first.settle(&event), second.settle(&event));
+        }
+        assert_eq!(effects(&db.conn, "f").await.len(), 3);
+    }
+}
+
+each_database! {
+    async fn events_quarantined_before_the_opt_in_can_be_retried(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+        let skipped = foreign("skipped");
+        broker.settle(&skipped).await;
+        let audit = Audit { actor: "ada", reason: "sent by mistake" };
+        repair::skip(&db.conn, BILLING, skipped.context.event_id, audit).await.unwrap();
+        for id in ["1", "2", "1", "skipped"] {
+            broker.settle(&foreign(id)).await;
+        }
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+        assert_eq!(parked(&db.conn, "f").await, ["1 quarantined 1"; 2]);
+        assert!(last_errors(&db.conn, "f").await[0].contains("accept_foreign_events"));
+        // A position would prevent rebuilds.
+        assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
+
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default()).await.unwrap(), 2);
+        let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+        until(&mut status, |status| status.applied == 2).await;
+        broker.settle(&foreign("1")).await;
+        assert_eq!(effects(&db.conn, "f").await.len(), 2);
+    }
+}
+
+each_database! {
+    async fn rebuild_is_refused_even_after_inbox_rows_expire(db: TestDb) {
+        shop(&db, 1, 1).await;
+        let (mut broker, _) = start(&db, OrderPolicy::Ordered);
+        broker.settle(&foreign("1")).await;
+        db.run("DELETE FROM processed_events").await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
+        let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
+        let Err(ReplayError::OtherProducer { producer_id }) = &result else { panic!("{result:?}") };
+        assert_eq!(producer_id, "outbox:foreign");
+    }
+}

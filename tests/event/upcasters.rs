@@ -1,0 +1,241 @@
+//! Upcasters that are registered with `#[upcaster]` or on a consumer.
+#![allow(clippy::unnecessary_wraps, reason = "upcasters have a fixed signature")]
+
+use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
+use meter_upcasters as _;
+use outbox_runtime::{
+    ConsumeError, EventDescriptor, Handlers, RawEvent, UpcasterError,
+    admin::repair::{self, RepairError},
+    prelude::*,
+    replay::{Replay, ReplayError, Selection},
+    schema::LockProblem,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    consumer::{
+        fixture::{Added, Broker, add, event_of, last_errors, make_ledger, parked, within},
+        shop::{shop, unbook},
+    },
+    schema::{LockDir, single_problem},
+    support::{Kind, TestDb, each_database, publisher::Recorder},
+};
+
+/// Has no `#[upcaster]` functions.
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "toll.charged", version = 5)]
+#[changed(in = 2, external)]
+#[changed(in = 3, renamed(amount => euros))]
+#[changed(in = 4, removed(euros: i64), added(cents), external)]
+#[changed(in = 5, renamed(cents => total))]
+struct Toll {
+    total: i64,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "fare.set", version = 3, retired)]
+#[changed(in = 2, external)]
+#[changed(in = 3, external)]
+#[allow(clippy::duplicated_attributes, reason = "Clippy ignores the values of `in`")]
+struct OldFare {
+    amount: String,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "fare.set", version = 4, formerly = "fare.fixed")]
+#[changed(in = 4, from = OldFare, external)]
+struct Fare {
+    amount: i64,
+}
+
+#[upcaster(event = OldFare, from = 1)]
+fn unwrap_list(old: Value, _: &EventContext) -> Result<Value, &'static str> {
+    old.get(0).cloned().ok_or("empty list")
+}
+
+#[upcaster(event = OldFare, from = 2)]
+fn name_amount(old: Value, _: &EventContext) -> Result<Value, BoxError> {
+    Ok(json!({ "amount": old }))
+}
+
+#[upcaster]
+fn parse_amount(old: OldFare, _: &EventContext) -> anyhow::Result<FareV4> {
+    Ok(FareV4 { amount: old.amount.parse()? })
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "gong.struck", version = 2, retired)]
+#[changed(in = 2, external)]
+struct OldGong {}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "gong.struck", version = 3)]
+#[changed(in = 3, from = OldGong, external)]
+struct Gong {}
+
+#[upcaster(event = OldGong, from = 1)]
+fn first_gong(old: Value, _: &EventContext) -> Result<Value, BoxError> {
+    Ok(old)
+}
+
+#[upcaster(event = OldGong, from = 1)]
+fn second_gong(old: Value, _: &EventContext) -> Result<Value, BoxError> {
+    Ok(old)
+}
+
+#[derive(Debug, EventSet)]
+enum RoadEvent {
+    Toll(Box<Toll>),
+}
+
+async fn add_toll(RoadEvent::Toll(toll): RoadEvent, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    add::<1>(Added { amount: toll.total }, delivery, tx).await
+}
+
+async fn add_reading(read: MeterRead, delivery: Delivery, tx: &Tx) -> anyhow::Result<()> {
+    add::<1>(Added { amount: read.watt_hours }, delivery, tx).await
+}
+
+fn toll_consumer(db: &TestDb, name: &str, rate: i64) -> Consumer {
+    Consumer::builder(db.conn.clone(), name)
+        .json_upcaster::<Toll, 1>(|_, context| Ok(json!({ "amount": context.aggregate_sequence + 1 })))
+        .upcaster(move |old: TollV3, _| Ok(TollV4 { cents: old.euros * rate }))
+}
+
+fn reading(sequence: i64, value: i64) -> Envelope {
+    let mut event = event_of("meter.read", 1, "a", sequence);
+    event.payload = json!({ "value": value });
+    event
+}
+
+async fn rewrite_log(db: &TestDb, event_type: &str, payload: Value) {
+    db.run(&format!("UPDATE outbox_events SET event_type = '{event_type}', schema_version = 1, payload = '{payload}'"))
+        .await;
+}
+
+async fn startup_error(consumer: Consumer<impl Handlers>) -> UpcasterError {
+    let (_, source) = Broker::new();
+    match within(Box::pin(consumer.run(source))).await {
+        Err(ConsumeError::Upcaster(error)) => error,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn json_and_typed_upcasters_form_one_chain() {
+    let payloads = [json!(["7"]), json!("7"), json!({ "amount": "7" }), json!({ "amount": 7 })];
+    for (version, payload) in (1..).zip(payloads) {
+        assert_eq!(Fare::load(&RawEvent::new("fare.fixed", version, payload)).unwrap().amount, 7);
+    }
+}
+
+each_database! {
+    async fn consumer_uses_upcaster_of_another_crate(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add_reading).run(source));
+        broker.settle(&reading(1, 7)).await;
+        broker.settle(&reading(2, i64::MAX)).await;
+        assert_eq!(db.count("SELECT amount FROM ledger").await, 7_000);
+        assert_eq!(parked(&db.conn, "a").await, ["2 quarantined 1"]);
+        assert!(last_errors(&db.conn, "a").await[0].contains("reading is too large"));
+    }
+}
+
+/// Runs on one thread, which the consumers and the final assertion therefore share.
+#[tokio::test]
+async fn closures_apply_only_to_their_consumer() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    make_ledger(&db.conn).await;
+    let event = event_of("toll.charged", 1, "a", 1);
+    for (name, rate) in [("low", 10), ("high", 100)] {
+        let (mut broker, source) = Broker::new();
+        let consumer = toll_consumer(&db, name, rate).effects(async move |toll: Toll, _: Delivery, _: Effects| {
+            assert_eq!(toll.total, 2 * rate);
+            Ok(())
+        });
+        tokio::spawn(consumer.on(add_toll).run(source));
+        broker.settle(&event).await;
+        assert_eq!(db.count(&format!("SELECT amount FROM ledger WHERE consumer = '{name}'")).await, 2 * rate);
+    }
+    assert!(Toll::load(&event.into_raw()).is_err());
+}
+
+#[tokio::test]
+async fn missing_or_duplicate_step_fails_at_startup() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer = || Consumer::builder(db.conn.clone(), "billing");
+    let error = startup_error(consumer().on(add_toll).on(add_reading)).await;
+    assert_eq!(error, UpcasterError::Missing { event_type: "toll.charged", from: 1 });
+
+    let effects = consumer().effects(async |_: Toll, _: Delivery, _: Effects| Ok(()));
+    let error = startup_error(effects.json_upcaster::<Toll, 1>(|old, _| Ok(old))).await;
+    assert_eq!(error, UpcasterError::Missing { event_type: "toll.charged", from: 3 });
+
+    let text = startup_error(consumer().on(async |_: Gong, _: Delivery, _: &Tx| Ok(()))).await.to_string();
+    for part in ["first_gong", "second_gong", "`gong.struck` from version 1 to version 2"] {
+        assert!(text.contains(part), "{text}");
+    }
+
+    let duplicate = consumer().upcaster(|_: MeterReadV2, _| Ok(MeterReadV3 { reading: 0 }));
+    let error = startup_error(duplicate.on(add_reading)).await;
+    assert!(matches!(error, UpcasterError::Duplicate { event_type: "meter.read", from: 2, .. }), "{error}");
+}
+
+each_database! {
+    async fn rebuild_uses_closures(db: TestDb) {
+        shop(&db, 1, 1).await;
+        rewrite_log(&db, "toll.charged", json!({})).await;
+        let rebuild =
+            |consumer: Consumer| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
+        within(rebuild(toll_consumer(&db, "billing", 100)).run()).await.unwrap();
+        // Without the closures, the rebuild fails before it resets the ledger.
+        let error = within(rebuild(Consumer::builder(db.conn.clone(), "billing")).run()).await.unwrap_err();
+        assert!(matches!(&error, ReplayError::InvalidConfig(text) if text.contains("toll.charged")), "{error}");
+        assert_eq!(db.count("SELECT amount FROM ledger").await, 200);
+    }
+}
+
+each_database! {
+    async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
+        shop(&db, 1, 1).await;
+        let replay = || Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new());
+        for event_type in ["meter.read", "toll.charged"] {
+            rewrite_log(&db, event_type, json!({ "value": 7 })).await;
+            assert_eq!(within(replay().run()).await.unwrap().sent, 1);
+        }
+        rewrite_log(&db, "meter.read", json!({ "value": i64::MAX })).await;
+        let error = within(replay().run()).await.unwrap_err();
+        let ReplayError::Undecodable { event } = &error else { panic!("{error:?}") };
+        assert!(event.problem.contains("reading is too large"), "{error}");
+    }
+}
+
+#[test]
+fn repair_validates_old_version_with_upcaster() {
+    repair::validate_version("meter.read", 1, &json!({ "value": 7 })).unwrap();
+    let result = repair::validate_version("meter.read", 1, &json!({ "value": i64::MAX }));
+    assert!(matches!(result, Err(RepairError::Undecodable(_))), "{result:?}");
+    assert_eq!(repair::validate_payload("toll.charged", &json!({ "total": 1 })).unwrap(), 5);
+}
+
+#[test]
+fn schema_lock_runs_examples_through_upcaster() {
+    let (directory, event) = (LockDir::new(), EventDescriptor::find("meter.read"));
+    directory.lock().add_missing(true).check_events(event).unwrap();
+    let mut file: Value = serde_json::from_str(&directory.read("meter.read.json")).unwrap();
+    file["1"]["examples"] = json!([{ "value": i64::MAX }]);
+    std::fs::write(directory.path().join("meter.read.json"), file.to_string()).unwrap();
+    let (problem, text) = single_problem(directory.lock().allow_missing_upcasters(true).check_events(event));
+    assert!(matches!(problem, LockProblem::ExampleFailed { version: 1, .. }), "{text}");
+    assert!(text.contains("reading is too large"), "{text}");
+}
+
+#[test]
+fn schema_lock_reports_missing_upcaster_unless_allowed() {
+    let (directory, event) = (LockDir::new(), EventDescriptor::find("toll.charged"));
+    directory.lock().add_missing(true).allow_missing_upcasters(true).check_events(event).unwrap();
+    let (problem, text) = single_problem(directory.lock().check_events(event));
+    assert!(matches!(problem, LockProblem::Upcaster(UpcasterError::Missing { from: 3, .. })), "{text}");
+    assert!(text.contains("allow_missing_upcasters"), "{text}");
+}

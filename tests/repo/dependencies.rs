@@ -1,0 +1,32 @@
+//! Checks the dependencies of a crate that only defines events. `tests/run features` compiles it in isolation.
+
+use std::{collections::BTreeSet, env, process::Command};
+
+/// Returns the name and version of each crate that Cargo would compile for `selection`.
+fn crates(selection: &str) -> BTreeSet<String> {
+    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))
+        .args(["tree", "--locked", "--prefix=none", "--color=never"])
+        .args(selection.split(' '))
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
+#[test]
+fn contracts_need_at_most_50_crates_and_no_database_or_tokio() {
+    for selection in [
+        "--package=outbox-runtime --no-default-features --edges=normal,build",
+        // The dev-dependencies enable the schema lock.
+        "--package=orders-contracts --edges=normal,build,dev",
+    ] {
+        let crates = crates(selection);
+        let includes = |prefix: &str| crates.iter().any(|name| name.starts_with(prefix));
+        assert!(includes("outbox-macros "), "{selection}: {crates:#?}");
+        for forbidden in ["sea-", "sqlx", "tokio"] {
+            assert!(!includes(forbidden), "{selection} includes {forbidden}: {crates:#?}");
+        }
+        assert!(crates.len() <= 50, "{selection} includes {} crates: {crates:#?}", crates.len());
+    }
+}

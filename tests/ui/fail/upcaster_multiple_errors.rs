@@ -1,0 +1,19 @@
+use outbox_runtime::prelude::*;
+
+#[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "order.placed", version = 3)]
+#[changed(in = 2, renamed(cents => amount))]
+#[changed(in = 3, renamed(amount => total), external)]
+struct Placed {
+    total: i64,
+}
+
+#[upcaster(from = 0)]
+async fn convert<T>(_: serde_json::Value) -> Result<serde_json::Value, BoxError> {
+    todo!()
+}
+
+#[upcaster]
+struct Convert;
+
+fn main() {}
