@@ -166,35 +166,64 @@ each_database! {
     }
 }
 
+/// Cancels a save after `polls` polls, and then does `next` with its transaction. Returns whether the save finished.
+async fn cancel_in_caller_transaction(db: &TestDb, id: i64, polls: usize, next: &str) -> bool {
+    let pool = cold_pool(db).await;
+    let tx = match db.kind {
+        // Gap locks would make the concurrent cases wait for each other.
+        Kind::MariaDb => pool.begin_with_config(Some(sea_orm::IsolationLevel::ReadCommitted), None).await.unwrap(),
+        _ => begin_writing(&pool).await.unwrap(),
+    };
+    let saved = drop_after(polls, false, Box::pin(Tally::open(id, 0).save(&tx))).await.transpose().unwrap();
+    let end = async move {
+        match next {
+            "statement" => drop(tx.execute_unprepared("SELECT 1").await),
+            "second cancellation" => drop(drop_after(polls, false, Tally::open(-id, 0).save(&tx)).await),
+            "drop" => return false,
+            _ => {}
+        }
+        tx.commit().await.is_ok()
+    };
+    let committed = timeout(HANG, Box::pin(end)).await.expect("the transaction hangs");
+    assert_pool_usable(pool, 1).await;
+    assert!(committed || !has_tally(db, id).await, "{next} after {polls} polls");
+    assert!(saved.is_none() || next != "commit" || has_tally(db, id).await);
+    saved.is_some()
+}
+
 each_database! {
     async fn caller_transaction_never_commits_part_of_cancelled_save(db: TestDb) {
         fixtures::create_tables(&db).await;
-        let mut id = 0;
+        // On MariaDB, some cases wait for the server's idle timeout.
+        let concurrency = if db.kind == Kind::MariaDb { 24 } else { 1 };
+        let mut ids = 1..;
         for next in ["commit", "statement", "second cancellation", "drop"] {
-            for polls in 1..200 {
-                id += 1;
-                let pool = cold_pool(&db).await;
-                let tx = begin_writing(&pool).await.unwrap();
-                let saved = drop_after(polls, false, Box::pin(Tally::open(id, 0).save(&tx))).await.transpose().unwrap();
-                let end = async move {
-                    match next {
-                        "statement" => drop(tx.execute_unprepared("SELECT 1").await),
-                        "second cancellation" => drop(drop_after(polls, false, Tally::open(-id, 0).save(&tx)).await),
-                        "drop" => return false,
-                        _ => {}
-                    }
-                    tx.commit().await.is_ok()
-                };
-                let committed = timeout(HANG, Box::pin(end)).await.expect("the transaction hangs");
-                assert_pool_usable(pool, 1).await;
+            for first in (1..200).step_by(concurrency) {
+                let cases = (first..first + concurrency).zip(&mut ids);
+                let cases = cases.map(|(polls, id)| cancel_in_caller_transaction(&db, id, polls, next));
+                let finished = futures_util::future::join_all(cases).await;
                 assert_atomic(&db).await;
-                assert!(committed || !has_tally(&db, id).await, "{next} after {polls} polls");
-                if saved.is_some() {
-                    assert!(next != "commit" || has_tally(&db, id).await);
+                if finished.contains(&true) {
                     break;
                 }
             }
         }
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn save_restores_the_idle_timeout_of_a_mariadb_session() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    fixtures::create_tables(&db).await;
+    let tx = db.begin().await;
+    tx.execute_unprepared("SET SESSION wait_timeout = 1234").await.unwrap();
+    // The second save fails with a duplicate key.
+    for succeeds in [true, false] {
+        assert_eq!(Tally::open(1, 0).save(&tx).await.is_ok(), succeeds);
+        let select =
+            Statement::from_string(tx.get_database_backend(), "SELECT 1 FROM DUAL WHERE @@wait_timeout = 1234");
+        assert!(tx.query_one_raw(select).await.unwrap().is_some());
     }
 }
 

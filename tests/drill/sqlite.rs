@@ -75,8 +75,8 @@ fn library_transactions_use_begin_immediate() {
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src/db/transaction/guard.rs"))
             .unwrap();
     assert!(guard_source.contains("SqliteTransactionMode::Immediate"));
-    // `guard.rs` contains that function. The other files create savepoints.
-    const ALLOWED: [&str; 5] = ["guard.rs", "atomic.rs", "sqlite.rs", "tx.rs", "hook_connection.rs"];
+    // `guard.rs` contains that function. `mock.rs` has no database, and the other files create savepoints.
+    const ALLOWED: [&str; 6] = ["guard.rs", "mock.rs", "atomic.rs", "sqlite.rs", "tx.rs", "hook_connection.rs"];
     begins.retain(|begin| !ALLOWED.iter().any(|file| begin.starts_with(file)));
     assert_eq!(begins, Vec::<String>::new());
 }

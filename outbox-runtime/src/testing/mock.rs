@@ -78,7 +78,8 @@ const POSTGRES_BATCH: Layout = [0, 1, 2, 3, 5, 6, 7, 8];
 const JSON_LIST: Layout = [0, 9, 1, 2, 4, 5, 6, 7];
 
 /// Parts of the statements with which `AtomicSection` begins and ends a save.
-const SECTION_STATEMENTS: [&str; 4] = ["SAVEPOINT outbox_", "outbox_unfinished_save", "partially saved", "DO 0"];
+const SECTION_STATEMENTS: [&str; 5] =
+    ["SAVEPOINT outbox_", "@outbox_", "outbox_unfinished_save", "partially saved", "DO 0"];
 
 /// Answers the library's statements, and passes all others to the application's mock.
 #[derive(Debug)]
@@ -173,12 +174,6 @@ impl MockDatabaseTrait for Driver {
         let sql = statement.sql.as_str();
         if matches!(sql, "BEGIN" | "SET TRANSACTION READ WRITE") || (sql == PROBE && self.failed) {
             return Err(DbErr::Custom("a statement failed in the current transaction".into()));
-        }
-        if sql == "ROLLBACK TO SAVEPOINT outbox_marker"
-            && let Some(level) = self.levels.last_mut()
-        {
-            // MySQL removes the innermost savepoint, so its later rollback has no effect.
-            *level = usize::MAX;
         }
         if sql == PROBE || uses_outbox(sql) || SECTION_STATEMENTS.iter().any(|part| sql.contains(part)) {
             let result = self.execute_own(&statement)?;

@@ -12,6 +12,12 @@ use super::{connection::ConnectionRef, liveness::detect_rollback};
 const SAVEPOINT: &str = "SAVEPOINT outbox_save";
 /// A deadlock may already have ended the transaction. `SAVEPOINT` is then ignored, but `ROLLBACK TO` fails.
 const MYSQL_SAVEPOINT: &str = "SAVEPOINT outbox_save; ROLLBACK TO SAVEPOINT outbox_save";
+/// After a cancelled `PREPARE`, sqlx waits forever for a response that it has misread (sqlx issue 563). An idle timeout
+/// makes the server close that connection. The variable keeps the original value across cancelled sections.
+const MYSQL_LIMIT_IDLE_TIME: &str = "SET @outbox_wait_timeout = COALESCE(@outbox_wait_timeout, @@wait_timeout), \
+    SESSION wait_timeout = 10";
+const MYSQL_RESTORE_IDLE_TIME: &str = "SET SESSION wait_timeout = CAST(COALESCE(@outbox_wait_timeout, @@wait_timeout) AS UNSIGNED), \
+    @outbox_wait_timeout = NULL";
 const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT outbox_save";
 const ROLLBACK_TO_SAVEPOINT: &str = "ROLLBACK TO SAVEPOINT outbox_save";
 /// Always fails, which aborts a PostgreSQL transaction so that `COMMIT` stores nothing.
@@ -36,10 +42,7 @@ enum Undo<'t> {
     /// MySQL and SQLite continue a transaction after a failed statement, so they roll back to a savepoint.
     Savepoint(RollbackOnDrop<'t>),
     /// On MySQL, only dropping one of SeaORM's savepoints can queue a statement behind one that is in flight.
-    ///
-    /// `removed` no longer exists on the server, so its rollback fails. sqlx mistakes the response to a cancelled
-    /// `PREPARE` for the start of a result set, and without that error it would wait forever for the end.
-    DriverSavepoints { removed: DatabaseTransaction, savepoint: DatabaseTransaction },
+    DriverSavepoint(DatabaseTransaction),
 }
 
 impl<'t> AtomicSection<'t> {
@@ -62,15 +65,8 @@ impl<'t> AtomicSection<'t> {
                 Undo::FailingCursor
             }
             DbBackend::MySql => {
-                // The first attempt may receive the error that a dropped section has queued.
-                if tx.execute_unprepared(MYSQL_SAVEPOINT).await.is_err() {
-                    tx.execute_unprepared(MYSQL_SAVEPOINT).await?;
-                }
-                let savepoint = tx.begin().await?;
-                tx.execute_unprepared("SAVEPOINT outbox_marker").await?;
-                let removed = tx.begin().await?;
-                tx.execute_unprepared("ROLLBACK TO SAVEPOINT outbox_marker").await?;
-                Undo::DriverSavepoints { removed, savepoint }
+                tx.execute_unprepared(&format!("{MYSQL_SAVEPOINT}; {MYSQL_LIMIT_IDLE_TIME}")).await?;
+                Undo::DriverSavepoint(tx.begin().await?)
             }
             _ => {
                 tx.execute_unprepared(SAVEPOINT).await?;
@@ -102,9 +98,7 @@ impl<'t> AtomicSection<'t> {
                 }
                 result
             }
-            Undo::DriverSavepoints { removed, savepoint } => {
-                drop(removed);
-                discard_queued_error(tx).await;
+            Undo::DriverSavepoint(savepoint) => {
                 let result = if roll_back {
                     TransactionSession::rollback(savepoint).await
                 } else {
@@ -113,7 +107,8 @@ impl<'t> AtomicSection<'t> {
                 if result.is_err() {
                     discard_queued_error(tx).await;
                 }
-                result
+                let restored = tx.execute_unprepared(MYSQL_RESTORE_IDLE_TIME).await;
+                result.and(restored.map(drop))
             }
         }
     }
