@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{Consumer, Delivery, Envelope, LocalBus, Publisher as _, RawEvent, Relay, Tx, TxPolicy, transact};
-use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection};
+use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -22,6 +22,12 @@ async fn full_pool(url: &str) -> DatabaseConnection {
     let mut options = sea_orm::ConnectOptions::new(url);
     options.min_connections(10).max_connections(10);
     Database::connect(options).await.unwrap()
+}
+
+async fn save_in_plain_transaction(db: &DatabaseConnection) -> Result<(), DbErr> {
+    let tx = db.begin().await?;
+    Order::place(4).save(&tx).await?;
+    tx.commit().await
 }
 
 async fn resumes_on_new_primary(kind: Kind) {
@@ -43,7 +49,8 @@ async fn resumes_on_new_primary(kind: Kind) {
         Consumer::builder(full_pool(&url).await, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut consumed = consumer.status();
     let consumer = tokio::spawn(consumer.run(bus.source("billing").unwrap()));
-    let relay = Relay::builder(full_pool(&url).await, bus.clone()).start().await.unwrap();
+    let shared = full_pool(&url).await;
+    let relay = Relay::builder(shared.clone(), bus.clone()).start().await.unwrap();
     let (saving, transacting) = (full_pool(&url).await, full_pool(&url).await);
     consumed.wait_for(|status| status.health().ready).await.unwrap();
 
@@ -74,12 +81,15 @@ async fn resumes_on_new_primary(kind: Kind) {
             while Order::place(2).save(&saving).await.is_err() {
                 sleep(Duration::from_millis(50)).await;
             }
+            while save_in_plain_transaction(&shared).await.is_err() {
+                sleep(Duration::from_millis(50)).await;
+            }
             while transact(&transacting, TxPolicy::default(), save).await.is_err() {
                 sleep(Duration::from_millis(50)).await;
             }
         }
-        consumed.wait_for(|status| status.applied == 21 && status.health().ready).await.unwrap();
-        relay.status().wait_for(|status| status.published >= 20 && status.health().ready).await.unwrap();
+        consumed.wait_for(|status| status.applied == 31 && status.health().ready).await.unwrap();
+        relay.status().wait_for(|status| status.published >= 30 && status.health().ready).await.unwrap();
     };
     timeout(RECOVERY_LIMIT, recovery).await.expect("work did not resume on the new primary");
     assert_eq!(consumed.borrow().failures, 0);

@@ -17,7 +17,10 @@ use sea_orm::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::{classify::is_read_only, pool::address};
+use super::{
+    classify::is_read_only,
+    pool::{address, parent_of},
+};
 
 /// Returns a row if the server is read-only. Ignores session settings, which the application has chosen.
 #[cfg(feature = "postgres")]
@@ -30,6 +33,9 @@ const MYSQL_READ_ONLY: &str =
 
 /// Lets failed operations return their connections, and limits the rate of reconnects while there is no primary.
 const SWEEP_DELAY: Duration = Duration::from_millis(250);
+/// A plain `DatabaseTransaction` does not reveal its pool, so its errors cannot start a sweep. A relay therefore also
+/// sweeps the application's pool, and repeats that until new connections are writable.
+const MAX_PARENT_SWEEPS: u32 = 8;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Probe<DB> =
@@ -37,38 +43,55 @@ type Probe<DB> =
 
 /// Starts closing the pool's connections to read-only servers, if such a server may have caused `error`.
 pub(crate) fn reconnect_if_read_only(db: &DatabaseConnection, error: &DbErr) {
-    if !is_read_only(error) {
-        return;
-    }
-    #[cfg(feature = "postgres")]
-    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
-        start_sweep(db.get_postgres_connection_pool(), |connection| connection.fetch_all(POSTGRES_READ_ONLY));
-    }
-    #[cfg(feature = "mysql")]
-    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_)) {
-        start_sweep(db.get_mysql_connection_pool(), |connection| connection.fetch_all(MYSQL_READ_ONLY));
+    if is_read_only(error) {
+        reconnect(db, 1);
     }
 }
 
-fn start_sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) {
+fn reconnect(db: &DatabaseConnection, max_sweeps: u32) {
+    #[cfg(feature = "postgres")]
+    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_)) {
+        start_sweep(db.get_postgres_connection_pool(), max_sweeps, |connection| {
+            connection.fetch_all(POSTGRES_READ_ONLY)
+        });
+    }
+    #[cfg(feature = "mysql")]
+    if matches!(db.inner, sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_)) {
+        start_sweep(db.get_mysql_connection_pool(), max_sweeps, |connection| connection.fetch_all(MYSQL_READ_ONLY));
+    }
+}
+
+fn start_sweep<DB: Database>(pool: &Pool<DB>, max_sweeps: u32, probe: Probe<DB>) {
+    if let Some(parent) = parent_of(pool) {
+        reconnect(&parent, MAX_PARENT_SWEEPS);
+    }
     let Some(guard) = SweepGuard::acquire(address(pool)) else { return };
     let pool = pool.clone();
     tokio::spawn(async move {
         let _guard = guard;
-        sleep(SWEEP_DELAY).await;
-        let mut closed = 0_u32;
-        // The pool hands out idle connections in turn. One that is missed causes another error, and another sweep.
-        for _ in 0..pool.size() {
-            let Ok(mut connection) = pool.acquire().await else { break };
-            if !matches!(timeout(PROBE_TIMEOUT, probe(&mut connection)).await, Ok(Ok(rows)) if rows.is_empty()) {
-                connection.close_on_drop();
-                closed += 1;
+        for round in 1..=max_sweeps {
+            sleep(SWEEP_DELAY * round).await;
+            let closed = sweep(&pool, probe).await;
+            if closed == 0 {
+                break;
             }
-        }
-        if closed > 0 {
             tracing::warn!(closed, "database server is read-only; reconnecting in case of a failover");
         }
     });
+}
+
+/// Returns the number of closed connections.
+async fn sweep<DB: Database>(pool: &Pool<DB>, probe: Probe<DB>) -> u32 {
+    let mut closed = 0;
+    // The pool hands out idle connections in turn. One that is missed causes another error, and another sweep.
+    for _ in 0..pool.size().max(1) {
+        let Ok(mut connection) = pool.acquire().await else { break };
+        if !matches!(timeout(PROBE_TIMEOUT, probe(&mut connection)).await, Ok(Ok(rows)) if rows.is_empty()) {
+            connection.close_on_drop();
+            closed += 1;
+        }
+    }
+    closed
 }
 
 /// The addresses of the pools that are being swept.

@@ -2,7 +2,7 @@
 #![cfg_attr(not(any(feature = "postgres", feature = "mysql")), allow(dead_code, reason = "SQLite shares its pool"))]
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     ptr,
     sync::{Arc, PoisonError, RwLock},
     time::Duration,
@@ -36,8 +36,13 @@ const MYSQL_SESSION_TIMEOUTS: &str =
 type Options<DB> = <<DB as Database>::Connection as Connection>::Options;
 type Ping<DB> = fn(&mut <DB as Database>::Connection) -> BoxFuture<'_, Result<(), sqlx::Error>>;
 
-/// The addresses of the dedicated pools.
-static DEDICATED: RwLock<BTreeSet<usize>> = RwLock::new(BTreeSet::new());
+/// The address of each dedicated pool, and the application's pool that it was derived from.
+static DEDICATED: RwLock<BTreeMap<usize, DatabaseConnection>> = RwLock::new(BTreeMap::new());
+
+/// Returns the application's pool if `pool` is a dedicated one.
+pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnection> {
+    DEDICATED.read().unwrap_or_else(PoisonError::into_inner).get(&address(pool)).cloned()
+}
 
 /// Returns whether a cancelled statement on `db` must be finished in a background task.
 ///
@@ -47,8 +52,7 @@ pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
     match &db.inner {
         #[cfg(feature = "mysql")]
         sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => {
-            let pool = address(db.get_mysql_connection_pool());
-            !DEDICATED.read().unwrap_or_else(PoisonError::into_inner).contains(&pool)
+            parent_of(db.get_mysql_connection_pool()).is_none()
         }
         _ => false,
     }
@@ -63,8 +67,8 @@ pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
 struct Registration<DB: Database>(Pool<DB>);
 
 impl<DB: Database> Registration<DB> {
-    fn new(pool: &Pool<DB>) -> Self {
-        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).insert(address(pool));
+    fn new(pool: &Pool<DB>, parent: DatabaseConnection) -> Self {
+        DEDICATED.write().unwrap_or_else(PoisonError::into_inner).insert(address(pool), parent);
         Self(pool.clone())
     }
 }
@@ -147,7 +151,7 @@ impl RelayPool {
             .connect_lazy_with(customize(options.as_ref().clone()));
         let (users, in_use) = watch::channel(());
         let (db, parent) = (wrap(pool.clone()), parent.clone());
-        let registration = Registration::new(&pool);
+        let registration = Registration::new(&pool, wrap(parent.clone()));
         let closed = tokio::spawn(async move {
             let mut refresh = tokio::time::interval(OPTIONS_REFRESH_INTERVAL);
             loop {
