@@ -87,7 +87,7 @@ pub struct Service {
 impl Service {
     /// Returns a builder without components. Both relays and consumers are optional.
     pub fn builder() -> ServiceBuilder {
-        ServiceBuilder { relays: Vec::new(), consumers: Vec::new() }
+        ServiceBuilder { relays: Vec::new(), consumers: Vec::new(), connected: CancellationToken::new() }
     }
 
     /// Returns a handle for liveness and readiness probes, which can outlive the service.
@@ -145,6 +145,8 @@ pub struct ServiceBuilder {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     #[debug(skip)]
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
+    /// Cancelled once every source has connected, which lets the relays publish.
+    connected: CancellationToken,
 }
 
 type ConsumerTask = BoxFuture<'static, Result<(), ConsumeError>>;
@@ -152,7 +154,7 @@ type ConsumerTask = BoxFuture<'static, Result<(), ConsumeError>>;
 impl ServiceBuilder {
     /// Adds a relay. A service needs at most one per outbox.
     pub fn relay<P: Publisher>(mut self, relay: RelayBuilder<P>) -> Self {
-        self.relays.push(relay.start().boxed());
+        self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
         self
     }
 
@@ -168,12 +170,18 @@ impl ServiceBuilder {
 
     /// Spawns the components on the current Tokio runtime and waits until all have passed their startup checks.
     ///
+    /// It does not wait for brokers. Until every source has [connected](crate::Source::connect), the service is not
+    /// ready and its relays do not publish, because a new subscription could miss those events.
+    ///
     /// A consumer retries those checks while its database is unavailable. Dropping the future aborts all components.
     ///
     /// # Errors
     ///
     /// Returns the first failure of a component, once the others have stopped.
     pub async fn start(self) -> Result<Service, ServiceError> {
+        if self.consumers.is_empty() {
+            self.connected.cancel();
+        }
         let mut supervisor = Supervisor::default();
         let mut relays = Vec::new();
         for start in self.relays {
@@ -184,8 +192,6 @@ impl ServiceBuilder {
                     supervisor.add_relay(relay);
                 }
                 Err(error) => {
-                    // A relay that is already running may be waiting for these consumers.
-                    drop(self.consumers);
                     supervisor.stop(None).await;
                     return Err(error.into());
                 }
@@ -197,7 +203,7 @@ impl ServiceBuilder {
         let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());
         let health =
             HealthCheck { relays: relays.into(), consumers: consumers.clone().into(), shutdown: shutdown.clone() };
-        let mut service = Service { health, shutdown, supervisor: spawn(supervisor.run()) };
+        let mut service = Service { health, shutdown, supervisor: spawn(supervisor.run(self.connected)) };
         for mut consumer in consumers {
             // Any failure ends every consumer.
             let is_running = consumer.wait_for_startup().await;
@@ -277,8 +283,17 @@ impl Supervisor {
         }));
     }
 
-    async fn run(mut self) -> Result<(), ServiceError> {
+    async fn run(mut self, connected: CancellationToken) -> Result<(), ServiceError> {
+        let controls = self.controls.clone();
+        let release_relays = async move {
+            for mut control in controls {
+                control.wait_for_source().await;
+            }
+            connected.cancel();
+            std::future::pending::<()>().await;
+        };
         let failure = tokio::select! {
+            () = release_relays => None,
             Some(result) = self.relays.next() => result.err(),
             Some(result) = self.consumers.next() => result.err(),
             () = self.shutdown.cancelled() => None,

@@ -92,3 +92,14 @@ async fn mock_outbox_records_committed_events() {
         assert!(log.contains("tallies") && !log.contains("outbox"), "{log}");
     }
 }
+
+#[tokio::test]
+async fn plain_mock_database_suggests_mock_outbox() {
+    for backend in [DbBackend::Postgres, DbBackend::Sqlite] {
+        let mock = MockDatabase::new(backend)
+            .append_query_results([1; 5].map(|id| [tally::Model { id, total: 0, paid: false }]))
+            .append_exec_results([1; 5].map(|last_insert_id| MockExecResult { last_insert_id, rows_affected: 1 }));
+        let error = open(&mock.into_connection(), 1).await.unwrap_err();
+        assert!(error.to_string().contains("MockOutbox"), "{error}");
+    }
+}

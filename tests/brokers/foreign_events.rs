@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, process::Command, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, Source, Tx, UNREADABLE_EVENT,
+    Consumer, Delivery, DomainEvent, Source, SourceError, Tx, UNREADABLE_EVENT,
     admin::repair::{self, Target},
     async_nats::{HeaderMap, jetstream},
     lapin::{
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
-    consumer::fixture::until,
+    consumer::fixture::{until, within},
     support::{Kind, TestDb},
 };
 
@@ -167,4 +167,23 @@ async fn sdk_events_are_applied_once_from_redis() {
         add.query_async::<()>(&mut connection).await.unwrap();
     }
     assert_consumed(server.source("readings").await.unwrap().plain_stream("sensors:hall")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn nats_group_cannot_change_its_subject() {
+    let nats = Nats::start().await;
+    let context = jetstream::new(nats.client().await);
+    let config = jetstream::stream::Config { name: "S".into(), subjects: vec!["s.>".into()], ..Default::default() };
+    let stream = context.create_stream(config).await.unwrap();
+    context.publish("s.a.0", "{}".into()).await.unwrap().await.unwrap();
+    let source = async || nats.source("g").await.unwrap();
+    for (name, mut first, mut second) in [
+        ("g", source().await.plain_subject("S", "s.a.0"), source().await.plain_subject("S", "s.>")),
+        ("g-0", source().await.stream("S", "s.a"), source().await.stream("S", "s.b")),
+    ] {
+        assert!(within(first.next()).await.unwrap().is_some());
+        assert!(matches!(within(second.next()).await, Err(SourceError::Fatal { .. })));
+        assert_eq!(stream.consumer_info(name).await.unwrap().config.filter_subject, "s.a.0");
+    }
 }

@@ -14,6 +14,7 @@ mod killed;
 mod program;
 mod propagation;
 mod rabbitmq;
+mod readiness;
 mod rebalance;
 mod redis;
 mod settings;

@@ -318,6 +318,26 @@ each_database! {
 }
 
 each_database! {
+    async fn replay_prints_error_of_unavailable_broker(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 1, 1).await;
+        db.run("DELETE FROM outbox_pending").await;
+        let is_up = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let decide = move |_: &outbox_runtime::Envelope| {
+            let was_up = is_up.swap(true, std::sync::atomic::Ordering::Relaxed);
+            if was_up { Ok(()) } else { Err(PublishError::unavailable("invalid peer certificate")) }
+        };
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes"];
+        let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", publisher);
+        let mut stderr = Vec::new();
+        assert_eq!(cli::run_to(cli, &mut std::io::sink(), &mut stderr).await, ExitCode::SUCCESS);
+        let stderr = String::from_utf8(stderr).unwrap();
+        assert!(stderr.contains("warning: the broker is unavailable: invalid peer certificate"), "{stderr}");
+    }
+}
+
+each_database! {
     async fn replay_reports_rejected_events(db: TestDb) {
         fixtures::create_tables(&db).await;
         save_orders(&db, 1, 3).await;

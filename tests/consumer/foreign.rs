@@ -3,18 +3,22 @@
 use std::collections::BTreeSet;
 
 use outbox_runtime::{
-    CloudEventError, CloudEvents, Consumer, ConsumerStatus, Delivery, Envelope, OrderPolicy, Tx,
+    CloudEventError, CloudEvents, Consumer, ConsumerStatus, Delivery, DomainEvent, Envelope, OrderPolicy, Tx,
     admin::repair::{self, Audit, RepairFilter, Target},
     replay::{Replay, ReplayError, Selection},
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::{
     fixture::*,
     shop::{book, shop, unbook},
 };
-use crate::support::{TestDb, each_database};
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    support::{Kind, TestDb, each_database},
+};
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 
@@ -156,4 +160,46 @@ each_database! {
         let Err(ReplayError::OtherProducer { producer_id }) = &result else { panic!("{result:?}") };
         assert_eq!(producer_id, "outbox:foreign");
     }
+}
+
+#[derive(Debug, serde::Serialize, serde::Deserialize, schemars::JsonSchema, DomainEvent)]
+#[event(type = "foreign.uploaded", version = 1, formerly = "s3:Put/x")]
+struct Uploaded {
+    bytes: Option<u32>,
+}
+
+each_database! {
+    async fn cli_shows_the_attributes_and_replaces_an_event_with_a_foreign_type_name(db: TestDb) {
+        let (mut broker, source) = Broker::new();
+        let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
+        let event = decode(&json!({ "type": "s3:Put/x" })).unwrap();
+        broker.settle(&event).await;
+        drop(broker);
+        within(running).await.unwrap().unwrap();
+        let id = event.context.event_id.to_string();
+        let shown = outbox_ok(&db, &["quarantine", "show", &id, "--consumer=billing", "--json"]).await.json();
+        assert_eq!(shown["headers"]["source"], "/bank");
+        assert_eq!(shown["headers"]["id"], "A234-1234-1234");
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "{}").unwrap();
+        let mut args = vec!["quarantine", "replace", &id, "--consumer=billing", "--actor=ada", "--reason=fix", "--yes"];
+        args.extend(["--payload", file.path().to_str().unwrap(), "--schemas=."]);
+        let refused = outbox(&db, &args).await;
+        assert!(refused.stderr.contains("omit --schemas"), "{refused:?}");
+        args.pop();
+        outbox_ok(&db, &args).await;
+    }
+}
+
+#[tokio::test]
+async fn quarantine_log_does_not_report_a_blocked_aggregate() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).with_ansi(false).finish().set_default();
+    let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
+    broker.settle(&foreign("broken")).await;
+    until(&mut status, |status| status.quarantined == 1).await;
+    let text = std::fs::read_to_string(log.path()).unwrap();
+    assert!(text.contains("foreign event quarantined") && !text.contains("aggregate is blocked"), "{text}");
 }

@@ -1,6 +1,9 @@
 //! Consumer liveness and readiness.
 
-use outbox_runtime::{Consumer, Health};
+use std::time::Duration;
+
+use outbox_runtime::{Consumer, Delivery, Health, Tx};
+use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
 use crate::support::{Kind, TestDb, proxy::Wiretap};
@@ -44,4 +47,29 @@ async fn health_reports_unresponsive_database() {
     tap.withhold_replies(Some("consumer_parked"));
     until(&mut status, |status| has_reason(&status.health(), "the database is unreachable, read-only or full")).await;
     run.abort();
+}
+
+/// With one connection, the poll for parked events notices the statement. With more, the handler timeout does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn slow_statement_is_not_reported_as_database_outage() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let mut running = Vec::new();
+    for (name, connections, limit) in [("single", 1, Duration::MAX), ("several", 4, Duration::from_secs(4))] {
+        let consumer = Consumer::builder(db.connect_with(connections).await, name).handler_timeout(limit).on(
+            async |_: Added, _: Delivery, tx: &Tx| {
+                tx.execute_unprepared("SET LOCAL statement_timeout = 0").await?;
+                tx.execute_unprepared("SELECT pg_sleep(40)").await?;
+                Ok(())
+            },
+        );
+        let (broker, source) = Broker::new();
+        broker.deliver(&event("a", 1)).await;
+        running.push((broker, consumer.status()));
+        tokio::spawn(consumer.run(source));
+    }
+    for (_, status) in &mut running {
+        let health = until(status, |status| status.blocked_by_handler || status.database_unavailable).await.health();
+        assert!(has_reason(&health, "a handler or its statement is blocking a database connection"), "{health:?}");
+    }
 }

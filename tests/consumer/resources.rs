@@ -6,7 +6,7 @@ use outbox_runtime::{Consumer, Delivery, Incoming, Source, SourceError, Tx};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use super::fixture::*;
+use super::{fixture::*, shop::Gate};
 use crate::support::{Kind, TestDb, each_database};
 
 each_database! {
@@ -59,6 +59,61 @@ each_database! {
             let errors = last_errors(&db.conn, name).await;
             assert!(errors[0].contains("run queries on `tx` instead of the pool"), "{errors:?}");
         }
+    }
+}
+
+each_database! {
+    async fn failure_is_recorded_before_queued_handlers_run(db: TestDb) {
+        let consumer = Consumer::builder(db.connect_with(1).await, "billing").handler_timeout(Duration::MAX).on(
+            async |_: Added, delivery: Delivery, _: &Tx| {
+                if delivery.aggregate_id() == "failing" {
+                    anyhow::bail!("handler failed");
+                }
+                std::future::pending::<()>().await;
+                Ok(())
+            },
+        );
+        let mut status = consumer.status();
+        let (broker, source) = Broker::new();
+        broker.deliver(&event("failing", 1)).await;
+        broker.deliver(&event("hanging", 1)).await;
+        let run = tokio::spawn(consumer.run(source));
+        until(&mut status, |status| status.failures > 0).await;
+        run.abort();
+        let _ = run.await;
+    }
+}
+
+each_database! {
+    async fn hanging_consumer_leaves_connections_to_others(db: TestDb) {
+        // On SQLite, a single hanging handler holds the write lock.
+        if matches!(db.kind, Kind::Sqlite) {
+            return;
+        }
+        make_ledger(&db.conn).await;
+        let pool = db.connect_with(10).await;
+        let (mut healthy, source) = Broker::new();
+        tokio::spawn(Consumer::builder(pool.clone(), "loyalty").on(add::<1>).run(source));
+        healthy.settle(&event("a", 1)).await;
+
+        let gate = Gate::new(|_| true);
+        let handler_gate = gate.clone();
+        let consumer = Consumer::builder(pool, "billing").handler_timeout(Duration::MAX).on(
+            async move |_: Added, delivery: Delivery, _: &Tx| {
+                handler_gate.pass(&delivery).await;
+                Ok(())
+            },
+        );
+        let mut status = consumer.status();
+        let (hanging, source) = Broker::new();
+        for aggregate in 0..20 {
+            hanging.deliver(&event(&aggregate.to_string(), 1)).await;
+        }
+        tokio::spawn(consumer.run(source));
+        gate.wait_for_arrivals(7).await;
+        healthy.settle(&event("a", 2)).await;
+        gate.open();
+        until(&mut status, |status| status.applied == 20).await;
     }
 }
 

@@ -168,3 +168,53 @@ async fn relay_only_and_consumer_only_services_are_independent() {
     drop(consuming);
     until(&mut status, |status| status.ended).await;
 }
+
+/// Fails to connect until the token is cancelled.
+struct LateSource(CancellationToken);
+
+impl Source for LateSource {
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        if self.0.is_cancelled() { Ok(()) } else { Err(SourceError::unavailable("down")) }
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        pending().await
+    }
+}
+
+each_database! {
+    async fn relay_waits_until_every_source_has_connected(db: TestDb) {
+        db.create_table(order::Entity).await;
+        Order::place(1).save(&db.conn).await.unwrap();
+        for recovers in [false, true] {
+            let (up, gate, (_broker, source)) = (CancellationToken::new(), Gated::new(), Broker::new());
+            let builder = Service::builder()
+                .relay(Relay::builder(db.conn.clone(), gate.clone()))
+                .consumer(Consumer::builder(db.conn.clone(), "billing").on(accept).run(source))
+                .consumer(Consumer::builder(db.conn.clone(), "audit").on(accept).run(LateSource(up.clone())));
+            let service = within(builder.start()).await.unwrap();
+            let check = service.health_check();
+            assert!(check.health().live && !check.health().ready);
+            assert_eq!(db.rows("outbox_relays").await, 0, "a waiting relay should take no share of the lanes");
+            if recovers {
+                up.cancel();
+                within(gate.wait_for_arrivals(1)).await;
+                assert!(check.health().ready, "{:?}", check.health());
+                gate.let_through(1);
+            }
+            within(service.stop()).await.unwrap();
+            assert_eq!(db.rows("outbox_pending").await, i64::from(!recovers));
+        }
+    }
+}
+
+#[tokio::test]
+async fn missing_local_consumer_is_reported_without_repetition() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.create_table(order::Entity).await;
+    Order::place(1).save(&db.conn).await.unwrap();
+    let relay = Relay::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+    let service = Service::builder().relay(relay).start().await.unwrap();
+    let reason = "relay: the broker is unavailable: consumer `billing` is not running";
+    wait_for_reason(&service.health_check(), reason).await;
+}

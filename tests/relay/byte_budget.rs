@@ -127,3 +127,22 @@ each_database! {
         assert_eq!(pending(&db).await, 1);
     }
 }
+
+each_database! {
+    /// One fetch returns two payloads, but each exceeds the whole budget once decoded.
+    async fn decoding_stops_at_the_budget(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let ids = save_orders(&db, 3, 2).await;
+        let payload = serde_json::Value::Array(vec![serde_json::json!({ "q": 1 }); 400]);
+        db.run(&format!("UPDATE outbox_events SET payload = '{payload}'")).await;
+        let gated = Gated::new();
+        let relay = long_lease_relay(&db.conn, gated.clone()).max_buffer_bytes(BUDGET).start().await.unwrap();
+        let in_memory = relay.status().wait_for(|status| status.in_memory > 0).await.unwrap().in_memory;
+        assert_eq!(in_memory, 1);
+        gated.let_through(6);
+        gated.recorder.wait_for(6).await;
+        relay.stop().await.unwrap();
+        assert!(ids.iter().all(|id| gated.recorder.sequences(&id.to_string()) == [1, 2]));
+        assert!(gated.recorder.log().iter().all(|event| event.payload == payload));
+    }
+}

@@ -1,6 +1,6 @@
 //! A relay that cannot publish hands over its lanes, or reports the cause.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use outbox_runtime::{
     Envelope, PublishError, Relay, Router, SKIPPED_EVENT,
@@ -149,5 +149,31 @@ each_database! {
         assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2, 3]);
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn nine_unavailable_events_show_their_errors_and_can_be_skipped(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 9, 1).await;
+        let failed = Recorder::new();
+        let attempts = failed.clone();
+        let decide = move |event: &Envelope| {
+            if event.event_type == SKIPPED_EVENT {
+                return Ok(());
+            }
+            attempts.record(event);
+            Err(PublishError::unavailable("404 Not Found"))
+        };
+        let publisher = Failing { recorder: Recorder::new(), decide };
+        let relay = fast_relay(&db.conn, publisher).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying' AND attempt_count = 0", 9).await;
+        for event_id in failed.ids().into_iter().collect::<BTreeSet<_>>() {
+            let (event, _) = events::find(&db.conn, event_id).await.unwrap().unwrap();
+            assert!(event.error.unwrap().contains("404 Not Found"));
+            repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "ada", reason: "obsolete" }).await.unwrap();
+        }
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
     }
 }

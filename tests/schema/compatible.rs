@@ -31,3 +31,12 @@ fn false_claims_are_not_locked() {
         assert_eq!(locks.read("locked.claimed.json"), before);
     }
 }
+
+#[test]
+fn later_version_does_not_hide_an_incompatible_step() {
+    let locks = LockDir::new();
+    let lock = || locks.lock().add_missing(true);
+    lock().check_events(events_in("moved").filter(|event| event.event_type == "locked.moved")).unwrap();
+    let (problem, text) = single_problem(lock().check_events(events_in("name_reused")));
+    assert!(matches!(problem, LockProblem::NotCompatible { version: 2, reader: 1, .. }), "{text}");
+}

@@ -119,3 +119,12 @@ async fn unlinked_event_is_redacted_like_a_linked_one() {
         assert_eq!(shown, redacted(linked, 1, &payload));
     }
 }
+
+#[tokio::test]
+async fn examples_with_a_ref_key_are_omitted() {
+    let locks = LockDir::new();
+    let examples = json!([{ "$ref": "a" }, { "links": [{ "$ref": "a" }] }, { "name": "$ref" }]);
+    fs::write(locks.path().join("linked.json"), json!({ "1": { "examples": examples } }).to_string()).unwrap();
+    let document = export(&locks).await;
+    assert_eq!(document["components"]["messages"]["linked.v1"]["examples"], json!([{ "payload": { "name": "$ref" } }]));
+}

@@ -179,3 +179,11 @@ fn unreadable_lock_file_is_reported() {
     let (problem, text) = locks.problem("second");
     assert!(matches!(problem, LockProblem::Io { .. }) && text.contains("locked.packed.json: "), "{text}");
 }
+
+#[test]
+fn since_cannot_exclude_a_locked_version() {
+    let locks = LockDir::new();
+    locks.add("claim_base");
+    let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in("recent_only")));
+    assert!(matches!(problem, LockProblem::VersionExcluded { version: 1, since: 2, .. }), "{text}");
+}

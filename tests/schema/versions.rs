@@ -538,3 +538,21 @@ pub mod sensitive {
         Tipped { cents: u32 }
     );
 }
+
+pub mod name_reused {
+    use super::*;
+    event!(
+        #[event(type = "locked.moved", version = 3)]
+        #[changed(in = 2, renamed(city => origin), compatible)]
+        #[changed(in = 3, added(city = String::new()), compatible)]
+        Moved { origin: String, city: String }
+    );
+}
+
+pub mod recent_only {
+    use super::*;
+    event!(
+        #[event(type = "locked.claimed", version = 2, since = 2)]
+        Claimed { grams: u32 }
+    );
+}

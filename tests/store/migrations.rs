@@ -308,3 +308,28 @@ each_database! {
         assert_eq!(db.rows("outbox_status").await, 0);
     }
 }
+
+each_database! {
+    async fn schema_only_dump_is_not_reported_as_a_name_conflict(db: TestDb) {
+        db.run("DELETE FROM outbox_lanes").await;
+        for meta in ["consumer_meta", "outbox_meta"] {
+            db.run(&format!("DELETE FROM {meta}")).await;
+            if !matches!(db.kind, Kind::MariaDb) {
+                let error = migrate(&db.conn).await.unwrap_err();
+                assert!(matches!(error, MigrateError::MissingVersion { table } if table == meta), "{error:?}");
+            }
+        }
+        // MySQL resumes it like an interrupted migration.
+        assert_eq!(migrate(&db.conn).await.is_ok(), matches!(db.kind, Kind::MariaDb));
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn unrelated_type_is_reported_until_it_is_renamed() {
+    let db = TestDb::empty(Kind::Postgres).await;
+    db.run("CREATE TYPE outbox_status AS ENUM ('pending')").await;
+    assert_conflict(&db, "outbox_status").await;
+    db.run("ALTER TYPE outbox_status RENAME TO old_status").await;
+    db.migrate().await;
+}

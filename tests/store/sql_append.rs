@@ -174,6 +174,7 @@ async fn declaration_must_agree_with_other_declarations_and_the_log() {
     assert_rejected(&db, "outbox_declare_aggregate('a/b')", "names must match").await;
     assert_rejected(&db, "outbox_declare_aggregate('meter')", "is 'dial'").await;
     assert_rejected(&db, "outbox_declare_aggregate('indicator', 'meter')", "is 'dial'").await;
+    assert_rejected(&db, "outbox_declare_aggregate('dial', 'needle')", "is 'dial'").await;
     append_from_rust(&db, 1).await;
     db.run("DELETE FROM outbox_aggregates").await;
     assert_rejected(&db, "outbox_declare_aggregate('meter')", "is 'dial'").await;
@@ -227,5 +228,26 @@ each_database! {
         let finding = sequences_finding(&db).await;
         assert_eq!(finding.severity, Severity::Problem);
         assert!(finding.found.contains("tally/1") && finding.found.contains("tally/2"), "{finding:?}");
+    }
+}
+
+each_database! {
+    async fn migrate_rejects_a_chain_of_renames(db: TestDb) {
+        for row in ["'indicator', 'meter'", "'dial', 'needle'"] {
+            db.run("DELETE FROM outbox_aggregates").await;
+            db.run(&format!("INSERT INTO outbox_aggregates VALUES ({row})")).await;
+            let error = migrate(&db.conn).await.unwrap_err();
+            assert!(matches!(error, MigrateError::AggregateConflict { aggregate: "meter", .. }), "{error:?}");
+        }
+    }
+}
+
+each_database! {
+    async fn doctor_reports_a_declaration_that_contradicts_the_log(db: TestDb) {
+        append_from_rust(&db, 1).await;
+        assert_eq!(sequences_finding(&db).await.severity, Severity::Good);
+        db.run("UPDATE outbox_aggregates SET sequence_name = 'meter' WHERE aggregate_type = 'meter'").await;
+        let finding = sequences_finding(&db).await;
+        assert!(finding.severity == Severity::Problem && finding.found.contains("meter"), "{finding:?}");
     }
 }

@@ -6,7 +6,7 @@ use quote::{ToTokens as _, quote};
 use syn::{Attribute, Data, DeriveInput, Fields, GenericParam, Generics, Ident, LitInt, LitStr, Type, Visibility};
 
 use super::{
-    changed::Change,
+    changed::{Change, Conversion},
     model::{PayloadField, Version},
     parse::Args,
     redact::{self, Redaction},
@@ -58,6 +58,9 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         Some((effective_version(number, &changes, errors), version.span()))
     });
     let compatible = changes.iter().filter(|change| change.is_compatible);
+    for change in compatible.clone() {
+        check_compatible(change, errors);
+    }
     let compatible_versions =
         compatible.filter_map(|change| change.version.as_ref()?.base10_parse::<u16>().ok()).collect();
     let attributes = serialization_attributes(&input.attrs);
@@ -94,6 +97,26 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         versions,
         redactions,
         omissible_types,
+    }
+}
+
+/// Rejects a `compatible` change that gives a field a new meaning, which the schema lock cannot detect.
+fn check_compatible(change: &Change, errors: &Diagnostics) {
+    let has_upcaster = change.with.is_some() || change.is_external;
+    let converted = change
+        .retyped
+        .iter()
+        .filter(|retyped| has_upcaster || matches!(retyped.conversion, Conversion::With(_) | Conversion::TryWith(_)))
+        .map(|retyped| &retyped.field);
+    let added = change.added.iter().map(|added| &added.field);
+    let reused = added.chain(change.renamed.iter().map(|renamed| &renamed.new)).filter(|name| {
+        change.renamed.iter().any(|renamed| renamed.old == **name)
+            || change.removed.iter().any(|removed| removed.field == **name)
+    });
+    for field in converted.chain(reused) {
+        let message =
+            format!("older readers would misread `{field}`, which is converted or replaced: remove `compatible`");
+        errors.push_at(field.span(), message);
     }
 }
 

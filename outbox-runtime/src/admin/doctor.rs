@@ -175,9 +175,19 @@ async fn check_indexes(db: &DatabaseConnection, tables: &BTreeSet<String>) -> Re
 }
 
 async fn check_sequences(db: &DatabaseConnection) -> Finding {
-    match doctor::bypassed_sequences(db, 5).await {
-        Ok(sequences) if sequences.is_empty() => passed("sequences", "consistent with the log"),
-        Ok(sequences) => {
+    let checked =
+        async { Ok::<_, StoreError>((doctor::bypassed_sequences(db, 5).await?, doctor::split_aggregates(db).await?)) };
+    match Box::pin(checked).await {
+        Ok((sequences, split)) if sequences.is_empty() && split.is_empty() => {
+            passed("sequences", "consistent with the log")
+        }
+        Ok((sequences, split)) if sequences.is_empty() => {
+            let found = format!("aggregate types {split:?} have several original names, which splits their sequences");
+            let remedy = "use the same `formerly` in every producer and in outbox_aggregates, and call `migrate` at \
+                startup. Events under different original names are not ordered, and are reported while in the log";
+            finding("sequences", Severity::Problem, found, remedy)
+        }
+        Ok((sequences, _)) => {
             let found = format!("events are numbered beyond outbox_sequences, so saves will fail, in {sequences:?}");
             let remedy = "rows inserted directly into outbox_events are never published. Move them out of the log, \
                 append them and check again; see \"Producing from SQL\" in the guide";

@@ -178,11 +178,16 @@ fn undeclared_aggregates(
 ) -> Result<BTreeMap<&'static str, &'static str>, MigrateError> {
     let mut missing = BTreeMap::new();
     for &AggregateDescriptor { name, sequence_name, .. } in AggregateDescriptor::all() {
-        if let Some(declared) = declared.get(name).cloned() {
-            if declared != sequence_name {
-                return Err(MigrateError::AggregateConflict { aggregate: name, sequence_name, declared });
-            }
-        } else if AggregateDescriptor::all().all(|other| other.name != name || other.sequence_name == sequence_name) {
+        // A declaration also makes its sequence name an original name, which cannot have a former name itself.
+        let conflict = declared.iter().find(|&(other, original)| {
+            original != sequence_name && (other == name || other == sequence_name || original == name)
+        });
+        if let Some((_, original)) = conflict {
+            return Err(MigrateError::AggregateConflict { aggregate: name, sequence_name, declared: original.clone() });
+        }
+        if !declared.contains_key(name)
+            && AggregateDescriptor::all().all(|other| other.name != name || other.sequence_name == sequence_name)
+        {
             missing.insert(name, sequence_name);
         }
     }

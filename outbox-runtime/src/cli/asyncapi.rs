@@ -61,7 +61,16 @@ pub(super) fn run(args: &AsyncApiArgs) -> Result<Output, CliError> {
 
 fn examples(locked: &LockedSchema) -> Value {
     let payloads = if locked.examples.is_empty() { locked.generated.as_slice() } else { locked.examples.as_slice() };
-    payloads.iter().map(|payload| json!({ "payload": payload })).collect()
+    payloads.iter().filter(|payload| !has_ref_key(payload)).map(|payload| json!({ "payload": payload })).collect()
+}
+
+/// Returns whether `value` contains a `$ref` key, which AsyncAPI tools resolve even in an example.
+fn has_ref_key(value: &Value) -> bool {
+    match value {
+        Value::Object(fields) => fields.contains_key("$ref") || fields.values().any(has_ref_key),
+        Value::Array(items) => items.iter().any(has_ref_key),
+        _ => false,
+    }
 }
 
 /// Describes the attributes. The constant ones distinguish messages whose payloads have the same schema.

@@ -80,7 +80,13 @@ fn redact(rules: &[RedactionRule], payload: Value) -> Value {
 
 /// Checks `payload` against the latest version of `event_type` that is locked in `directory`, and returns that version.
 pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> Result<u16, CliError> {
-    let Some((version, locked)) = read(directory, event_type)?.pop_last() else {
+    let mut versions = read(directory, event_type).map_err(|error| {
+        format!(
+            "{error}; if this is another producer's name for the event, omit --schemas and use a program that links \
+             the event type (see \"Embedding the command line\" in the guide)"
+        )
+    })?;
+    let Some((version, locked)) = versions.pop_last() else {
         return Err(format!("the lock file of `{event_type}` contains no versions").into());
     };
     let schema = Value::Object(locked.keywords);

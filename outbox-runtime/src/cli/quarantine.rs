@@ -76,6 +76,8 @@ async fn show(
 ) -> Result<Output, CliError> {
     let event = find(db, target, event_id).await?;
     let payload = locked_schema::visible_payload(&event.event_type, event.schema_version, &event.payload, display)?;
+    let headers = json!(event.headers);
+    let headers_line = if headers.is_null() { String::new() } else { format!("headers     {headers}\n") };
     let text = format!(
         "event       {event_id}\n\
          type        {} version {}\n\
@@ -84,7 +86,7 @@ async fn show(
          attempts    {}\n\
          since       {} ({} ago)\n\
          error       {}\n\
-         payload\n{payload:#}",
+         {headers_line}payload\n{payload:#}",
         event.event_type,
         event.schema_version,
         event.aggregate_type,
@@ -96,7 +98,7 @@ async fn show(
         format_elapsed(event.since),
         explain(&event).as_deref().unwrap_or("none"),
     );
-    Ok(Output::new(text, with_fields(to_json(&event), [("payload", payload)])))
+    Ok(Output::new(text, with_fields(to_json(&event), [("headers", headers), ("payload", payload)])))
 }
 
 async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, dry_run: bool) -> Result<Output, CliError> {

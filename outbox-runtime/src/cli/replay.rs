@@ -82,14 +82,24 @@ pub(super) async fn run(
     };
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
     let (stop_handle, progress_bar) = (replay.stop_handle(), bar.clone());
-    let mut running =
-        std::pin::pin!(replay.on_progress(move |progress| progress_bar.set_position(progress.sent)).run());
+    let (error_sender, mut errors) = tokio::sync::mpsc::unbounded_channel::<String>();
+    let replay = replay.on_progress(move |progress| {
+        progress_bar.set_position(progress.sent);
+        if let Some(error) = &progress.publisher_error {
+            let _ = error_sender.send(error.clone());
+        }
+    });
+    let mut running = std::pin::pin!(replay.run());
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
     let mut stall_checked = false;
     let outcome = loop {
         tokio::select! {
             outcome = &mut running => break outcome,
+            Some(error) = errors.recv() => {
+                stall_checked = true;
+                let _ = bar.suspend(|| writeln!(err, "warning: {error}. Still retrying; press Ctrl-C to stop."));
+            }
             // Wait for in-flight events, so that the replay can resume after them.
             _ = &mut interrupted => {
                 stop_handle.stop();

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::{PoolQuota, Tx},
+    db::{PoolShare, Tx},
     event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
     store::inbox::{Inbox, RetryOrder},
@@ -514,7 +514,7 @@ impl<H: Handlers> Consumer<H> {
         let mut steps = Vec::new();
         H::required_upcasters(&mut steps);
         config.upcasters.check(&steps)?;
-        let (quota, memory) = (PoolQuota::of(&db), MemoryBudget::new(config.max_buffer_bytes));
+        let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
             (true, false) => RetryOrder::Sequence,
             (true, true) => RetryOrder::Mixed,

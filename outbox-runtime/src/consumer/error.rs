@@ -2,6 +2,8 @@
 
 use std::{error::Error, iter::successors};
 
+use sea_orm::TransactionError;
+
 use crate::{
     db::{StoreError, is_permission_denied},
     event::{BoxError, UpcasterError},
@@ -79,11 +81,32 @@ pub fn permanent(error: impl Into<BoxError>) -> HandlerError {
 struct Permanent(BoxError);
 
 pub(super) fn is_permanent(error: &(dyn Error + 'static)) -> bool {
-    successors(Some(error), |&error| error.source()).any(<dyn Error>::is::<Permanent>)
+    causes(error).any(<dyn Error>::is::<Permanent>)
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    successors(Some(error), |&error| error.source().or_else(|| closure_error(error)))
+}
+
+/// Returns the error inside a [`TransactionError`], which does not expose it as its source.
+fn closure_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
+    if let Some(TransactionError::<HandlerError>::Transaction(inner)) = error.downcast_ref() {
+        Some(&**inner)
+    } else if let Some(TransactionError::<BoxError>::Transaction(inner)) = error.downcast_ref() {
+        Some(&**inner)
+    } else {
+        None
+    }
 }
 
 /// Boxes a handler's error. Unlike with `into`, the result can be downcast to the application's type.
 pub(crate) fn into_boxed(error: HandlerError) -> BoxError {
+    if closure_error(error.root_cause()).is_some_and(is_permanent) {
+        // The reason is not among the sources, so it would be neither logged nor stored.
+        let mut messages: Vec<_> = causes(&*error).map(ToString::to_string).collect();
+        messages.dedup();
+        return Box::new(Permanent(messages.join(": ").into()));
+    }
     error.reallocate_into_boxed_dyn_error_without_backtrace()
 }
 
@@ -111,6 +134,21 @@ mod tests {
         ];
         for wrap in wrappers {
             assert!(is_permanent(&*into_boxed(wrap(permanent("invalid")))));
+            assert!(!is_permanent(&*into_boxed(wrap(HandlerError::msg("permanent error")))));
+        }
+    }
+
+    #[test]
+    fn permanent_error_keeps_its_reason_through_savepoints() {
+        let wrappers: [fn(HandlerError) -> HandlerError; 3] = [
+            |error| anyhow::anyhow!(TransactionError::Transaction(error)),
+            |error| TransactionError::<BoxError>::Transaction(error.into()).into(),
+            |error| TransactionError::Transaction(HandlerError::new(TransactionError::Transaction(error))).into(),
+        ];
+        for wrap in wrappers {
+            let error = into_boxed(wrap(permanent("no")).context("outer"));
+            assert!(is_permanent(&*error));
+            assert_eq!(error.to_string(), "outer: permanent error: no");
             assert!(!is_permanent(&*into_boxed(wrap(HandlerError::msg("permanent error")))));
         }
     }

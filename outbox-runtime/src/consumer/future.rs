@@ -74,6 +74,14 @@ impl ConsumerControl {
         self.status.wait_for(|status| status.running || status.ended).await.is_ok_and(|status| status.running)
     }
 
+    /// Waits until the source has connected. Never completes if the consumer ends first.
+    pub(crate) async fn wait_for_source(&mut self) {
+        let is_connected = self.status.wait_for(|status| status.source_connected).await.is_ok();
+        if !is_connected {
+            std::future::pending::<()>().await;
+        }
+    }
+
     /// Starts a graceful shutdown.
     pub(crate) fn stop(&self) {
         self.shutdown.cancel();

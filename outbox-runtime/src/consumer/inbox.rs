@@ -587,6 +587,7 @@ impl<'a> InboxTx<'a> {
         let savepoint = self.tx.savepoint().await?;
         // The async block also catches a panic that occurs before the callback returns its future.
         let call = AssertUnwindSafe(async { reconciler.call(gap, &savepoint).await }).catch_unwind();
+        let _handler = self.instance.quota.handler_guard();
         let Ok(result) = timeout(self.instance.config.handler_timeout, call).await else {
             let failure = timed_out(self.instance, &info, Some(&savepoint)).await;
             return Err(AttemptError::failed(info, failure));

@@ -6,7 +6,7 @@ use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
 use super::{config::Config, memory::MemoryBudget, status::StatusReporter, types::Halt};
-use crate::{db::PoolQuota, store::inbox::Inbox};
+use crate::{db::PoolShare, store::inbox::Inbox};
 
 /// One instance of a consumer, without its handlers. Several instances may have the same name.
 #[derive(Debug)]
@@ -14,8 +14,8 @@ pub(super) struct Instance {
     pub(super) name: Arc<str>,
     pub(super) config: Config,
     pub(super) db: DatabaseConnection,
-    /// Shared with the other consumers that use `db`.
-    pub(super) quota: Arc<PoolQuota>,
+    /// This instance's share of the connections of `db`.
+    pub(super) quota: PoolShare,
     pub(super) memory: Arc<MemoryBudget>,
     pub(super) store: Inbox,
     pub(super) status: StatusReporter,

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, types::AggregateKey};
+use super::{instance::Instance, retry::UNRESPONSIVE_AFTER, status::OutageGuard, types::AggregateKey};
 use crate::{
     db::StoreError,
     telemetry::{chain, quiet},
@@ -57,7 +57,6 @@ impl<'a> Poller<'a> {
     }
 
     async fn poll_until_due(&self, mut delay: Duration, limit: u32) -> Vec<AggregateKey> {
-        let status = &self.instance.status;
         let mut outage = None;
         let mut expect_due = true;
         loop {
@@ -75,7 +74,7 @@ impl<'a> Poller<'a> {
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result
             } else {
-                outage.get_or_insert_with(|| status.outage_guard());
+                drop(outage.replace(self.unready_guard()));
                 tokio::select! {
                     result = query => result,
                     () = self.stop.cancelled() => return Vec::new(),
@@ -88,13 +87,19 @@ impl<'a> Poller<'a> {
                     remaining.min(POLL_INTERVAL)
                 }
                 Err(error) => {
-                    outage.get_or_insert_with(|| status.outage_guard());
+                    drop(outage.replace(self.unready_guard()));
                     let error = chain(&error);
                     tracing::warn!(error, "failed to query parked events; retrying");
                     POLL_INTERVAL
                 }
             };
         }
+    }
+
+    /// Reports the cause of a slow or failed poll.
+    fn unready_guard(&self) -> OutageGuard<'a> {
+        let Instance { quota, status, .. } = self.instance;
+        if quota.is_exhausted_by_handlers() { status.stall_guard() } else { status.outage_guard() }
     }
 
     async fn query(&self, limit: u32, expect_due: bool) -> Result<PollResult, StoreError> {

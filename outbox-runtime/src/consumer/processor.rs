@@ -90,20 +90,22 @@ impl<H: Dispatch> Processor<H> {
             let is_new = matches!(prior, PriorAttempt::None);
             let connection = tokio::select! {
                 biased;
-                permit = self.instance.quota.acquire() => permit,
+                permit = retry.acquire_connection() => permit,
                 () = self.instance.shutdown.cancelled(), if is_new => return Err(Halt::Shutdown.into()),
             };
             let Aborted { reason, is_transient } = match self.run_transaction(item, prior).await {
                 Ok(outcome) => return Ok(outcome),
                 Err(aborted) => aborted,
             };
-            drop(connection);
             match reason {
-                Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior).await?,
-                Rollback::EffectsPending(info, delivery) => match self.run_effects(info, &delivery).await {
-                    Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
-                    Err(error) => retry.on_attempt_error(error, false, prior).await?,
-                },
+                Rollback::Error(error) => retry.on_attempt_error(error, is_transient, prior, Some(connection)).await?,
+                Rollback::EffectsPending(info, delivery) => {
+                    drop(connection);
+                    match self.run_effects(info, &delivery).await {
+                        Ok(()) => *prior = PriorAttempt::EffectsCompleted(Arc::clone(delivery.event())),
+                        Err(error) => retry.on_attempt_error(error, false, prior, None).await?,
+                    }
+                }
             }
         }
     }
@@ -228,6 +230,7 @@ impl<H: Dispatch> Processor<H> {
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
+        let _handler = self.instance.quota.handler_guard();
         let finished = timeout(limit, handler::dispatch(&self.handlers, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());

@@ -2,6 +2,7 @@
 
 use std::{pin::pin, time::Duration};
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::{retry::outage_backoff, status::StatusReporter};
@@ -18,6 +19,9 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(35);
 pub(super) struct Reader<S> {
     source: S,
     status: StatusReporter,
+    is_connected: bool,
+    /// A permanent error from connecting, for `next` to return.
+    fatal: Option<SourceError>,
     delays: Backoff,
     retry_at: Option<Instant>,
     /// When to report the source as available, unless it fails again.
@@ -25,12 +29,47 @@ pub(super) struct Reader<S> {
 }
 
 impl<S: Source> Reader<S> {
+    /// Starts connecting, so that a source without a broker is ready as soon as its consumer is running.
     pub(super) fn new(source: S, status: StatusReporter) -> Self {
-        Self { source, status, delays: outage_backoff(), retry_at: None, recovered_at: None }
+        let delays = outage_backoff();
+        let mut reader =
+            Self { source, status, is_connected: false, fatal: None, delays, retry_at: None, recovered_at: None };
+        reader.fatal = reader.connect().now_or_never().and_then(Result::err);
+        reader
+    }
+
+    /// Retries until the source has connected or failed permanently. Cancel safe.
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        while !self.is_connected {
+            if let Some(retry_at) = self.retry_at {
+                sleep_until(retry_at).await;
+                self.retry_at = None;
+            }
+            let result = self.source.connect().await;
+            match result {
+                Ok(()) => {
+                    self.is_connected = true;
+                    self.delays = outage_backoff();
+                    self.status.set_source_connected();
+                }
+                Err(SourceError::Unavailable { source }) => {
+                    let error = chain(&*source);
+                    tracing::warn!(error, "source cannot connect; retrying");
+                    self.retry_at = Some(Instant::now() + self.delays.next());
+                    self.status.set_source_unavailable(true);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Returns the next delivery, `None` if the source is closed, or a permanent error. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        if let Some(error) = self.fatal.take() {
+            return Err(error);
+        }
+        self.connect().await?;
         loop {
             if let Some(retry_at) = self.retry_at {
                 sleep_until(retry_at).await;

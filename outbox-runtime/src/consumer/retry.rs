@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    db::{self, PROBE, StoreError},
+    db::{self, ConnectionPermit, PROBE, StoreError},
     store::inbox::{ParkReason, ParkState},
     telemetry::chain,
 };
@@ -92,6 +92,8 @@ pub(super) struct Retry<'a> {
     conflict_delays: ExponentialBackoff,
     outage_delays: Backoff,
     outage: Option<OutageGuard<'a>>,
+    /// Kept after a failed attempt, so that recording the failure does not wait behind other handlers.
+    connection: Option<ConnectionPermit<'a>>,
     handler_disconnects: u32,
     probes_disconnects: bool,
     isolated_disconnects: u32,
@@ -110,6 +112,7 @@ impl<'a> Retry<'a> {
             conflict_delays,
             outage_delays: outage_backoff(),
             outage: None,
+            connection: None,
             handler_disconnects: 0,
             probes_disconnects: false,
             isolated_disconnects: 0,
@@ -128,12 +131,22 @@ impl<'a> Retry<'a> {
         self.conflict_delays.next()
     }
 
+    /// Returns the permit of the attempt that just failed, or waits for a new one.
+    pub(super) async fn acquire_connection(&mut self) -> ConnectionPermit<'a> {
+        let instance = self.instance;
+        if let Some(permit) = self.connection.take() {
+            return permit;
+        }
+        instance.quota.acquire().await
+    }
+
     /// Waits until a work item can be attempted again, or returns the error if the caller has to handle it.
     pub(super) async fn on_attempt_error(
         &mut self,
         error: AttemptError,
         is_transient: bool,
         prior: &mut PriorAttempt,
+        connection: Option<ConnectionPermit<'a>>,
     ) -> Result<(), ProcessError> {
         // A fast retry after a timeout would multiply the limit.
         let is_timeout = matches!(&error, AttemptError::Failed(failed) if failed.failure.is_timeout());
@@ -141,6 +154,7 @@ impl<'a> Retry<'a> {
             && !is_timeout
             && let Some(delay) = self.next_conflict_delay()
         {
+            drop(connection);
             return Ok(self.instance.sleep(delay).await?);
         }
         let error = match error {
@@ -148,12 +162,16 @@ impl<'a> Retry<'a> {
             AttemptError::Disconnected(failed, error) => {
                 self.handler_disconnects += 1;
                 if self.handler_disconnects >= MAX_DISCONNECTS {
+                    self.connection = connection;
                     return Err(ProcessError::Failed(failed));
                 }
                 error
             }
             // This does not end an outage: the handler may have failed because the disk is full.
-            AttemptError::Failed(failed) => return Err(ProcessError::Failed(failed)),
+            AttemptError::Failed(failed) => {
+                self.connection = connection;
+                return Err(ProcessError::Failed(failed));
+            }
             AttemptError::Contended(remaining) => {
                 self.outage = None;
                 let delay = remaining.clamp(Duration::from_millis(10), Duration::from_millis(250));
@@ -161,6 +179,7 @@ impl<'a> Retry<'a> {
             }
             AttemptError::Halt(halt) => return Err(halt.into()),
         };
+        drop(connection);
         // The same problem may have caused a failure that is still unrecorded, so that attempt must not count.
         *prior = PriorAttempt::None;
         self.back_off(error, is_transient).await?.map_err(ProcessError::Rejected)

@@ -82,6 +82,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         return Err(error);
     }
     warn_if_pool_is_small(instance, H::HAS_EFFECTS);
+    let reader = Reader::new(source, status.clone());
     let _running = status.running_guard();
 
     let batch_size = if config.is_ordered() { config.batch_size } else { 1 };
@@ -89,7 +90,8 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let draining = CancellationToken::new();
     let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
-    let mut reader = Reader::new(source, status.clone());
+    // Rebound so that the source is dropped before the consumer is reported as stopped.
+    let mut reader = reader;
     let mut scheduler = Scheduler::default();
     let mut jobs = FuturesUnordered::new();
     let mut due = Some(poller.next_due(false, 0));

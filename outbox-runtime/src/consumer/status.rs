@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::types::{AttemptInfo, Continuity, Outcome};
 use crate::{
     db::StoreError,
+    event::FOREIGN_PRODUCER,
     store::inbox::ParkReason,
     telemetry::{Health, chain, metrics},
 };
@@ -36,6 +37,10 @@ pub struct ConsumerStatus {
     /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
     /// read-only or full. An idle consumer only reads, so it detects the last two with its next event.
     pub database_unavailable: bool,
+    /// The source has [connected](crate::Source::connect). Stays `true` during later outages.
+    pub source_connected: bool,
+    /// The statement of a timed-out handler is still running, or a slow handler holds the pool's only connection.
+    pub blocked_by_handler: bool,
     /// The source cannot reach its broker.
     pub source_unavailable: bool,
     /// The rebuild that causes events to be parked instead of applied. An interrupted rebuild blocks the consumer until
@@ -77,7 +82,7 @@ impl ConsumerStatus {
     /// Returns the result for liveness and readiness probes.
     ///
     /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
-    /// rebuild blocks it.
+    /// handler or rebuild blocks it.
     ///
     /// ```
     /// # fn run(db: sea_orm::DatabaseConnection) {
@@ -94,8 +99,12 @@ impl ConsumerStatus {
             Health::not_ready("the consumer has not completed startup", None)
         } else if self.database_unavailable {
             Health::not_ready("the database is unreachable, read-only or full", None)
+        } else if self.blocked_by_handler {
+            Health::not_ready("a handler or its statement is blocking a database connection", None)
         } else if self.source_unavailable {
             Health::not_ready("the source is unavailable", None)
+        } else if !self.source_connected {
+            Health::not_ready("the source has not connected yet", None)
         } else if let Some(rebuild) = self.blocked_by_rebuild {
             Health::not_ready("the consumer is blocked by a rebuild", Some(&rebuild.to_string()))
         } else {
@@ -111,13 +120,15 @@ pub(super) struct StatusReporter {
     status: watch::Sender<ConsumerStatus>,
     /// The number of [`OutageGuard`]s. Changed only under the lock of `status`, so that it agrees with the flag.
     outages: Arc<AtomicUsize>,
+    /// Like `outages`, for `blocked_by_handler`.
+    stalls: Arc<AtomicUsize>,
     last_rebuild_warning: Arc<Mutex<Option<Instant>>>,
 }
 
 impl StatusReporter {
     pub(super) fn new(consumer: Arc<str>) -> Self {
         let status = watch::Sender::new(ConsumerStatus::default());
-        Self { consumer, status, outages: Arc::default(), last_rebuild_warning: Arc::default() }
+        Self { consumer, status, outages: Arc::default(), stalls: Arc::default(), last_rebuild_warning: Arc::default() }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
@@ -144,11 +155,24 @@ impl StatusReporter {
     ///
     /// Each failing operation holds its own guard, because a successful read does not show that writes work again.
     pub(super) fn outage_guard(&self) -> OutageGuard<'_> {
+        self.flag_guard(&self.outages, |status, value| status.database_unavailable = value)
+    }
+
+    /// Reports the consumer as blocked by a handler until all such guards are dropped.
+    pub(super) fn stall_guard(&self) -> OutageGuard<'_> {
+        self.flag_guard(&self.stalls, |status, value| status.blocked_by_handler = value)
+    }
+
+    fn flag_guard<'a>(&'a self, count: &'a AtomicUsize, set_flag: fn(&mut ConsumerStatus, bool)) -> OutageGuard<'a> {
         self.status.send_if_modified(|status| {
-            status.database_unavailable = true;
-            self.outages.fetch_add(1, Ordering::Relaxed) == 0
+            set_flag(status, true);
+            count.fetch_add(1, Ordering::Relaxed) == 0
         });
-        OutageGuard(self)
+        OutageGuard { status: &self.status, count, set_flag }
+    }
+
+    pub(super) fn set_source_connected(&self) {
+        self.status.send_modify(|status| (status.source_connected, status.source_unavailable) = (true, false));
     }
 
     pub(super) fn set_source_unavailable(&self, unavailable: bool) {
@@ -299,6 +323,10 @@ impl StatusReporter {
         let AttemptInfo { event_id, producer_id, aggregate_type, aggregate_id, sequence, attempt, .. } = info;
         let error = error.unwrap_or_default();
         match reason {
+            ParkReason::Quarantined if producer_id == FOREIGN_PRODUCER => tracing::error!(
+                consumer, %event_id, aggregate_type, aggregate_id, attempt, error,
+                "foreign event quarantined; other events are not blocked"
+            ),
             ParkReason::Quarantined => tracing::error!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence, attempt, error,
                 "event quarantined; its aggregate is blocked until the event is repaired"
@@ -347,13 +375,17 @@ impl Drop for EndGuard {
 }
 
 #[must_use]
-pub(super) struct OutageGuard<'a>(&'a StatusReporter);
+pub(super) struct OutageGuard<'a> {
+    status: &'a watch::Sender<ConsumerStatus>,
+    count: &'a AtomicUsize,
+    set_flag: fn(&mut ConsumerStatus, bool),
+}
 
 impl Drop for OutageGuard<'_> {
     fn drop(&mut self) {
-        self.0.status.send_if_modified(|status| {
-            let is_last = self.0.outages.fetch_sub(1, Ordering::Relaxed) == 1;
-            status.database_unavailable = !is_last;
+        self.status.send_if_modified(|status| {
+            let is_last = self.count.fetch_sub(1, Ordering::Relaxed) == 1;
+            (self.set_flag)(status, !is_last);
             is_last
         });
     }

@@ -32,17 +32,17 @@ pub(super) fn timed_out<'a>(
 ) -> BoxFuture<'a, Failure> {
     Box::pin(async move {
         let (consumer, limit) = (&*instance.name, instance.config.handler_timeout);
+        let hint = if tx.is_some() && instance.quota.pool_size() == 1 { SINGLE_CONNECTION_HINT } else { "" };
         let AttemptInfo { event_id, aggregate_type, aggregate_id, attempt, .. } = info;
-        tracing::warn!(consumer, %event_id, aggregate_type, aggregate_id, attempt, ?limit, "handler timed out");
+        tracing::warn!(consumer, %event_id, aggregate_type, aggregate_id, attempt, ?limit, "handler timed out{hint}");
         if let Some(tx) = tx {
             let mut probe = tx.execute_unprepared(PROBE);
             if timeout(UNRESPONSIVE_AFTER, &mut probe).await.is_err() {
                 tracing::warn!(consumer, %event_id, "statement of a timed-out handler is still running; waiting");
-                let _outage = instance.status.outage_guard();
+                let _stall = instance.status.stall_guard();
                 drop(probe.await);
             }
         }
-        let hint = if tx.is_some() && instance.quota.pool_size() == 1 { SINGLE_CONNECTION_HINT } else { "" };
         Failure::Handler(Box::new(HandlerTimeout { limit, hint }))
     })
 }
@@ -52,7 +52,10 @@ pub(super) fn with_pool_hint(failure: Failure) -> Failure {
     match failure {
         // Compare messages, because transparent wrappers such as `anyhow::Error` hide the type of the cause.
         Failure::Handler(error) if chain(&*error).contains(&ConnAcquireErr::Timeout.to_string()) => {
-            Failure::Handler(Box::new(PoolExhausted(error)))
+            let error = PoolExhausted(error);
+            // A batch discards its failures, so do not rely on the event being parked.
+            tracing::warn!("{error}");
+            Failure::Handler(Box::new(error))
         }
         failure => failure,
     }

@@ -19,7 +19,7 @@ pub(crate) use dialect::Dialect;
 pub(crate) use error::PERMISSION_HINT;
 pub use error::{StoreError, TxError};
 pub(crate) use pooler::is_behind_pooler;
-pub(crate) use quota::PoolQuota;
+pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare};
 pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{
     atomic::AtomicSection,

@@ -3,8 +3,12 @@
 //! A handler that queries the pool waits for a second connection while its transaction holds the first. If handlers
 //! held every connection, none of them could proceed, and neither could the rest of the application.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::{
+    future::pending,
+    sync::{Arc, Mutex, PoisonError, Weak},
+};
 
+use futures_util::future::BoxFuture;
 use sea_orm::{
     DatabaseConnection, DatabaseConnectionType,
     sqlx::{Database, Pool},
@@ -19,6 +23,10 @@ pub(crate) struct PoolQuota {
     /// Keeps the pool allocated, so that no other pool can have its address.
     db: DatabaseConnection,
     permits: Semaphore,
+    /// The number of [`PoolShare`]s.
+    consumers: Counter,
+    /// The number of handlers that are running in a transaction.
+    handlers: Counter,
 }
 
 impl PoolQuota {
@@ -32,28 +40,101 @@ impl PoolQuota {
         if let Some(quota) = quotas.iter().filter_map(Weak::upgrade).find(|quota| PoolInfo::of(&quota.db) == pool) {
             return quota;
         }
-        let permits = Semaphore::new(pool.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS));
-        let quota = Arc::new(Self { db: db.clone(), permits });
+        let permits = Semaphore::new(pool.permits());
+        let quota =
+            Arc::new(Self { db: db.clone(), permits, consumers: Counter::default(), handlers: Counter::default() });
         quotas.push(Arc::downgrade(&quota));
         quota
-    }
-
-    /// Returns the pool's `max_connections`.
-    pub(crate) fn pool_size(&self) -> usize {
-        PoolInfo::of(&self.db).size
     }
 
     /// Waits for permission to use one connection. Callers are served in order, and must not hold another permit.
     pub(crate) async fn acquire(&self) -> ConnectionPermit<'_> {
         // The semaphore is never closed.
-        ConnectionPermit { _permit: self.permits.acquire().await.ok() }
+        ConnectionPermit { _permit: self.permits.acquire().await.ok(), _share: None }
     }
+}
+
+/// One consumer's access to a [`PoolQuota`]. Leaves a quarter of the permits to the other consumers, if there are any.
+#[derive(Debug)]
+pub(crate) struct PoolShare {
+    quota: Arc<PoolQuota>,
+    base: Semaphore,
+    /// The rest of the quota, which is used only while the pool has no other consumer.
+    surplus: Semaphore,
+    _consumer: CountGuard,
+}
+
+impl PoolShare {
+    pub(crate) fn new(db: &DatabaseConnection) -> Self {
+        let (quota, permits) = (PoolQuota::of(db), PoolInfo::of(db).permits());
+        let surplus = (permits / 4).max(1).min(permits - 1);
+        let consumer = quota.consumers.enter();
+        Self { quota, base: Semaphore::new(permits - surplus), surplus: Semaphore::new(surplus), _consumer: consumer }
+    }
+
+    /// Returns the pool's `max_connections`.
+    pub(crate) fn pool_size(&self) -> usize {
+        PoolInfo::of(&self.quota.db).size
+    }
+
+    /// Like [`PoolQuota::acquire`], but within this consumer's share.
+    pub(crate) fn acquire(&self) -> BoxFuture<'_, ConnectionPermit<'_>> {
+        Box::pin(async move {
+            let share = tokio::select! {
+                biased;
+                permit = self.base.acquire() => permit.ok(),
+                permit = self.acquire_surplus() => permit,
+            };
+            ConnectionPermit { _permit: self.quota.permits.acquire().await.ok(), _share: share }
+        })
+    }
+
+    async fn acquire_surplus(&self) -> Option<SemaphorePermit<'_>> {
+        let permit = self.surplus.acquire().await.ok();
+        // Check after waiting, because another consumer may have started meanwhile.
+        if self.quota.consumers.get() == 1 {
+            return permit;
+        }
+        drop(permit);
+        pending().await
+    }
+
+    /// Counts a connection as held by a handler until the guard is dropped.
+    pub(crate) fn handler_guard(&self) -> CountGuard {
+        self.quota.handlers.enter()
+    }
+
+    /// Returns whether handlers hold every connection, so that no other query can reach the database.
+    pub(crate) fn is_exhausted_by_handlers(&self) -> bool {
+        self.quota.handlers.get() >= self.pool_size()
+    }
+}
+
+/// Counts its live guards.
+#[derive(Debug, Default)]
+struct Counter(Arc<()>);
+
+impl Counter {
+    fn enter(&self) -> CountGuard {
+        CountGuard { _token: Arc::clone(&self.0) }
+    }
+
+    fn get(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct CountGuard {
+    _token: Arc<()>,
 }
 
 /// Permission to use one connection, which is returned on drop.
 #[must_use]
 pub(crate) struct ConnectionPermit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
+    _share: Option<SemaphorePermit<'a>>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -74,6 +155,10 @@ impl PoolInfo {
             DatabaseConnectionType::SqlxSqlitePoolConnection(_) => Self::new(db.get_sqlite_connection_pool()),
             _ => Self { address: 0, size: usize::MAX },
         }
+    }
+
+    fn permits(&self) -> usize {
+        self.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS)
     }
 
     fn new<DB: Database>(pool: &Pool<DB>) -> Self {

@@ -8,7 +8,7 @@ use super::{
 /// The header shared by all events that result from one request, named after the CloudEvents extension attribute.
 ///
 /// Set it with `outbox_runtime::correlated`. An event emitted by a handler inherits the correlation ID of the
-/// event being handled, or uses that event's ID if it has none.
+/// event being handled, or uses that event's ID if it has none or an invalid one.
 pub const CORRELATION_HEADER: &str = "correlationid";
 /// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
 pub const CAUSATION_HEADER: &str = "causationid";
@@ -68,9 +68,22 @@ pub enum HeaderError {
 pub(crate) struct HeaderBuilder {
     headers: Headers,
     error: Option<Box<HeaderError>>,
+    is_correlation_inherited: bool,
 }
 
 impl HeaderBuilder {
+    /// Returns the headers that a handler's events inherit from the event with this ID and these headers.
+    pub(crate) fn caused_by(event_id: String, cause: &Headers) -> Self {
+        let correlation = cause.get(CORRELATION_HEADER).filter(|id| is_valid_value(id)).unwrap_or(&event_id).clone();
+        let headers = [(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), event_id)].into();
+        Self { headers, error: None, is_correlation_inherited: true }
+    }
+
+    /// Adds headers whose values another service may have chosen. Omits invalid ones instead of failing the save.
+    pub(crate) fn extend_valid(&mut self, headers: Headers) {
+        self.headers.extend(headers.into_iter().filter(|(_, value)| is_valid_value(value)));
+    }
+
     pub(crate) fn headers(&self) -> &Headers {
         &self.headers
     }
@@ -98,14 +111,24 @@ impl HeaderBuilder {
         } else if value.contains('\0') {
             self.fail(HeaderError::Nul { name });
         } else {
+            self.is_correlation_inherited &= name != CORRELATION_HEADER;
             self.headers.insert(name, value);
         }
     }
 
     /// Returns these headers, together with the `defaults` that have other names.
+    ///
+    /// An explicit correlation ID in `defaults` replaces an inherited one.
     pub(crate) fn build(&self, defaults: &Self) -> Result<Headers, HeaderError> {
         self.validate(defaults)?;
-        Ok(self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect())
+        let mut headers: Headers = self.merged(defaults).map(|(name, value)| (name.clone(), value.clone())).collect();
+        if self.is_correlation_inherited
+            && !defaults.is_correlation_inherited
+            && let Some(explicit) = defaults.headers.get(CORRELATION_HEADER)
+        {
+            headers.insert(CORRELATION_HEADER.to_owned(), explicit.clone());
+        }
+        Ok(headers)
     }
 
     /// Returns the error that [`build`](Self::build) would return.
@@ -127,6 +150,10 @@ impl HeaderBuilder {
     fn fail(&mut self, error: HeaderError) {
         self.error.get_or_insert_with(|| Box::new(error));
     }
+}
+
+fn is_valid_value(value: &str) -> bool {
+    value.len() <= MAX_VALUE_BYTES && !value.contains('\0')
 }
 
 fn is_reserved(lowercase: &str) -> bool {
@@ -177,5 +204,18 @@ mod tests {
         assert_eq!(filled(32, 128).validate(&filled(32, 128)), Ok(()));
         assert_eq!(filled(1, 129).validate(&filled(32, 128)), Err(HeaderError::TooLarge { count: 32, bytes: 4097 }));
         assert_eq!(filled(1, 2).validate(&filled(33, 2)), Err(HeaderError::TooLarge { count: 33, bytes: 66 }));
+    }
+
+    #[test]
+    fn invalid_inherited_values_are_not_propagated() {
+        for (value, is_valid) in [("x".repeat(1024), true), ("x".repeat(1025), false), ("\0".to_owned(), false)] {
+            let cause = Headers::from([(CORRELATION_HEADER.to_owned(), value.clone())]);
+            let mut builder = HeaderBuilder::caused_by("event".to_owned(), &cause);
+            builder.extend_valid(Headers::from([("tracestate".to_owned(), value.clone())]));
+            let expected = if is_valid { value.as_str() } else { "event" };
+            assert_eq!(builder.headers().get(CORRELATION_HEADER).map(String::as_str), Some(expected));
+            assert_eq!(builder.headers().contains_key("tracestate"), is_valid);
+            assert_eq!(builder.validate(&HeaderBuilder::default()), Ok(()));
+        }
     }
 }

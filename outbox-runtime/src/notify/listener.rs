@@ -4,9 +4,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use sea_orm::{
     DatabaseConnection,
-    sqlx::{
-        self, Connection as _, Executor as _, PgExecutor, PgPool, Row as _, postgres::PgListener, raw_sql,
-    },
+    sqlx::{self, Connection as _, Executor as _, PgExecutor, PgPool, Row as _, postgres::PgListener, raw_sql},
 };
 use tokio::{
     sync::watch,

@@ -4,8 +4,8 @@
 //! the circuit. Probes rotate through aggregate types and aggregates, so that a missing topic or one bad event is not
 //! mistaken for an outage. An event that keeps failing while others succeed is isolated in a hold.
 //!
-//! Without other traffic, a bad event cannot be told from an outage. If only a few aggregates keep failing, their
-//! errors are stored in holds that are due immediately. The events remain probes, but an operator can repair them.
+//! Without other traffic, a bad event cannot be told from an outage. If the failures persist, the errors of
+//! probes are stored in holds that are due immediately. The events remain probes, but an operator can repair them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,8 +23,13 @@ use crate::{
 const ISOLATION_THRESHOLD: u32 = 3;
 /// Maximum number of aggregates whose failures are tracked. Tracking starts over when it is reached.
 const MAX_TRACKED: usize = 10_000;
-/// Maximum number of failing aggregates for which an outage writes holds. More than this are a backlog.
-const MAX_SUSPECTS: usize = 8;
+/// Up to this many failing aggregates are held after half a lease. Each further one makes an outage more likely, and
+/// adds half a lease.
+const FEW_SUSPECTS: usize = 8;
+/// The number of failing aggregates at which that delay reaches its maximum of eight leases.
+const MANY_SUSPECTS: usize = FEW_SUSPECTS + 15;
+/// Maximum number of holds per outage, which bounds the additional work after a recovery.
+const MAX_HELD: usize = 64;
 /// Caps a delay requested by the broker.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(1);
 
@@ -67,13 +72,22 @@ struct OpenCircuit {
     opened_at: Instant,
     /// When the circuit opened or the last probe failed.
     failed_at: Instant,
-    /// The first aggregates that failed, and whether each has been held.
-    suspects: HashMap<SequenceKey, bool>,
+    /// The first aggregates that failed, and those that were held.
+    suspects: HashMap<SequenceKey, Suspect>,
     /// The end of the minimum backoff, or of the delay that the broker requested.
     earliest_probe_at: Instant,
     probe_at: Instant,
     /// The aggregate whose probe is in flight.
     probe: Option<SequenceKey>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Suspect {
+    Failed,
+    Held,
+    /// The held event was skipped. Its marker is the best probe until it fails too.
+    Skipped,
+    MarkerFailed,
 }
 
 #[derive(Debug, Default)]
@@ -127,14 +141,29 @@ impl Breaker {
 
     /// Records that the aggregate failed during an outage. Returns whether to hold it, which happens once per outage.
     pub(super) fn record_suspect(&mut self, config: &RelayConfig, key: &SequenceKey, now: Instant) -> bool {
-        let is_persistent = self.is_persistent(config, now);
-        let Some(open) = self.open.as_mut().filter(|open| open.suspects.len() <= MAX_SUSPECTS) else { return false };
-        // Probes rotate, so a repeated failure shows that there is little else to probe with.
-        if let Some(is_held) = open.suspects.get_mut(key) {
-            return is_persistent && !std::mem::replace(is_held, true);
+        let Some(OpenCircuit { suspects, opened_at, .. }) = &mut self.open else { return false };
+        let count = suspects.len().clamp(FEW_SUSPECTS, MANY_SUSPECTS);
+        let delay: Duration = std::iter::repeat_n(config.lease / 2, count - FEW_SUSPECTS + 1).sum();
+        let may_hold = now >= *opened_at + delay
+            && suspects.values().filter(|suspect| **suspect != Suspect::Failed).count() < MAX_HELD;
+        let next = match suspects.get(key) {
+            // Wait for a repeated failure, unless probes would take too long to return to this aggregate.
+            None if count < MANY_SUSPECTS => Suspect::Failed,
+            None | Some(Suspect::Failed) if may_hold => Suspect::Held,
+            Some(Suspect::Skipped) => Suspect::MarkerFailed,
+            _ => return false,
+        };
+        suspects.insert(key.clone(), next);
+        next == Suspect::Held
+    }
+
+    /// Records that the aggregate's held event is a skip marker. Returns whether it should be the next probe.
+    pub(super) fn record_skip(&mut self, key: &SequenceKey) -> bool {
+        let Some(suspect) = self.open.as_mut().and_then(|open| open.suspects.get_mut(key)) else { return false };
+        if *suspect == Suspect::Held {
+            *suspect = Suspect::Skipped;
         }
-        open.suspects.insert(key.clone(), false);
-        false
+        *suspect == Suspect::Skipped
     }
 
     pub(super) fn remove_lane(&mut self, lane: i16) {
@@ -158,6 +187,9 @@ impl Breaker {
 
     /// Ranks a probe candidate. The type, and then the aggregate, that failed least recently has the lowest rank.
     pub(super) fn probe_rank(&self, key: &SequenceKey) -> (u64, u64) {
+        if self.open.as_ref().is_some_and(|open| open.suspects.get(key) == Some(&Suspect::Skipped)) {
+            return (0, 0);
+        }
         (
             self.failing_types.get(&key.name).map_or(0, |failures| failures.latest),
             self.failing_aggregates.get(key).map_or(0, |failures| failures.latest),
@@ -305,15 +337,34 @@ mod tests {
     }
 
     #[test]
-    fn persistent_outage_holds_a_few_aggregates_once_and_a_backlog_never() {
-        for (aggregates, expected) in [(1, 1), (8, 8), (9, 0), (100, 0)] {
+    fn larger_backlog_is_held_later_and_only_in_part() {
+        for (aggregates, expected) in [
+            (1, [0, 0, 1, 0, 0, 0]),
+            (8, [0, 0, 8, 0, 0, 0]),
+            (9, [0, 0, 0, 9, 0, 0]),
+            (100, [0, 0, 0, 0, 64, 0]),
+            (20_000, [0, 0, 0, 0, 64, 0]),
+        ] {
             let (mut breaker, config, start) = (Breaker::default(), RelayConfig::default(), Instant::now());
             fail(&mut breaker, &key("order", 0), start, start);
-            let held = [0, 7, 8, 60].map(|seconds| {
+            let held = [0, 7, 8, 60, 120, 3_600].map(|seconds| {
                 let now = start + Duration::from_secs(seconds);
                 (0..aggregates).filter(|id| breaker.record_suspect(&config, &key("order", *id), now)).count()
             });
-            assert_eq!(held, [0, 0, expected, 0], "{aggregates} aggregates");
+            assert_eq!(held, expected, "{aggregates} aggregates");
+        }
+    }
+
+    #[test]
+    fn skip_marker_is_the_preferred_probe_once() {
+        let (mut breaker, config, start) = (Breaker::default(), RelayConfig::default(), Instant::now());
+        let (skipped, other, now) = (key("order", 1), key("order", 2), start + config.lease);
+        fail(&mut breaker, &skipped, start, start);
+        breaker.record_suspect(&config, &skipped, start);
+        for is_first in [true, false] {
+            assert_eq!(breaker.record_suspect(&config, &skipped, now), is_first);
+            assert_eq!(breaker.record_skip(&skipped), is_first);
+            assert_eq!(breaker.probe_rank(&skipped) < breaker.probe_rank(&other), is_first);
         }
     }
 

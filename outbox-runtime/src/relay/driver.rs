@@ -41,13 +41,20 @@ pub(super) struct Driver {
 
 impl Driver {
     /// Registers the relay and claims its first lanes. Returns errors instead of retrying.
+    ///
+    /// If `is_deferred`, leaves both to [`run`](Self::run), so that a waiting relay keeps no lanes from others.
     pub(super) async fn register(
         mut state: RelayState,
         executor: Executor,
         status: watch::Sender<RelayStatus>,
+        is_deferred: bool,
     ) -> Result<Self, StoreError> {
         let executor = Arc::new(executor);
         executor.delete_stale_relays().await?;
+        if is_deferred {
+            tracing::info!(relay = %executor.relay_id(), "relay starts once the service's sources have connected");
+            return Ok(Self { state, executor, status });
+        }
         // A new state machine starts with a renewal and a claim.
         for _ in 0..2 {
             let Some(Command::Database(operation)) = state.next_command(Instant::now()) else { break };
@@ -60,13 +67,20 @@ impl Driver {
         Ok(Self { state, executor, status })
     }
 
-    /// Runs until a graceful shutdown finishes or the connection pool is closed.
+    /// Waits for `gate`, and then runs until a graceful shutdown finishes or the connection pool is closed.
     pub(super) async fn run(
         mut self,
         publisher: &impl Publisher,
         publish_timeout: Duration,
+        gate: Option<CancellationToken>,
         mut signals: Signals,
     ) -> Result<(), StoreError> {
+        if let Some(gate) = gate {
+            tokio::select! {
+                () = gate.cancelled() => tracing::info!(relay = %self.executor.relay_id(), "relay started"),
+                () = signals.shutdown.cancelled() => return Ok(()),
+            }
+        }
         let (mut in_flight, mut operations) = (FuturesUnordered::new(), FuturesUnordered::new());
         let leases = loop {
             let mut now = Instant::now();

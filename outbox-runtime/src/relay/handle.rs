@@ -357,6 +357,12 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
     /// is unreachable or its schema is missing or has another version. Once started, the relay retries database errors.
     pub async fn start(self) -> Result<Relay, RelayError> {
+        Box::pin(self.start_after(None)).await
+    }
+
+    /// Like [`start`](Self::start), but the relay claims no lanes until `gate` is cancelled.
+    pub(crate) async fn start_after(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
+        let gate = gate.filter(|gate| !gate.is_cancelled());
         let (publisher, mut config) = (Arc::new(self.publisher), self.config);
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
         check_emitted_events()?;
@@ -389,14 +395,14 @@ impl<P: Publisher> RelayBuilder<P> {
         let route = Box::new(move |envelope: &Envelope| routing.route(envelope).min(routes - 1));
         let executor = Executor::new(db.clone(), id.clone(), config.clone(), route)?;
         let (sender, status) = watch::channel(state.status(Instant::now()));
-        let driver = Box::pin(Driver::register(state, executor, sender.clone())).await?;
+        let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
 
         let shutdown = CancellationToken::new();
         let cleanup = spawn_cleanup(&db, in_use.clone(), &id, config, sender, shutdown.clone())?;
         let signals = Signals::new(shutdown.clone(), listener);
         let task = tokio::spawn(async move {
             let _in_use = in_use;
-            driver.run(&*publisher, publish_timeout, signals).await
+            driver.run(&*publisher, publish_timeout, gate, signals).await
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }

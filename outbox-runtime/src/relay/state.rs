@@ -34,6 +34,7 @@ use super::{
 };
 use crate::{
     db::StoreError,
+    event::SKIPPED_EVENT,
     fault::{Mutation, is_mutated},
     store::outbox::{
         completion::LeasedEvent,
@@ -265,7 +266,8 @@ impl RelayState {
     /// Sets the status's last error, and returns the text of `error` and its causes.
     fn record_error(&mut self, context: &str, error: &(dyn Error + 'static)) -> String {
         let text = telemetry::chain(error);
-        self.status.last_error = Some(format!("{context}: {text}").into());
+        let message = if text.starts_with(context) { text.clone() } else { format!("{context}: {text}") };
+        self.status.last_error = Some(message.into());
         text
     }
 
@@ -985,10 +987,12 @@ impl RelayState {
                     let hold =
                         Some(HoldInfo { attempts, version: (state != HoldState::Scheduled).then_some(retry_at) });
                     let event = BufferedEvent { envelope, route, available_at: None, hold };
+                    let is_next_probe = event.envelope.event_type == SKIPPED_EVENT
+                        && self.breakers.get_mut(event.route()).is_some_and(|breaker| breaker.record_skip(&key));
                     if self.buffer.contains(&event_id) {
                         self.holds.track_head(event_id, key.clone());
                         self.buffer.replace(key, event);
-                    } else if self.try_reserve(&mut capacities, &key, event.route(), true) {
+                    } else if is_next_probe || self.try_reserve(&mut capacities, &key, event.route(), true) {
                         self.holds.track_head(event_id, key.clone());
                         self.buffer.insert(key, event);
                     }

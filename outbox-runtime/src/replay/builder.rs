@@ -248,7 +248,8 @@ impl<T: Target> Replay<T> {
         self
     }
 
-    /// Sets a callback that runs after the first event and after each page of up to 200 events. It must not block.
+    /// Sets a callback that runs after the first event, after each page of up to 200 events, and when
+    /// [`Progress::publisher_error`] changes. It must not block.
     pub fn on_progress(mut self, callback: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
         self.on_progress = Some(Box::new(callback));
         self

@@ -31,6 +31,7 @@ pub(super) struct ReplayLease {
     expires_at: Instant,
     publish_timeout: Duration,
     on_progress: Option<ProgressCallback>,
+    publisher_error: Option<String>,
     shutdown: CancellationToken,
 }
 
@@ -45,7 +46,16 @@ impl ReplayLease {
         shutdown: CancellationToken,
     ) -> Self {
         let (duration, publish_timeout) = (config.lease, config.publish_timeout);
-        Self { db, checkpoint, duration, expires_at: requested_at + duration, publish_timeout, on_progress, shutdown }
+        Self {
+            db,
+            checkpoint,
+            duration,
+            expires_at: requested_at + duration,
+            publish_timeout,
+            on_progress,
+            publisher_error: None,
+            shutdown,
+        }
     }
 
     pub(super) fn checkpoint(&self) -> &Checkpoint {
@@ -121,6 +131,18 @@ impl ReplayLease {
         }
     }
 
+    /// Sets or clears the reason that the publisher is unavailable, and reports a change.
+    pub(super) fn set_publisher_error(&mut self, error: Option<String>) {
+        if self.publisher_error == error {
+            return;
+        }
+        if let Some(error) = error.as_deref() {
+            tracing::warn!(replay = %self.checkpoint.id, error, "replay target unavailable; retrying");
+        }
+        self.publisher_error = error;
+        self.report_progress();
+    }
+
     pub(super) fn report_progress(&self) {
         if let Some(callback) = &self.on_progress {
             callback(&self.progress());
@@ -135,6 +157,7 @@ impl ReplayLease {
             undecodable: unsigned(self.checkpoint.undecodable),
             rejected: unsigned(self.checkpoint.rejected),
             pass: unsigned(self.checkpoint.pass),
+            publisher_error: self.publisher_error.clone(),
         }
     }
 }

@@ -18,6 +18,8 @@ pub struct Progress {
     pub rejected: u64,
     /// 0 during the initial scan of the log, then incremented for each pass over aggregates with pending events.
     pub pass: u64,
+    /// The publisher's error, while it is unavailable and the replay is retrying.
+    pub publisher_error: Option<String>,
 }
 
 /// The result of a replay that completed or was stopped.

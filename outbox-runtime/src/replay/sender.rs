@@ -80,6 +80,10 @@ impl EventSender {
         loop {
             lease.wait_until(send_at).await?;
             let receipt = lease.renew_during(target.receive(&event, options)).await?;
+            lease.set_publisher_error(match &receipt {
+                Receipt::Unavailable(error, _) => Some(telemetry::chain(error)),
+                _ => None,
+            });
             match receipt {
                 Receipt::Accepted => break,
                 Receipt::Parked(problem) => {
@@ -97,10 +101,7 @@ impl EventSender {
                     }
                     break;
                 }
-                Receipt::Unavailable(retry_after) => {
-                    tracing::debug!(replay = %id, "replay target unavailable; retrying");
-                    send_at = retry_at(&mut backoff, retry_after);
-                }
+                Receipt::Unavailable(_, retry_after) => send_at = retry_at(&mut backoff, retry_after),
                 Receipt::RejectedRetryable(error, retry_after) => {
                     rejections += 1;
                     if rejections == MAX_REJECTIONS {

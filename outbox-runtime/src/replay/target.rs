@@ -51,7 +51,7 @@ pub enum Receipt {
     /// The consumer parked the event because of this error.
     Parked(String),
     /// The publisher is unavailable, and may have requested a delay. Retried indefinitely.
-    Unavailable(Option<Duration>),
+    Unavailable(PublishError, Option<Duration>),
     /// A temporary rejection, with the delay that the publisher requested. Retried a limited number of times.
     RejectedRetryable(PublishError, Option<Duration>),
     /// A permanent rejection.
@@ -110,7 +110,7 @@ impl<P: Publisher> Receive for P {
         let (_, result) = publish_with_timeout(options.publish_timeout, publish).await;
         Ok(match result {
             Ok(()) => Receipt::Accepted,
-            Err(PublishError::Unavailable { retry_after, .. }) => Receipt::Unavailable(retry_after),
+            Err(error @ PublishError::Unavailable { retry_after, .. }) => Receipt::Unavailable(error, retry_after),
             Err(error @ PublishError::Rejected { retryable: true, retry_after, .. }) => {
                 Receipt::RejectedRetryable(error, retry_after)
             }

@@ -42,5 +42,9 @@ impl Health {
 }
 
 fn format_reason(summary: &str, error: Option<&str>) -> String {
-    error.map_or_else(|| summary.to_owned(), |error| format!("{summary}: {error}"))
+    match error {
+        Some(error) if error.starts_with(summary) => error.to_owned(),
+        Some(error) => format!("{summary}: {error}"),
+        None => summary.to_owned(),
+    }
 }

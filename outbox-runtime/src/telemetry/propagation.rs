@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::event::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers};
+use crate::event::{CORRELATION_HEADER, HeaderBuilder, Headers};
 
 tokio::task_local! {
     static SCOPE: HeaderBuilder;
@@ -40,7 +40,7 @@ pub async fn with_headers<F: Future>(
 
 /// Runs `future` and sets the correlation ID of every event that it emits, saves or appends, typically to a request ID.
 ///
-/// The ID is scoped like [`with_headers`] and limited to 1,024 bytes. Consumers set it for their handlers.
+/// The ID is scoped like [`with_headers`] and limited to 1,024 bytes. It overrides the ID that a handler inherits.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -62,10 +62,7 @@ pub async fn correlated<F: Future>(id: impl Into<String>, future: F) -> F::Outpu
 
 /// Runs `future` in a new scope that records the given event as the cause of every event that it emits.
 pub(crate) async fn caused_by<F: Future>(event_id: Uuid, headers: &Headers, future: F) -> F::Output {
-    let id = event_id.to_string();
-    let correlation = headers.get(CORRELATION_HEADER).unwrap_or(&id).clone();
-    let mut scope = HeaderBuilder::default();
-    scope.unchecked_mut().extend([(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), id)]);
+    let scope = HeaderBuilder::caused_by(event_id.to_string(), headers);
     SCOPE.scope(scope, future).await
 }
 
@@ -77,13 +74,16 @@ pub(crate) fn read_scope<T>(read: impl Fn(&HeaderBuilder) -> T) -> T {
 /// Returns the scope's headers and the trace context for an event emitted by the current task.
 pub(crate) fn headers() -> HeaderBuilder {
     let mut headers = read_scope(HeaderBuilder::clone);
-    super::span::write_trace(headers.unchecked_mut());
+    let mut trace = Headers::new();
+    super::span::write_trace(&mut trace);
+    headers.extend_valid(trace);
     headers
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::event::CAUSATION_HEADER;
 
     #[tokio::test]
     async fn nul_in_correlation_id_is_replaced() {
@@ -97,5 +97,16 @@ mod tests {
         let emitted = caused_by(event_id, &Headers::new(), correlated("request-17", async { headers() })).await;
         assert_eq!(emitted.headers().get(CORRELATION_HEADER).map(String::as_str), Some("request-17"));
         assert_eq!(emitted.headers().get(CAUSATION_HEADER), Some(&event_id.to_string()));
+    }
+
+    #[tokio::test]
+    async fn explicit_correlation_at_save_replaces_only_an_inherited_id() {
+        let handler = async {
+            for (emitted, expected) in [(headers(), "save"), (correlated("emit", async { headers() }).await, "emit")] {
+                let stored = correlated("save", async { read_scope(|scope| emitted.build(scope)) }).await;
+                assert_eq!(stored.unwrap_or_default().get(CORRELATION_HEADER).map(String::as_str), Some(expected));
+            }
+        };
+        caused_by(Uuid::now_v7(), &Headers::new(), handler).await;
     }
 }

@@ -44,6 +44,18 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
+    /// Connects and subscribes, so that the source receives every event published afterwards. Must be cancel safe.
+    ///
+    /// A consumer calls this before its first read. Until it succeeds, the consumer is not ready and the relays of its
+    /// [`Service`](crate::Service) do not publish. The default does nothing, so a wrapper must forward the call.
+    /// [`next`](Self::next) must also work without it, and is responsible for reconnecting.
+    ///
+    /// # Errors
+    /// Fails like [`next`](Self::next).
+    fn connect(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Waits for the next delivery. Returns `None` once the source is closed and drained.
     ///
     /// # Errors

@@ -203,6 +203,7 @@ fn context_from_columns(row: &ParkedRow) -> EventContext {
 }
 
 fn stuck_event(row: ParkedRow) -> StuckEvent {
+    let headers = row.envelope.as_ref().ok().map(|envelope| envelope.context.headers.clone());
     let (event_type, schema_version, payload, decode_error) = match row.envelope {
         Ok(envelope) => (envelope.event_type, envelope.schema_version, envelope.payload, None),
         Err(error) => (String::new(), 0, Value::Null, Some(error)),
@@ -215,6 +216,7 @@ fn stuck_event(row: ParkedRow) -> StuckEvent {
         event_type,
         schema_version,
         payload,
+        headers,
         reason: Reason::from_stored(&row.reason),
         attempts: row.attempts,
         error: row.error.or(decode_error),

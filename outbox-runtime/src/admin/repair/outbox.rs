@@ -113,6 +113,7 @@ fn stuck_event(row: QuarantinedRow) -> StuckEvent {
         event_type,
         schema_version: u16::try_from(version).unwrap_or(0),
         payload,
+        headers: None,
         reason: if row.is_replaced { Reason::ReplacementRejected } else { Reason::Rejected },
         attempts: row.attempts,
         error: row.error,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::error::RepairError;
-use crate::event::{find_redaction_placeholder, redacted, to_validated_json};
+use crate::event::{Headers, find_redaction_placeholder, redacted, to_validated_json};
 
 /// The side on which an event is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,6 +129,9 @@ pub struct StuckEvent {
     /// The payload, with any earlier repair applied.
     #[debug("{}", redacted(event_type, *schema_version, payload))]
     pub payload: Value,
+    /// The headers of a parked event, unless its envelope is corrupt. Always `None` for the outbox.
+    #[debug(skip)]
+    pub headers: Option<Headers>,
     /// Why the event is stuck.
     pub reason: Reason,
     /// The number of attempts since the last repair.

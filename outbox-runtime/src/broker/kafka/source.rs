@@ -1,6 +1,6 @@
 //! Consumes from Kafka and compatible brokers through librdkafka.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread};
+use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Duration};
 
 use futures_util::FutureExt as _;
 use rdkafka::{
@@ -45,6 +45,8 @@ use crate::{
 /// ```
 pub struct KafkaSource {
     client: Arc<Client>,
+    /// A delivery that arrived during `connect`.
+    buffered: Option<Incoming>,
 }
 
 impl KafkaSource {
@@ -109,7 +111,7 @@ impl KafkaSource {
         config.set("group.id", group).set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
         let offsets = Arc::new(OffsetTracker::default());
         let consumer = config.create_with_context(RebalanceContext(Arc::clone(&offsets)))?;
-        Ok(Self { client: Arc::new(Client { consumer: Some(consumer), offsets }) })
+        Ok(Self { client: Arc::new(Client { consumer: Some(consumer), offsets }), buffered: None })
     }
 }
 
@@ -123,6 +125,10 @@ struct Client {
 impl Client {
     fn consumer(&self) -> Result<&StreamConsumer<RebalanceContext>, KafkaError> {
         self.consumer.as_ref().ok_or(KafkaError::Canceled)
+    }
+
+    fn has_metadata(&self) -> bool {
+        self.consumer().is_ok_and(|consumer| consumer.client().fetch_cluster_id(Duration::ZERO).is_some())
     }
 
     fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
@@ -162,7 +168,22 @@ impl ConsumerContext for RebalanceContext {
 }
 
 impl Source for KafkaSource {
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        // The cluster ID arrives with the first metadata. Kafka retains events, so there is no need to wait for an
+        // assignment, which may require a topic that the first publish creates.
+        while self.buffered.is_none() && !self.client.has_metadata() {
+            // Reading reports connection errors and runs the client's callbacks.
+            if let Ok(received) = tokio::time::timeout(Duration::from_millis(50), self.next()).await {
+                self.buffered = received?;
+            }
+        }
+        Ok(())
+    }
+
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        if let Some(incoming) = self.buffered.take() {
+            return Ok(Some(incoming));
+        }
         let consumer = self.client.consumer().map_err(SourceError::fatal)?;
         let mut received = consumer.recv().await;
         // An outage queues one error per connection attempt ahead of later messages. Drain them here so that the caller

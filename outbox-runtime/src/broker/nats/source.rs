@@ -36,6 +36,8 @@ use crate::{
 /// A new group starts at the oldest event in the stream. Limits on the stream's age, length or size can delete unread
 /// events; interest and work-queue retention wait for acknowledgement.
 ///
+/// Reading fails with [`SourceError::Fatal`] if the group already exists with a different subject.
+///
 /// ```
 /// use outbox_runtime::{BoxError, NatsSource, async_nats};
 ///
@@ -47,7 +49,7 @@ use crate::{
 pub struct NatsSource {
     config: SubscriptionConfig,
     messages: Option<Messages>,
-    subscribing: ResumableFuture<Result<Messages, BoxError>>,
+    subscribing: ResumableFuture<Result<Messages, SourceError>>,
     deferred_naks: DeferredNaks,
 }
 
@@ -115,7 +117,7 @@ impl NatsSource {
 }
 
 impl SubscriptionConfig {
-    fn subscribe(&self) -> impl Future<Output = Result<Messages, BoxError>> + Send + use<> {
+    fn subscribe(&self) -> impl Future<Output = Result<Messages, SourceError>> + Send + use<> {
         let (context, stream) = (jetstream::new(self.client.clone()), self.stream.clone());
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
             durable_name: Some(name),
@@ -132,24 +134,42 @@ impl SubscriptionConfig {
             vec![config(group.clone(), subject.clone(), PARTITIONS.into())]
         };
         async move {
-            let stream = &context.get_stream(stream).await?;
-            let open = async |config: pull::Config| {
-                let consumer: PullConsumer = stream.create_consumer(config).await?;
-                Ok::<_, BoxError>(consumer.messages().await?)
-            };
-            Ok(select_all(try_join_all(configs.into_iter().map(open)).await?))
+            let stream = &context.get_stream(stream).await.map_err(SourceError::unavailable)?;
+            Ok(select_all(try_join_all(configs.into_iter().map(|config| open_consumer(stream, config))).await?))
         }
     }
 }
 
+/// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position
+/// and skip the new subject's earlier messages.
+async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config) -> Result<pull::Stream, SourceError> {
+    let name = config.durable_name.clone().unwrap_or_default();
+    stream.get_or_create_consumer(&name, config.clone()).await.map_err(SourceError::unavailable)?;
+    // Read the filter back, in case another source created the consumer at the same time.
+    let existing = stream.consumer_info(name.clone()).await.map_err(SourceError::unavailable)?.config.filter_subject;
+    if existing != config.filter_subject {
+        return Err(SourceError::fatal(format!(
+            "cannot read subject `{}`: JetStream consumer `{name}` already reads `{existing}`; use another group, or \
+             delete the group's consumers to start again at the oldest message",
+            config.filter_subject
+        )));
+    }
+    let consumer: PullConsumer = stream.create_consumer(config).await.map_err(SourceError::unavailable)?;
+    consumer.messages().await.map_err(SourceError::unavailable)
+}
+
 impl Source for NatsSource {
-    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let messages = if let Some(messages) = &mut self.messages {
-            messages
-        } else {
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        if self.messages.is_none() {
             let messages = self.subscribing.resume_or_start(|| self.config.subscribe()).await;
-            self.messages.insert(messages.map_err(SourceError::unavailable)?)
-        };
+            self.messages = Some(messages?);
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.connect().await?;
+        let messages = self.messages.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
         let error: BoxError = match messages.next().await {
             Some(Ok(message)) => {
                 let envelope = decode_message(&message);

@@ -219,14 +219,18 @@ impl SubscriptionConfig {
 }
 
 impl Source for RabbitSource {
-    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        let subscription = if let Some(subscription) = &mut self.subscription {
-            subscription
-        } else {
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        if self.subscription.is_none() {
             self.config.check_names().map_err(SourceError::fatal)?;
             let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
-            self.subscription.insert(subscription.map_err(SourceError::unavailable)?)
-        };
+            self.subscription = Some(subscription.map_err(SourceError::unavailable)?);
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.connect().await?;
+        let subscription = self.subscription.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
         match subscription.deliveries.next().await {
             Some(Some(Ok(delivery))) => {
                 let (envelope, acker) = (decode_message(&delivery), delivery.acker);

@@ -127,7 +127,7 @@ impl Reader {
     }
 
     /// Renews the lease and updates the set of owned streams.
-    async fn rebalance(&mut self) -> RedisResult<()> {
+    pub(super) async fn rebalance(&mut self) -> RedisResult<()> {
         let started = Instant::now();
         let script = Script::new(include_str!("rebalance.lua"));
         let mut invocation = script.prepare_invoke();

@@ -92,7 +92,24 @@ impl RedisSource {
 }
 
 impl Source for RedisSource {
+    async fn connect(&mut self) -> Result<(), SourceError> {
+        if self.connection.is_none() {
+            let (client, keys, member, lease) =
+                (self.client.clone(), self.keys.clone(), self.member.clone(), self.lease);
+            let joined = self.reading.resume_or_start(|| async move {
+                let mut reader = Reader::connect(&client, keys, member, lease).await?;
+                reader.rebalance().await?;
+                Ok((reader, Vec::new()))
+            });
+            let (reader, _) = joined.await.map_err(SourceError::unavailable)?;
+            self.connection = Some(reader.connection());
+            self.reader = Some(reader);
+        }
+        Ok(())
+    }
+
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.connect().await?;
         loop {
             while let Some(entry) = self.buffered.pop_front() {
                 let Some(connection) = &self.connection else { break };

@@ -436,6 +436,18 @@ fn lanes_settle_in_a_total_outage_although_one_relay_is_idle() {
 }
 
 #[test]
+fn idle_relay_that_recovers_alone_takes_over_once_its_failure_expires() {
+    for seed in 0..30 {
+        let mut simulation = Simulation::with_partitions(seed, [FOREVER; 2]);
+        simulation.run_for(LEASE * 6);
+        let idle = simulation.relays.values_mut().min_by_key(|relay| relay.state.buffered_events()).unwrap();
+        idle.partitioned_until = simulation.now;
+        simulation.run_for(LEASE * 36);
+        assert!(simulation.database.is_drained(), "seed {seed}");
+    }
+}
+
+#[test]
 fn a_seed_determines_the_whole_run() {
     for seed in 0..30 {
         assert_eq!(Simulation::new(seed).run(false), Simulation::new(seed).run(false), "seed {seed}");

@@ -117,7 +117,7 @@ pub enum LockProblem {
         /// Whether the locked schema was itself reconstructed from the changelog, and so may be wrong.
         from_changelog: bool,
     },
-    /// The latest version is declared `compatible`, but readers of an older version may be unable to read it.
+    /// A version is declared `compatible`, but readers of an older version may be unable to read it.
     #[error(
         "`{event_type}` version {version} is declared compatible with version {reader}, but its readers may fail or \
          lose data{}\n  {}\n\
@@ -127,13 +127,13 @@ pub enum LockProblem {
     NotCompatible {
         /// The event type.
         event_type: String,
-        /// The latest version.
+        /// The version that is declared compatible.
         version: u16,
-        /// The newest version for which the claim is false, or cannot be verified because it has no schema.
+        /// The older version for which the claim is false, or cannot be verified because it has no schema.
         reader: u16,
         /// The path of the incompatible field, or an empty string for the whole payload.
         field_path: String,
-        /// The differences from the reader's schema to the latest one.
+        /// The differences from the reader's schema to that of `version`.
         differences: Vec<String>,
     },
     /// A version is missing from the lock file.
@@ -164,6 +164,19 @@ pub enum LockProblem {
         locked: u16,
         /// The highest declared version.
         declared: u16,
+    },
+    /// `since` excludes a locked version.
+    #[error(
+        "`{event_type}` version {version} is locked and may have stored events, but `since = {since}` excludes it\n\
+         help: lower `since` to {version}, and describe each later version with `#[changed(…)]`"
+    )]
+    VersionExcluded {
+        /// The event type.
+        event_type: String,
+        /// The oldest locked version.
+        version: u16,
+        /// The oldest declared version.
+        since: u16,
     },
     /// A locked event type is no longer declared.
     #[error(

@@ -184,14 +184,19 @@ impl FileChecker<'_> {
     }
 
     /// Checks the latest version, which is the only one emitted, against every reader that it claims to support.
+    ///
+    /// Also checks each step in between, because a later version can reuse the name of a field that one has removed.
     fn check_compatible_version(&self, file: &LockFile) -> Option<LockProblem> {
-        let version = self.latest.latest_version;
-        let writer = &self.declared.get(&version)?.writer_schema;
-        (self.latest.compatible_version..version).rev().find_map(|reader| {
-            // A reconstructed version shares the current nested types and attributes. Deployed readers do not.
-            let locked = file.versions.get(&reader).map(|locked| &locked.schema);
-            let schema = locked.or_else(|| self.declared.get(&reader).map(|declared| &declared.writer_schema));
-            let (field_path, differences) = match schema {
+        let latest = self.latest.latest_version;
+        let declared = |version: u16| self.declared.get(&version).map(|declared| &declared.writer_schema);
+        // A reconstructed version shares the current nested types and attributes. Deployed readers do not.
+        let deployed =
+            |version: u16| file.versions.get(&version).map(|locked| &locked.schema).or_else(|| declared(version));
+        let readers = (self.latest.compatible_version..latest).rev();
+        let steps = readers.clone().skip(1).map(|reader| (reader, reader + 1));
+        readers.map(|reader| (reader, latest)).chain(steps).find_map(|(reader, version)| {
+            let writer = if version == latest { declared(version)? } else { deployed(version)? };
+            let (field_path, differences) = match deployed(reader) {
                 Some(schema) => (check_readable(schema, writer, Strictness::Additive).err()?, diff(schema, writer)),
                 None => (String::new(), vec![format!("version {reader} has neither a struct nor a locked schema")]),
             };
@@ -222,6 +227,9 @@ impl FileChecker<'_> {
                 if let Some(error) = UpcasterError::cause_of(&source) {
                     // Every version before the step would report the same problem.
                     return problems.push(LockProblem::Upcaster(error.clone()));
+                }
+                if let DecodeError::OlderVersion { oldest, .. } = *source {
+                    return problems.push(LockProblem::VersionExcluded { event_type, version, since: oldest });
                 }
                 problems.push(LockProblem::ExampleFailed { event_type, version, payload, path, source });
             }

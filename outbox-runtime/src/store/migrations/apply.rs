@@ -24,11 +24,21 @@ const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(DATABASE()))";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum MigrateError {
-    /// An unrelated table, view or function has a name that the library needs. Nothing was changed.
+    /// An unrelated table, view, type or function has a name that the library needs. Nothing was changed.
     #[error("cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it and try again")]
     NameConflict {
-        /// The name of the table or view, or the signature of the function.
+        /// The name of the table, view or type, or the signature of the function.
         name: &'static str,
+    },
+    /// The library's meta table exists without its row, for example after restoring a schema-only dump. Nothing was
+    /// changed.
+    #[error(
+        "cannot migrate: `{table}` is empty, as after restoring a schema-only dump; restore the data too, or drop \
+         the empty tables of outbox-runtime and try again"
+    )]
+    MissingVersion {
+        /// The name of the meta table.
+        table: &'static str,
     },
     /// An aggregate's original name differs from the one in `outbox_aggregates`, so it would start a second sequence.
     #[error(
@@ -183,6 +193,8 @@ impl Session {
             Dialect::Postgres => {
                 "SELECT CAST(relname AS text) AS name, 0 AS marked FROM pg_class WHERE pg_table_is_visible(oid)
                  UNION ALL
+                 SELECT CAST(typname AS text), 0 FROM pg_type WHERE typrelid = 0 AND pg_type_is_visible(oid)
+                 UNION ALL
                  SELECT format('%s(%s)', proname, oidvectortypes(proargtypes)),
                         CAST(prosrc LIKE '%outbox_aggregates%' AS integer)
                  FROM pg_proc WHERE proname LIKE 'outbox%' AND pg_function_is_visible(oid)"
@@ -211,8 +223,8 @@ impl Session {
         Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? })).collect())
     }
 
-    /// Returns the recorded version, or `None` if the meta table is missing, empty or unrelated.
-    async fn version(&self, schema: Schema) -> Result<Option<i32>, StoreError> {
+    /// Returns the recorded version, or `None` if the meta table is missing or unrelated, or is empty on MySQL.
+    async fn version(&self, schema: Schema) -> Result<Option<i32>, MigrateError> {
         // Query the catalog first, because a failed statement would abort a PostgreSQL transaction.
         let sql = match self.dialect {
             Dialect::Postgres => "SELECT 1 FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = 'only_row'",
@@ -223,12 +235,22 @@ impl Session {
             Dialect::Sqlite => "SELECT 1 FROM pragma_table_info($1) WHERE name = 'only_row'",
         };
         let table = schema.meta_table();
-        if self.tx.query_all_raw(self.dialect.statement(sql, [table.into()])).await?.is_empty() {
+        if self
+            .tx
+            .query_all_raw(self.dialect.statement(sql, [table.into()]))
+            .await
+            .map_err(StoreError::from)?
+            .is_empty()
+        {
             return Ok(None);
         }
         let select = self.dialect.statement(format!("SELECT schema_version FROM {table}"), []);
-        let rows = self.tx.query_all_raw(select).await?;
-        Ok(rows.first().map(|row| row.try_get::<i32>("", "schema_version")).transpose()?)
+        let rows = self.tx.query_all_raw(select).await.map_err(StoreError::from)?;
+        // Only on MySQL can an interrupted migration leave the table empty.
+        if rows.is_empty() && self.dialect != Dialect::MySql {
+            return Err(MigrateError::MissingVersion { table });
+        }
+        Ok(rows.first().map(|row| row.try_get::<i32>("", "schema_version")).transpose().map_err(StoreError::from)?)
     }
 
     async fn create(&self, schema: Schema, lanes: u16, existing: &[Object]) -> Result<(), StoreError> {

@@ -26,7 +26,7 @@ BEGIN
   SELECT * INTO conflict
   FROM (SELECT aggregate_type, sequence_name FROM outbox_aggregates
         UNION ALL SELECT aggregate_type, sequence_name FROM outbox_events) known
-  WHERE aggregate_type IN (declared, original) AND sequence_name <> original LIMIT 1;
+  WHERE (aggregate_type IN (declared, original) OR sequence_name = declared) AND sequence_name <> original LIMIT 1;
   IF FOUND THEN
     RAISE invalid_parameter_value USING
       MESSAGE = format('cannot declare aggregate type %L: the original name of %L is %L; pass it as formerly',

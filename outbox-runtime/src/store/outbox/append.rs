@@ -45,8 +45,16 @@ impl NewEvent {
     }
 
     fn missing_sequence(&self) -> DbErr {
-        DbErr::Custom(format!("the database returned no sequence number for event {}", self.event_id))
+        unexpected_result(format!("no sequence number for event {}", self.event_id))
     }
+}
+
+/// Reports a result that no real database returns.
+fn unexpected_result(problem: impl std::fmt::Display) -> DbErr {
+    DbErr::Custom(format!(
+        "unexpected result from the outbox tables ({problem}); connect to a `MockDatabase` with \
+         `outbox_runtime::testing::MockOutbox`"
+    ))
 }
 
 /// Stores `events` and returns their sequence numbers in the same order.
@@ -128,7 +136,7 @@ async fn append_one_postgres(tx: &ConnectionRef<'_>, event: &NewEvent) -> Result
         event.available_at.into(),
     ];
     let row = tx.query_one_raw(Dialect::Postgres.statement(APPEND_ONE, values)).await?;
-    row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence")
+    row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
 }
 
 /// Like [`APPEND_ONE`], for any number of events. Locks the sequence rows in key order to avoid deadlocks.
@@ -181,7 +189,8 @@ async fn append_postgres(tx: &ConnectionRef<'_>, events: &[NewEvent]) -> Result<
     ];
     let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
     for row in tx.query_all_raw(dialect.statement(APPEND, values)).await? {
-        sequences.insert(row.try_get("", "event_id")?, row.try_get("", "aggregate_sequence")?);
+        let event_id = row.try_get("", "event_id").map_err(unexpected_result)?;
+        sequences.insert(event_id, row.try_get("", "aggregate_sequence").map_err(unexpected_result)?);
     }
     events.iter().map(|event| sequences.get(&event.event_id).copied().ok_or_else(|| event.missing_sequence())).collect()
 }
@@ -239,7 +248,9 @@ async fn advance_sequences(
         )
     };
     let rows = tx.query_all_raw(dialect.statement(sql, [keys])).await?;
-    rows.iter().map(|row| Ok(((row.try_get_by(0)?, row.try_get_by(1)?), row.try_get_by(2)?))).collect()
+    let last: Result<LastSequences, DbErr> =
+        rows.iter().map(|row| Ok(((row.try_get_by(0)?, row.try_get_by(1)?), row.try_get_by(2)?))).collect();
+    last.map_err(unexpected_result)
 }
 
 /// Numbers the events backwards from each aggregate's last sequence number.

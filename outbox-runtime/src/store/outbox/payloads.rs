@@ -1,8 +1,8 @@
 //! Bounds the bytes that a read of the log transfers and decodes.
 //!
 //! A read selects its payloads with [`PayloadColumns`], which replaces large ones with their size. [`load`] then
-//! fetches those that fit the read's budget. Small events need no second query, and no payload is transferred only to
-//! be cut off.
+//! fetches those that fit the read's budget. Small events need no second query. Decoded JSON can be many times larger
+//! than its text, so payloads are fetched in steps, and decoded one at a time until the budget is reached.
 //!
 //! MariaDB still reads the omitted payloads on the server. Avoiding that takes a second lookup per row, which makes
 //! scans of small events at least a third slower.
@@ -100,25 +100,27 @@ pub(super) async fn load<T: PayloadRow>(
 ) -> Result<Page<T>, StoreError> {
     let (mut kept, mut left) = (0, max_bytes.max(1));
     while kept < rows.len() && left > 0 {
-        let (mut large, mut stored) = (HashMap::new(), 0_usize);
+        let (mut large, mut stored, mut step) = (Vec::new(), 0_usize, 0);
         for row in rows.iter_mut().skip(kept) {
-            kept += 1;
-            match row.event_mut() {
-                Some((envelope, Some(bytes))) => {
-                    let event_id = envelope.context.event_id;
-                    stored = stored.saturating_add(bytes);
-                    large.insert(event_id, row);
-                }
-                Some((envelope, None)) => left = left.saturating_sub(envelope.memory_size()),
-                None => {}
+            step += 1;
+            if let Some((envelope, Some(bytes))) = row.event_mut() {
+                stored = stored.saturating_add(bytes);
+                large.push(envelope.context.event_id);
             }
-            // Decoded JSON can be many times larger than its text, so it is fetched and measured in steps.
             if stored >= left || stored > max_bytes / 8 {
                 break;
             }
         }
-        if !large.is_empty() {
-            left = left.saturating_sub(Box::pin(fetch(db, large)).await?);
+        let mut fetched = if large.is_empty() { HashMap::new() } else { Box::pin(fetch(db, large)).await? };
+        for row in rows.iter_mut().skip(kept).take(step) {
+            kept += 1;
+            match complete(row, &mut fetched) {
+                Ok(bytes) => left = left.saturating_sub(bytes),
+                Err(problem) => row.set_corrupt(problem),
+            }
+            if left == 0 {
+                break;
+            }
         }
     }
     let is_truncated = kept < rows.len();
@@ -126,8 +128,8 @@ pub(super) async fn load<T: PayloadRow>(
     Ok(Page { rows, is_truncated })
 }
 
-/// Completes the events of `rows` and returns their size in memory.
-async fn fetch<T: PayloadRow>(db: &DatabaseConnection, mut rows: HashMap<Uuid, &mut T>) -> Result<usize, StoreError> {
+/// Returns the undecoded content of the events.
+async fn fetch(db: &DatabaseConnection, event_ids: Vec<Uuid>) -> Result<HashMap<Uuid, QueryResult>, StoreError> {
     let dialect = Dialect::of(db)?;
     // A repair may have been stored since the rows were selected, so this reads everything that a repair changes.
     let sql = format!(
@@ -138,21 +140,19 @@ async fn fetch<T: PayloadRow>(db: &DatabaseConnection, mut rows: HashMap<Uuid, &
          LEFT JOIN outbox_repairs r ON r.event_id = j.event_id WHERE e.event_id IS NOT NULL OR r.kind = 'skip'",
         dialect.uuid_table("$1")
     );
-    let statement = dialect.statement(sql, [dialect.list(rows.keys().copied())]);
+    let statement = dialect.statement(sql, [dialect.list(event_ids)]);
     let results = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
-    let mut bytes = 0;
-    for result in results {
-        let Some(row) = rows.remove(&dialect.get_uuid(&result, 0)?) else { continue };
-        let Some((envelope, _)) = row.event_mut() else { continue };
-        match fill(envelope, &result) {
-            Ok(()) => bytes += envelope.memory_size(),
-            Err(error) => row.set_corrupt(error.to_string()),
-        }
+    results.into_iter().map(|result| Ok((dialect.get_uuid(&result, 0)?, result))).collect()
+}
+
+/// Decodes the row's payload if it was omitted. Returns the event's size in memory, or why it is corrupt.
+fn complete<T: PayloadRow>(row: &mut T, fetched: &mut HashMap<Uuid, QueryResult>) -> Result<usize, String> {
+    let Some((envelope, omitted)) = row.event_mut() else { return Ok(0) };
+    if omitted.is_some() {
+        let result = fetched.remove(&envelope.context.event_id).ok_or(MISSING)?;
+        fill(envelope, &result).map_err(|error| error.to_string())?;
     }
-    for row in rows.into_values() {
-        row.set_corrupt(MISSING.into());
-    }
-    Ok(bytes)
+    Ok(envelope.memory_size())
 }
 
 fn fill(envelope: &mut Envelope, row: &QueryResult) -> Result<(), DbErr> {

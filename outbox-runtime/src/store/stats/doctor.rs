@@ -99,6 +99,15 @@ pub(crate) async fn bypassed_sequences(db: &DatabaseConnection, limit: u16) -> R
     Ok(sequences)
 }
 
+/// Returns the aggregate types that have several original names in the declarations and the log. Reads the whole log.
+pub(crate) async fn split_aggregates(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
+    let sql = "WITH known AS (SELECT DISTINCT aggregate_type, sequence_name FROM outbox_events
+                              UNION SELECT aggregate_type, sequence_name FROM outbox_aggregates)
+               SELECT a.aggregate_type AS name FROM known a JOIN known b
+                 ON a.aggregate_type IN (b.aggregate_type, b.sequence_name) AND a.sequence_name <> b.sequence_name";
+    fetch_names(db, sql).await
+}
+
 /// Returns how far the database clock is ahead of the local clock, and the margin of error (half the round trip).
 pub(crate) async fn clock_skew(db: &DatabaseConnection) -> Result<(TimeDelta, Duration), StoreError> {
     let dialect = Dialect::of(db)?;
