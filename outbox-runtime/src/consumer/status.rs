@@ -400,6 +400,7 @@ mod tests {
         let reporter = StatusReporter::new("billing".into());
         let status = reporter.subscribe();
         let _running = reporter.running_guard();
+        reporter.set_source_connected();
         let (read, write) = (reporter.outage_guard(), reporter.outage_guard());
         drop(read);
         assert!(!status.borrow().health().ready);
