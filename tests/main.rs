@@ -44,6 +44,7 @@ mod relay;
 mod replay;
 mod repo;
 mod retention;
+mod saga;
 mod schema;
 mod store;
 mod telemetry;

@@ -153,6 +153,19 @@ tests:
       - { expr: *consumers, eval_time: 15m, exp_samples: [] }
       - { expr: *consumers, eval_time: 16m, exp_samples: [{ labels: '{alertname="OutboxConsumerLags",consumer="billing"}', value: 1 }] }
 
+  - name: stuck and overdue sagas fire, but a late reply or a deployment does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_stuck_sagas{job="depot",saga="checkout"}', values: 1+0x3 0+0x5 1+0x9 }
+      - { series: 'outbox_overdue_sagas{job="depot",saga="booking"}', values: 7+0x3 0+0x5 7+0x9 }
+    promql_expr_test:
+      - { expr: &sagas 'max by (alertname, saga) (ALERTS{alertstate="firing"})', eval_time: 3m, exp_samples: [] }
+      - { expr: *sagas, eval_time: 14m, exp_samples: [] }
+      - { expr: *sagas, eval_time: 15m, exp_samples: [
+          { labels: '{alertname="OutboxSagaStuck",saga="checkout"}', value: 1 },
+          { labels: '{alertname="OutboxSagaOverdue",saga="booking"}', value: 1 }] }
+
   - name: high notification queue usage and dead pending rows fire
     interval: 1m
     input_series:

@@ -178,6 +178,24 @@ groups:
           summary: Consumer {{ $labels.consumer }} has a median lag of {{ $value | humanizeDuration }}
           runbook_url: http://localhost:3000/runbooks.html#outboxconsumerlags
 
+      # A stuck instance leaves a workflow partly done. Five minutes allows for a late reply or a rolling deployment.
+      - alert: OutboxSagaStuck
+        expr: max without (instance, pod) (outbox_stuck_sagas) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Saga {{ $labels.saga }} has {{ $value }} stuck instances
+          runbook_url: http://localhost:3000/runbooks.html#outboxsagastuck
+
+      # Deadlines are checked every second and are overdue after a minute. Five more minutes allows for a deployment.
+      - alert: OutboxSagaOverdue
+        expr: max without (instance, pod) (outbox_overdue_sagas) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Saga {{ $labels.saga }} has {{ $value }} instances whose deadlines are not being processed
+          runbook_url: http://localhost:3000/runbooks.html#outboxsagaoverdue
+
   - name: outbox-database
     rules:
       # The queue (8 GB by default) is normally almost empty. Once it is full, transactions that notify fail to commit.

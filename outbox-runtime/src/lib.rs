@@ -56,6 +56,8 @@ mod relay;
 pub mod replay;
 #[cfg(feature = "_database")]
 mod retention;
+#[cfg(feature = "_database")]
+pub mod saga;
 #[cfg(feature = "testing")]
 pub mod schema;
 #[cfg(feature = "_database")]
@@ -124,7 +126,7 @@ pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, 
 #[cfg(feature = "_database")]
 pub use consumer::{
     CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
-    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, OlderVersions, On, OnEffects, OrderPolicy,
+    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, OlderVersions, On, OnEffects, OnSaga, OrderPolicy,
     ReconcileFuture, Reconciler, UnknownTypes, permanent,
 };
 #[cfg(feature = "_database")]

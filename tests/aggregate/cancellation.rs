@@ -298,6 +298,27 @@ each_database! {
     }
 }
 
+/// The pool discards a connection with an unread error. Over TLS, that never completes and leaks the connection's slot.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn cancelled_statement_that_fails_later_keeps_its_connection() {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    let pool = db.connect_with(1).await;
+    pool.execute_unprepared("CREATE TEMPORARY TABLE same_session ()").await.unwrap();
+    let blocker = db.begin().await;
+    Tally::open(1, 0).save(&blocker).await.unwrap();
+    let waiting =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    let mut duplicate = Tally::open(1, 0);
+    tokio::select! {
+        result = Box::pin(duplicate.save(&pool)) => panic!("the save did not wait: {result:?}"),
+        () = db.until(waiting, 1) => {}
+    }
+    blocker.commit().await.unwrap();
+    pool.execute_unprepared("SELECT FROM same_session").await.unwrap();
+}
+
 /// PostgreSQL rejects `SAVEPOINT` after a failed statement, and sqlx then rolls back one level too many.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]

@@ -203,3 +203,20 @@ async fn quarantine_log_does_not_report_a_blocked_aggregate() {
     let text = std::fs::read_to_string(log.path()).unwrap();
     assert!(text.contains("foreign event quarantined") && !text.contains("aggregate is blocked"), "{text}");
 }
+
+each_database! {
+    async fn concurrent_duplicates_with_different_subjects_are_not_write_errors(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let (mut broker, status) = start(&db, OrderPolicy::Ordered);
+        for id in 0..20 {
+            for subject in ["a", "b"] {
+                let event = json!({ "id": id.to_string(), "subject": subject, "data": { "amount": 1 } });
+                broker.deliver(&decode(&event).unwrap()).await;
+            }
+            broker.acknowledged().await;
+            broker.acknowledged().await;
+        }
+        let status = *status.borrow();
+        assert_eq!((status.applied, status.duplicates, status.write_errors), (20, 20, 0));
+    }
+}

@@ -10,6 +10,7 @@ mod fault;
 mod journal;
 mod mutations;
 mod program;
+mod saga;
 mod stack;
 
 use std::env;

@@ -70,7 +70,7 @@ pub fn parse_mutation(name: &str) -> Mutation {
     all.into_iter().find(|mutation| format!("{mutation:?}") == name).unwrap()
 }
 
-async fn connect(url: String) -> DatabaseConnection {
+pub async fn connect(url: String) -> DatabaseConnection {
     let mut options = ConnectOptions::new(url);
     options.max_connections(10).sqlx_logging(false);
     options.map_sqlx_sqlite_opts(|options| {

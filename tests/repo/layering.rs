@@ -11,7 +11,7 @@ use regex::Regex;
 /// A top-level module may import modules of earlier layers only.
 const LAYERS: [&[&str]; 13] = [
     &["event", "fault", "backoff"],
-    &["telemetry"],
+    &["telemetry", "saga"],
     &["db"],
     &["store"],
     &["notify"],

@@ -9,8 +9,8 @@ FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills rando
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
 UI='package(outbox-ui-tests)'
 MODEL='package(outbox-model)'
-CRASH_MATRIX='test(=crash::matrix)'
-CRASH_MUTATIONS='test(/^crash::mutations::/)'
+CRASH_MATRIX='test(/^crash::(matrix$|saga::money)/)'
+CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
 LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
 # High-volume tests that the default tier runs on fewer databases.
@@ -92,6 +92,14 @@ quickstart() {
   TMPDIR=$SCRATCH tests/scripts/quickstart "$url" "${@:2}"
 }
 
+# The example checks its totals. Also check that it shows each kind of outcome.
+run_checkout() {
+  TMPDIR=$SCRATCH run_quietly "$CARGO_TARGET_DIR/debug/checkout"
+  for outcome in ' completed\.' 'compensated .*charge. failed' 'compensated .*charge. timed out' 'stuck .*charge. failed'; do
+    grep -q "^[0-9].*$outcome" "$SCRATCH/output" || die "checkout printed no saga that matches '$outcome'"
+  done
+}
+
 stage_examples() {
   stage_build
   require_packages nats-server:nats-server curl:curl
@@ -102,6 +110,7 @@ stage_examples() {
   local status=0
   quickstart sqlite &
   tests/scripts/orders || status=$?
+  run_checkout
   wait $!
   return "$status"
 }
@@ -196,7 +205,7 @@ stage_asyncapi() {
   require_asyncapi_parser
   stage_build
   local validate=(node tests/schema/validate_asyncapi.cjs) document=$SCRATCH/asyncapi.json
-  for schemas in examples/versioning/schemas tests/ui/schemas; do
+  for schemas in examples/versioning/schemas examples/orders/contracts/schemas tests/ui/schemas; do
     "$CARGO_TARGET_DIR/debug/outbox" schema asyncapi --schemas "$schemas" >"$document"
     "${validate[@]}" "$document"
   done
@@ -213,7 +222,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency growth consumer upcast brokers sample overhead memory; do
+  for suite in producer relay latency growth consumer saga upcast brokers sample overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

@@ -58,6 +58,9 @@ struct SharingEventsBetweenTeams;
 #[doc = include_str!("../../book/src/retries-and-dead-letters.md")]
 struct RetriesAndDeadLetters;
 
+#[doc = include_str!("../../book/src/sagas.md")]
+struct Sagas;
+
 #[doc = include_str!("../../book/src/brokers.md")]
 struct Brokers;
 

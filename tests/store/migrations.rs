@@ -324,6 +324,22 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
+        db.run("INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ('order', '1', 1)").await;
+        db.run("DELETE FROM outbox_meta").await;
+        assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta" })));
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn missing_database_name_is_not_reported_as_a_timeout() {
+    let server = crate::support::database::server_address("OUTBOX_TEST_MARIADB");
+    let error = migrate(&sea_orm::Database::connect(server).await.unwrap()).await.unwrap_err();
+    assert!(format!("{error:?}").contains("No database selected"), "{error:?}");
+}
+
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn unrelated_type_is_reported_until_it_is_renamed() {

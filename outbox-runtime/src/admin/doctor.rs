@@ -10,6 +10,7 @@ use sea_orm::{DatabaseConnection, DbBackend};
 
 use super::{
     repair::Reason,
+    sagas::SagaProblems,
     status::{ParkedCount, RelayInfo, Status, status},
 };
 use crate::{
@@ -112,6 +113,7 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
             }
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.rebuilds.iter().map(check_rebuild));
+            findings.extend(status.sagas.iter().flat_map(check_saga));
         }
         // Continue, because other findings usually show the cause, such as a missing index or privilege.
         Err(error) => {
@@ -369,6 +371,16 @@ fn check_rebuild(rebuild: &RebuildInfo) -> Finding {
         }
         _ => finding("consumers", Severity::Note, found, "wait for the rebuild to finish"),
     }
+}
+
+fn check_saga(SagaProblems { name, stuck, overdue }: &SagaProblems) -> impl Iterator<Item = Finding> {
+    let problems = [
+        (*stuck, "stuck", format!("run `outbox saga list --name {name} --stuck`")),
+        (*overdue, "overdue", "start a consumer that runs this saga, or check why it is not ready".to_owned()),
+    ];
+    problems.into_iter().filter(|(count, ..)| *count > 0).map(move |(count, state, remedy)| {
+        finding("sagas", Severity::Problem, format!("{state} instances of `{name}`: {count}"), &remedy)
+    })
 }
 
 async fn check_notifications(db: &DatabaseConnection) -> Result<Option<Finding>, StoreError> {

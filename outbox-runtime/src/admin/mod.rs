@@ -12,6 +12,7 @@ mod producer;
 mod publication;
 #[doc(alias("dead letter", "dead letter queue", "DLQ", "error queue"))]
 pub mod repair;
+pub mod sagas;
 #[cfg(feature = "metrics")]
 mod sampler;
 mod status;

@@ -11,11 +11,11 @@ use sea_orm::DatabaseConnection;
 use super::status::backlog;
 use crate::{
     db::StoreError,
-    store::stats::overview,
+    store::{inbox::sagas, stats::overview},
     telemetry::{metrics as names, quiet},
 };
 
-/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events and table sizes.
+/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events, sagas and table sizes.
 ///
 /// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
 /// database is enough. Tables that are missing or that the role cannot read are omitted.
@@ -76,6 +76,13 @@ impl Sampler {
                 let labels = vec![("consumer", group.consumer), ("reason", group.reason)];
                 values.push(((names::PARKED, labels.clone()), to_f64(group.events)));
                 values.push(((names::OLDEST_PARKED_SECONDS, labels), group.oldest.as_secs_f64()));
+            }
+        }
+        if has_table("consumer_sagas") {
+            for saga in StoreError::unless_denied(sagas::problems(&self.db).await)?.unwrap_or_default() {
+                let labels = vec![("saga", saga.name)];
+                values.push(((names::STUCK_SAGAS, labels.clone()), to_f64(saga.stuck)));
+                values.push(((names::OVERDUE_SAGAS, labels), to_f64(saga.overdue)));
             }
         }
         for table in tables {

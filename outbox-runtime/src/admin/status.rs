@@ -8,7 +8,10 @@ use super::repair::Reason;
 use crate::{
     db::StoreError,
     store::{
-        inbox::ParkReason,
+        inbox::{
+            ParkReason,
+            sagas::{self, SagaProblems},
+        },
         outbox::{log, producer},
         stats::{
             backlog::{Backlog, measure},
@@ -38,6 +41,8 @@ pub struct Status {
     pub parked: Vec<ParkedCount>,
     /// Unfinished consumer rebuilds, oldest first.
     pub rebuilds: Vec<RebuildInfo>,
+    /// The sagas that have stuck or overdue instances. Empty if the role cannot read them.
+    pub sagas: Vec<SagaProblems>,
 }
 
 impl Status {
@@ -111,7 +116,7 @@ pub async fn backlog(db: &DatabaseConnection) -> Result<Backlog, StoreError> {
     measure(db).await
 }
 
-/// Reports the backlog, relays, lanes, parked events and rebuilds.
+/// Reports the backlog, relays, lanes, parked events, rebuilds and sagas that need attention.
 ///
 /// Runs about a dozen queries that are bounded like those of [`backlog()`], and takes no locks.
 ///
@@ -134,6 +139,9 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
         status.parked = overview::parked_groups(db).await?.into_iter().map(to_count).collect();
         status.parked.sort_by(|a, b| a.consumer.cmp(&b.consumer).then(b.oldest.cmp(&a.oldest)));
         status.rebuilds = overview::rebuilds(db).await?;
+    }
+    if has_table("consumer_sagas") {
+        status.sagas = StoreError::unless_denied(sagas::problems(db).await)?.unwrap_or_default();
     }
     Ok(status)
 }

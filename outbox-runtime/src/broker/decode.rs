@@ -78,6 +78,11 @@ fn validation_error(envelope: &Envelope) -> Option<String> {
     if context.headers.iter().any(|(name, value)| name.contains('\0') || value.contains('\0')) {
         return Some("a header contains U+0000".into());
     }
+    // Sources replace invalid UTF-8 with this character, which could make different events look like duplicates.
+    let is_lossy = |name: &str| context.headers.get(name).is_some_and(|value| value.contains('\u{fffd}'));
+    if context.is_foreign() && (is_lossy("id") || is_lossy("source")) {
+        return Some("`id` or `source` contains invalid UTF-8 or U+FFFD".into());
+    }
     let error = to_validated_json(&envelope.payload).err()?;
     Some(chain(&error.redacted(&envelope.event_type, envelope.schema_version)))
 }
@@ -114,6 +119,19 @@ mod tests {
             assert_eq!(decoded_type(name, "a\0"), UNREADABLE_EVENT);
             assert_eq!(decoded_type(name, "a/b") == UNREADABLE_EVENT, name != "sequenceid");
         }
+    }
+
+    #[test]
+    fn foreign_event_with_a_lossy_id_or_a_reserved_key_is_unreadable() {
+        let decoded_type = |id: &[u8], body: &str| {
+            let id = String::from_utf8_lossy(id);
+            let attributes = [("specversion", "1.0"), ("id", &id), ("source", "/bank"), ("type", "paid")];
+            let attributes = attributes.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            envelope(attributes, "application/json", body.as_bytes(), "here").event_type
+        };
+        assert_eq!(decoded_type(b"a", "{}"), "paid");
+        assert_eq!(decoded_type(b"a\xff", "{}"), UNREADABLE_EVENT);
+        assert_eq!(decoded_type(b"a", r#"{"z": 1, "$serde_json::private::RawValue": "x"}"#), UNREADABLE_EVENT);
     }
 
     #[test]

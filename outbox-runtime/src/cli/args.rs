@@ -161,6 +161,9 @@ pub(super) enum DatabaseCommand {
     /// Inspect and repair events that could not be published or consumed
     #[command(subcommand)]
     Quarantine(QuarantineCommand),
+    /// Inspect and repair sagas
+    #[command(subcommand)]
+    Saga(SagaCommand),
     /// Publish logged events again, to all subscribers
     Replay(Box<ReplayArgs>),
     /// Delete old published events from the log
@@ -381,6 +384,75 @@ impl QuarantineCommand {
             Self::AcceptGap { consumer, .. } => Target::Consumer(consumer),
         }
     }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SagaCommand {
+    /// List saga instances by name and key
+    List {
+        /// Filter by saga name
+        #[arg(long)]
+        name: Option<String>,
+        /// Filter by phase
+        #[arg(long, value_enum)]
+        phase: Option<SagaPhase>,
+        /// List only instances that cannot continue on their own
+        #[arg(long)]
+        stuck: bool,
+        /// Maximum number of instances to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Start after this instance, the last one of the previous page
+        #[arg(long, value_name = "NAME/KEY")]
+        after: Option<String>,
+    },
+    /// Show an instance's state and history
+    Show {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Send the command or compensation of a stuck instance again
+    Retry {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Continue a stuck instance after performing its command or compensation manually
+    Resolve {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        /// Step that was performed or compensated; must be the current step
+        #[arg(long)]
+        step: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Compensate a running instance, unless it has reached an irreversible step
+    Abort {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SagaPhase {
+    Running,
+    Compensating,
+    Completed,
+    Compensated,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InstanceArgs {
+    /// Name of the saga
+    pub(super) name: String,
+    /// Key of the instance
+    pub(super) key: String,
 }
 
 #[derive(derive_more::Debug, Args)]

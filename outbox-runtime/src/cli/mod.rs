@@ -32,6 +32,7 @@ mod quarantine;
 mod relay;
 mod replay;
 mod run;
+mod saga;
 #[cfg(feature = "testing")]
 mod schema;
 mod status;

@@ -15,7 +15,7 @@ use super::{
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
-    producer, quarantine, relay, replay, status, top,
+    producer, quarantine, relay, replay, saga, status, top,
 };
 use crate::{
     StoreError,
@@ -150,6 +150,7 @@ async fn execute_on(
         }
         DatabaseCommand::Events(command) => events::run(db, command).await?,
         DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
+        DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Cleanup { older_than, yes, mode } => cleanup::run(db, *older_than, *yes, mode.dry_run).await?,
         DatabaseCommand::Doctor => doctor::run(db).await?,
@@ -158,10 +159,11 @@ async fn execute_on(
 
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
-    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Status, Top};
+    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Top};
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
+        Saga(_) => vec![Schema::Inbox],
         Quarantine(_) | Events(_) | Relay(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => vec![Schema::Outbox],
         Status | Top { .. } => admin::installed_schemas(db).await?,
         // These commands handle a mismatch themselves.
@@ -183,7 +185,7 @@ async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema
             "found only inbox tables in this database; connect to the producer's database".to_owned()
         }
         (Schema::Inbox, [Schema::Outbox]) => {
-            "found only outbox tables in this database; --consumer requires the consumer's database".to_owned()
+            "found only outbox tables in this database; this command requires the consumer's database".to_owned()
         }
         _ => return Err(error.into()),
     };

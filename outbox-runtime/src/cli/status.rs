@@ -40,6 +40,11 @@ pub(super) fn to_text(status: &Status) -> String {
         let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, format_age(rebuild.age));
         let _ = write!(text, "\n\nRebuild {replay} of consumer `{consumer}` started {age} ago{warning}.");
     }
+    if !status.sagas.is_empty() {
+        let rows =
+            status.sagas.iter().map(|saga| vec![saga.name.clone(), saga.stuck.to_string(), saga.overdue.to_string()]);
+        let _ = write!(text, "\n\n{}", table(&["SAGA", "STUCK", "OVERDUE"], rows));
+    }
     if text.is_empty() {
         // The database has only the inbox tables.
         text.push_str("No parked events.");
@@ -143,6 +148,9 @@ pub(super) fn to_json(status: &Status) -> Value {
             "replay_id": rebuild.replay_id,
             "age_seconds": seconds(rebuild.age),
             "running": rebuild.is_running,
+        })).collect::<Vec<_>>(),
+        "sagas": status.sagas.iter().map(|saga| json!({
+            "saga": saga.name, "stuck": saga.stuck, "overdue": saga.overdue,
         })).collect::<Vec<_>>(),
     })
 }

@@ -13,12 +13,13 @@ use super::{
     effects::Effects,
     error::{ConsumeError, HandlerError},
     future::ConsumerFuture,
-    handler::{Dispatch, Handlers, NoHandlers, On, OnEffects},
+    handler::{Dispatch, Handlers, NoHandlers, On, OnEffects, OnSaga},
     instance::Instance,
     memory::MemoryBudget,
     processor::Processor,
     rebuild::ReplayConsumer,
     runner,
+    saga::SagaRunner,
     status::{ConsumerStatus, StatusReporter},
 };
 use crate::{
@@ -26,6 +27,7 @@ use crate::{
     db::{PoolShare, Tx},
     event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
+    saga::Saga,
     store::inbox::{Inbox, RetryOrder},
     telemetry::chain,
     transport::Source,
@@ -413,6 +415,19 @@ impl<H: Dispatch> Consumer<H> {
         self.map_handlers(|before| OnEffects::new(closure, before, true))
     }
 
+    /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
+    ///
+    /// Each transition commits the instance's state, its deadline and its next command in the event's transaction,
+    /// after all handlers. The database therefore needs the outbox tables too, and a relay. A consumer with a saga
+    /// cannot be [rebuilt](crate::replay::Replay::rebuild).
+    ///
+    /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
+    /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
+    pub fn saga(mut self, saga: Saga) -> Consumer<OnSaga<H>> {
+        self.config.sagas.push(saga);
+        self.map_handlers(OnSaga)
+    }
+
     fn map_handlers<T>(self, map: impl FnOnce(H) -> T) -> Consumer<T> {
         let Self { db, name, config, status, handlers } = self;
         Consumer { db, name, config, status, handlers: map(handlers) }
@@ -513,6 +528,14 @@ impl<H: Handlers> Consumer<H> {
         }
         let mut steps = Vec::new();
         H::required_upcasters(&mut steps);
+        let mut sagas = Vec::new();
+        for saga in &config.sagas {
+            if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {
+                return Err(ConsumeError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
+            }
+            steps.extend(saga.external_steps());
+            sagas.push(SagaRunner::new(&db, saga.clone(), &config).map_err(ConsumeError::Tables)?);
+        }
         config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
         let retry_order = match (config.is_ordered(), config.accept_foreign_events) {
@@ -521,7 +544,7 @@ impl<H: Handlers> Consumer<H> {
             (false, _) => RetryOrder::DueTime,
         };
         let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumeError::Tables)?;
-        Ok(Processor::new(Instance { name, config, db, quota, memory, store, status, shutdown }, handlers))
+        Ok(Processor::new(Instance { name, config, db, quota, memory, store, sagas, status, shutdown }, handlers))
     }
 }
 

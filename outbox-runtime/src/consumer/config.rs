@@ -7,6 +7,7 @@ use crate::{
     backoff::RetryPolicy,
     db::Tx,
     event::{FOREIGN_PRODUCER, LocalUpcasters},
+    saga::Saga,
 };
 
 pub(super) const DEFAULT_CONCURRENCY: usize = 16;
@@ -30,6 +31,7 @@ pub(super) struct Config {
     pub(super) batch_size: usize,
     pub(super) retention: InboxRetention,
     pub(super) upcasters: LocalUpcasters,
+    pub(super) sagas: Vec<Saga>,
 }
 
 impl Config {
@@ -61,6 +63,7 @@ impl Default for Config {
             batch_size: 1,
             retention: InboxRetention::default(),
             upcasters: LocalUpcasters::default(),
+            sagas: Vec::new(),
         }
     }
 }

@@ -17,6 +17,9 @@ pub enum ConsumeError {
     /// The consumer's tables cannot be read or written at startup, or have another schema version.
     #[error("failed to access the inbox tables{}", remedy(.0))]
     Tables(#[source] StoreError),
+    /// The consumer has a saga, but the outbox tables that store its commands are unusable at startup.
+    #[error("failed to access the outbox tables, which sagas require{}", remedy(.0))]
+    SagaOutbox(#[source] StoreError),
     /// The connection pool was closed. Unfinished deliveries were not acknowledged.
     #[error("the consumer's connection pool was closed; stop the consumer with `run_until` before closing the pool")]
     Closed(#[source] StoreError),
@@ -54,7 +57,7 @@ pub type HandlerError = anyhow::Error;
 /// Marks an error or message as permanent, so that the consumer quarantines the event instead of retrying it.
 ///
 /// This works in handlers, reconcilers, effects closures and their calls. The result stays permanent if you add context
-/// to it or make it the source of another error, but not if you use it as a message, as in `.context(permanent(…))`.
+/// to it, make it the source of another error, or use it as context, as in `.context(permanent(…))`.
 ///
 /// ```
 /// use outbox_runtime::{HandlerError, permanent};
@@ -107,6 +110,12 @@ pub(crate) fn into_boxed(error: HandlerError) -> BoxError {
         messages.dedup();
         return Box::new(Permanent(messages.join(": ").into()));
     }
+    // A context value is not among the sources either, but anyhow can downcast to it.
+    if let Some(context) = error.downcast_ref::<HandlerError>().filter(|context| is_permanent(&***context)) {
+        return Box::new(Permanent(
+            format!("{error:#}").replacen(&context.to_string(), &format!("{context:#}"), 1).into(),
+        ));
+    }
     error.reallocate_into_boxed_dyn_error_without_backtrace()
 }
 
@@ -136,6 +145,13 @@ mod tests {
             assert!(is_permanent(&*into_boxed(wrap(permanent("invalid")))));
             assert!(!is_permanent(&*into_boxed(wrap(HandlerError::msg("permanent error")))));
         }
+    }
+
+    #[test]
+    fn permanent_error_can_be_used_as_context() {
+        let error = into_boxed(HandlerError::msg("inner").context(permanent("no")).context("outer"));
+        assert!(is_permanent(&*error));
+        assert_eq!(error.to_string(), "outer: permanent error: no: inner");
     }
 
     #[test]

@@ -18,7 +18,8 @@ use super::{
     delivery::Delivery,
     effects::{EffectContext, Effects},
     error::HandlerError,
-    types::Failure,
+    saga::SagaRunner,
+    types::{Failure, Handling},
 };
 use crate::{
     db::Tx,
@@ -26,8 +27,8 @@ use crate::{
     telemetry::{propagation::caused_by, span},
 };
 
-/// A non-empty list of handlers, built by [`Consumer::on`](crate::Consumer::on) and
-/// [`Consumer::effects`](crate::Consumer::effects). This trait is sealed.
+/// A non-empty list of handlers, built by [`Consumer::on`](crate::Consumer::on),
+/// [`Consumer::effects`](crate::Consumer::effects) and [`Consumer::saga`](crate::Consumer::saga). This trait is sealed.
 ///
 /// The return type `Consumer<impl Handlers>` hides whether the handlers' futures are `Send`, so such a consumer can be
 /// awaited but not spawned. To spawn it, return the future of [`Consumer::run`](crate::Consumer::run) instead.
@@ -69,17 +70,6 @@ pub trait Dispatch {
     ) -> Result<Handling, Failure>;
 }
 
-/// Whether an event set accepts an event.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Handling {
-    /// The set does not contain the event's type.
-    UnknownType,
-    /// The event is too old for the set, and the policy is [`OlderVersions::Skip`].
-    Skipped,
-    /// The set decoded the event.
-    Accepted,
-}
-
 /// The work that an event's external effects require. Each variant includes the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EffectMode {
@@ -119,10 +109,11 @@ pub(super) async fn run_effects<H: Dispatch>(
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
-/// Calls [`Dispatch::dispatch`] and converts a panic to a failure. Events that the handlers emit name the delivered
-/// event as their cause.
+/// Calls [`Dispatch::dispatch`] and then the sagas, and converts a panic to a failure. Events that they emit name the
+/// delivered event as their cause.
 pub(super) async fn dispatch<H: Dispatch>(
     handlers: &H,
+    sagas: &[SagaRunner],
     decoder: &Decoder,
     delivery: &Delivery,
     tx: &Tx,
@@ -130,7 +121,14 @@ pub(super) async fn dispatch<H: Dispatch>(
     let event: &RawEvent = delivery.event();
     let context = &event.context;
     let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
-    let future = AssertUnwindSafe(handlers.dispatch(decoder, event, delivery, tx)).catch_unwind();
+    let future = async {
+        let mut handling = handlers.dispatch(decoder, event, delivery, tx).await?;
+        for saga in sagas {
+            handling = handling.max(saga.handle(event, tx).await?);
+        }
+        Ok(handling)
+    };
+    let future = AssertUnwindSafe(future).catch_unwind();
     let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
@@ -353,3 +351,42 @@ where
     Before: Dispatch,
 {
 }
+
+/// The handler list `Before`, followed by a saga. Created by [`Consumer::saga`](crate::Consumer::saga).
+// Sagas need no type of their own, so the processor runs them. This type only allows a consumer without other handlers.
+#[derive(Debug)]
+pub struct OnSaga<Before>(pub(super) Before);
+
+impl<Before: Dispatch> Dispatch for OnSaga<Before> {
+    const HAS_EFFECTS: bool = Before::HAS_EFFECTS;
+
+    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
+        Before::required_upcasters(steps);
+    }
+
+    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
+        self.0.effect_mode(decoder, event)
+    }
+
+    async fn run_effects(
+        &self,
+        decoder: &Decoder,
+        event: &RawEvent,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<(), Failure> {
+        self.0.run_effects(decoder, event, delivery, context).await
+    }
+
+    async fn dispatch(
+        &self,
+        decoder: &Decoder,
+        event: &RawEvent,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure> {
+        self.0.dispatch(decoder, event, delivery, tx).await
+    }
+}
+
+impl<Before: Dispatch> Handlers for OnSaga<Before> {}

@@ -13,10 +13,11 @@ use uuid::Uuid;
 
 use super::{
     config::{Gap, GapAction, OrderPolicy},
+    error::ConsumeError,
     instance::Instance,
     memory::Reservation,
     ordering::{self, DeliveryDecision, RetryDecision},
-    retry::{park_state_after, with_retry},
+    retry::{park_state_after, try_with_retry, with_retry},
     timeout::{timed_out, with_pool_hint},
     types::{
         AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome,
@@ -32,7 +33,7 @@ use crate::{
             FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
             batch::{AggregateProgress, KeyPosition},
         },
-        migrations::check_inbox,
+        migrations::{check_inbox, check_outbox},
     },
     telemetry::chain,
 };
@@ -105,6 +106,11 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
             let journal = store.effects(Uuid::nil());
             with_retry(instance, || journal.get(db, (0, ""))).await?;
         }
+        for saga in &instance.sagas {
+            let outbox = try_with_retry(instance, || check_outbox(db)).await?;
+            outbox.map_err(|error| Halt::Fatal(ConsumeError::SagaOutbox(error)))?;
+            with_retry(instance, || saga.initialize(db)).await?;
+        }
         if instance.config.join_mid_stream {
             with_retry(instance, || store.parked.reschedule_initial_gaps(db)).await?;
         }
@@ -156,7 +162,7 @@ impl<'a> InboxTx<'a> {
                 separate.finish().await?;
                 is_new
             } else {
-                store.processed.insert(tx, event_id).await?
+                self.retry_if_duplicate(store.processed.insert(tx, event_id).await)?
             };
             if ready.via == ReadyVia::Parked {
                 store.parked.remove(tx, event_id).await?;
@@ -419,19 +425,21 @@ impl<'a> InboxTx<'a> {
 
     async fn park(self, event: &Arc<RawEvent>, state: ParkState) -> Result<Outcome, DbErr> {
         let envelope = Envelope::from(RawEvent::clone(event));
-        let inserted = self.store.parked.insert(self.tx, &envelope, &state).await;
-        if let Err(error) = &inserted
-            && matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_)))
-        {
-            // On MySQL, another instance parked the event concurrently. A retry will see its row.
-            self.tx.mark_transient();
-        }
-        if !inserted? {
+        if !self.retry_if_duplicate(self.store.parked.insert(self.tx, &envelope, &state).await)? {
             return Ok(Outcome::DUPLICATE);
         }
         let ParkState { reason, attempts, error, .. } = state;
         let info = AttemptInfo::new(event, attempts);
         Ok(Outcome::Parked { info, reason, is_new: true, is_failure: attempts > 0, error })
+    }
+
+    /// On MySQL, another transaction can insert the same event concurrently, for example a foreign event that was sent
+    /// twice with different subjects. A retry will see its row.
+    fn retry_if_duplicate(self, inserted: Result<bool, DbErr>) -> Result<bool, DbErr> {
+        if inserted.as_ref().is_err_and(|error| matches!(error.sql_err(), Some(SqlErr::UniqueConstraintViolation(_)))) {
+            self.tx.mark_transient();
+        }
+        inserted
     }
 
     async fn plan_parked(self, key: &str, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::{config::Config, memory::MemoryBudget, status::StatusReporter, types::Halt};
+use super::{config::Config, memory::MemoryBudget, saga::SagaRunner, status::StatusReporter, types::Halt};
 use crate::{db::PoolShare, store::inbox::Inbox};
 
 /// One instance of a consumer, without its handlers. Several instances may have the same name.
@@ -18,6 +18,7 @@ pub(super) struct Instance {
     pub(super) quota: PoolShare,
     pub(super) memory: Arc<MemoryBudget>,
     pub(super) store: Inbox,
+    pub(super) sagas: Vec<SagaRunner>,
     pub(super) status: StatusReporter,
     /// Interrupts the delays between attempts, but never a statement or a handler.
     pub(super) shutdown: CancellationToken,

@@ -8,7 +8,8 @@
 //!
 //! | Modules | Responsibility |
 //! | --- | --- |
-//! | `error`, `types`, `status`, `retention`, `config`, `memory`, `instance` | Data, counters and settings |
+//! | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
+//! | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
 //! | `retry`, `timeout` | Error classification, backoff and timeouts |
 //! | `ordering` | Whether to apply or park an event, without I/O |
 //! | `effects`, `delivery`, `handler` | The interface to application code |
@@ -36,6 +37,7 @@ mod rebuild;
 mod retention;
 mod retry;
 mod runner;
+mod saga;
 mod scheduler;
 mod status;
 mod timeout;
@@ -49,7 +51,7 @@ pub(crate) use error::into_boxed;
 pub use error::{ConsumeError, HandlerError, permanent};
 pub(crate) use future::ConsumerControl;
 pub use future::ConsumerFuture;
-pub use handler::{Handlers, NoHandlers, On, OnEffects};
+pub use handler::{Handlers, NoHandlers, On, OnEffects, OnSaga};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;
 pub(crate) use types::{DeliveryOrigin, Halt};

@@ -10,13 +10,15 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
-    handler::{self, Decoder, Dispatch, EffectMode, Handling},
+    handler::{self, Decoder, Dispatch, EffectMode},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     ordering,
     retry::{ProcessError, Retry},
     timeout::{timed_out, with_pool_hint},
-    types::{AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
+    types::{
+        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Outcome, PriorAttempt, WorkItem,
+    },
 };
 use crate::{
     db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
@@ -231,7 +233,8 @@ impl<H: Dispatch> Processor<H> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let finished = timeout(limit, handler::dispatch(&self.handlers, &self.decoder, delivery, tx)).await;
+        let finished =
+            timeout(limit, handler::dispatch(&self.handlers, &self.instance.sagas, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {

@@ -113,6 +113,10 @@ impl<H: Dispatch> ReplayConsumer<H> {
         &self.processor.instance().name
     }
 
+    pub(crate) fn has_sagas(&self) -> bool {
+        !self.processor.instance().sagas.is_empty()
+    }
+
     /// Runs the consumer's startup checks.
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
         inbox::initialize(self.processor.instance(), H::HAS_EFFECTS).await

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use futures_util::{
     FutureExt as _,
-    future::{OptionFuture, join_all},
+    future::{BoxFuture, OptionFuture, join, join_all},
     stream::{FuturesUnordered, StreamExt as _},
 };
 use sea_orm::DbBackend;
@@ -45,7 +45,7 @@ enum Wakeup {
     RetriesDue(Vec<AggregateKey>),
     Received(Result<Option<Incoming>, SourceError>),
     CapacityFreed,
-    CleanupStopped,
+    MaintenanceStopped,
     Shutdown,
 }
 
@@ -66,7 +66,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     shutdown: impl Future,
 ) -> Result<(), ConsumeError> {
     let instance = processor.instance();
-    let Instance { name, config, db, status, .. } = instance;
+    let Instance { config, status, .. } = instance;
     let mut shutdown = pin!(shutdown);
     let mut startup = inbox::initialize(instance, H::HAS_EFFECTS);
     let initialized = tokio::select! {
@@ -86,7 +86,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let _running = status.running_guard();
 
     let batch_size = if config.is_ordered() { config.batch_size } else { 1 };
-    // Stops the poller and cleanup. Unlike shutdown, it lets buffered deliveries finish after the source has closed.
+    // Stops the poller and maintenance. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
     let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
@@ -95,7 +95,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let mut scheduler = Scheduler::default();
     let mut jobs = FuturesUnordered::new();
     let mut due = Some(poller.next_due(false, 0));
-    let mut cleanup = config.retention.cleanup_future(db, name, status.clone(), draining.clone())?;
+    let mut maintenance = Some(maintenance(instance, draining.clone())?);
     let mut is_source_open = true;
     let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
@@ -127,7 +127,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         let is_reading = is_source_open && !is_stopping;
         if !is_reading {
             draining.cancel();
-            if jobs.is_empty() && cleanup.is_none() && due.is_none() {
+            if jobs.is_empty() && maintenance.is_none() && due.is_none() {
                 break;
             }
         }
@@ -138,8 +138,8 @@ pub(super) async fn run<H: Dispatch, S: Source>(
             received = reader.next(), if can_read => Wakeup::Received(received),
             () = permits.released() => Wakeup::CapacityFreed,
             () = instance.memory.freed(), if !can_read => Wakeup::CapacityFreed,
-            Some(()) = async { OptionFuture::from(cleanup.as_mut()).await }, if cleanup.is_some() => {
-                Wakeup::CleanupStopped
+            Some(()) = async { OptionFuture::from(maintenance.as_mut()).await }, if maintenance.is_some() => {
+                Wakeup::MaintenanceStopped
             }
             _ = &mut shutdown, if !is_stopping => Wakeup::Shutdown,
             () = &mut deadline, if is_stopping => break,
@@ -156,11 +156,21 @@ pub(super) async fn run<H: Dispatch, S: Source>(
             }
             Wakeup::Received(received) => is_source_open = enqueue(instance, &mut scheduler, received, &mut fatal),
             Wakeup::CapacityFreed => {}
-            Wakeup::CleanupStopped => cleanup = None,
+            Wakeup::MaintenanceStopped => maintenance = None,
             Wakeup::Shutdown => instance.shutdown.cancel(),
         }
     }
     fatal.map_or(Ok(()), Err)
+}
+
+/// Returns a future that runs inbox cleanup and the timers of sagas until `stop` is cancelled.
+fn maintenance(instance: &Instance, stop: CancellationToken) -> Result<BoxFuture<'_, ()>, ConsumeError> {
+    let Instance { name, config, db, quota, sagas, status, .. } = instance;
+    let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
+    Ok(Box::pin(async move {
+        let timers = join_all(sagas.iter().map(|saga| saga.run_timers(db, quota, status, &stop)));
+        join(OptionFuture::from(cleanup), timers).await;
+    }))
 }
 
 /// Completes when the shutdown timeout has elapsed since the first poll.

@@ -57,7 +57,7 @@ pub struct ConsumerStatus {
     pub joined_mid_stream: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
-    /// Events that were skipped because no handler accepts their type or version.
+    /// Events that were skipped because no handler accepts their type or version, or because a saga does not need them.
     pub ignored: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,

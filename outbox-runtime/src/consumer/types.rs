@@ -109,6 +109,17 @@ fn live_timestamp(context: &EventContext) -> Option<DateTime<Utc>> {
     (!context.headers.contains_key(REPLAY_HEADER)).then_some(context.occurred_at)
 }
 
+/// Whether an event set accepts an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Handling {
+    /// The set does not contain the event's type.
+    UnknownType,
+    /// The event is too old for the set and the policy is to skip it, or a saga does not need it.
+    Skipped,
+    /// The set decoded the event.
+    Accepted,
+}
+
 /// How a processed event relates to the previous position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Continuity {
@@ -187,6 +198,8 @@ pub enum Failure {
     Decode(DecodeError),
     /// The broker's message is malformed, or is a foreign event that the consumer does not accept.
     Unreadable(String),
+    /// A saga instance has a state version or a step that this deployment does not know.
+    NeedsUpgrade(String),
     /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),
 }
@@ -205,7 +218,7 @@ impl Failure {
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             // Decoding is deterministic.
-            Self::Decode(_) | Self::Unreadable(_) => true,
+            Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade(_) => true,
             Self::Handler(error) => is_permanent(&**error),
         }
     }
@@ -216,14 +229,17 @@ impl Failure {
 
     /// Returns whether a newer deployment of the consumer may be able to decode the event.
     pub(super) fn needs_upgrade(&self) -> bool {
-        matches!(self, Self::Decode(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. }))
+        matches!(
+            self,
+            Self::NeedsUpgrade(_) | Self::Decode(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
+        )
     }
 
     /// Formats the error with its sources.
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Decode(error) => chain(error),
-            Self::Unreadable(message) => message.clone(),
+            Self::Unreadable(message) | Self::NeedsUpgrade(message) => message.clone(),
             Self::Handler(error) => chain(&**error),
         }
     }

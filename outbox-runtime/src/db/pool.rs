@@ -47,9 +47,15 @@ pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnect
 /// Returns whether a cancelled statement on `db` must be finished in a background task.
 ///
 /// sqlx's MySQL driver can lose track of the response to a cancelled statement, and the connection then hangs (sqlx
-/// issue 563). A dedicated pool closes such connections instead, so that an unresponsive one cannot keep its slot.
+/// issue 563). On PostgreSQL, a cancelled statement that fails makes the pool discard its connection without notifying
+/// the server, and over rustls that waits forever for a read. A dedicated pool closes such connections itself, so that
+/// an unresponsive one cannot keep its slot.
 pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
     match &db.inner {
+        #[cfg(feature = "postgres")]
+        sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_) => {
+            parent_of(db.get_postgres_connection_pool()).is_none()
+        }
         #[cfg(feature = "mysql")]
         sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => {
             parent_of(db.get_mysql_connection_pool()).is_none()
@@ -135,8 +141,8 @@ impl RelayPool {
             .after_release(move |connection, _| {
                 Box::pin(async move {
                     let reply = timeout(PING_TIMEOUT, quiet(ping(connection))).await;
-                    reply.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
-                    Ok(true)
+                    // Unlike an error, `false` closes the connection gracefully. See `must_finish_statements`.
+                    reply.map(|reply| reply.is_ok()).map_err(|_| sqlx::Error::PoolTimedOut)
                 })
             })
             .before_acquire(move |connection, metadata| {

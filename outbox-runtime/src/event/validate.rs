@@ -100,6 +100,11 @@ fn validate_value<'v>(value: &'v Value, path: &mut Vec<PathSegment<'v>>) -> Resu
             if key.contains('\0') {
                 return Err(PayloadError::Nul { path: format_path(path) });
             }
+            // serde_json parses an object with such a key as another value, so the payload could not be read back.
+            if key.starts_with("$serde_json::private::") {
+                let message = "keys that start with `$serde_json::private::` are reserved".to_owned();
+                return Err(PayloadError::Serialize { path: format_path(path), message });
+            }
             path.push(PathSegment::Key(key));
             validate_value(item, path)?;
             path.pop();

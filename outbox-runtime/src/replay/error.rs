@@ -97,6 +97,9 @@ pub enum ReplayError {
         /// The [ID](crate::EventContext::producer_id) of the other producer.
         producer_id: String,
     },
+    /// The consumer runs a saga, whose commands a rebuild could send again. Nothing was changed.
+    #[error("cannot rebuild a consumer that runs a saga; move the handlers to rebuild to a separate consumer")]
+    HasSagas,
     /// Another rebuild of the consumer has not finished.
     #[error("rebuild {0} of this consumer is unfinished; resume it or replace it with `Replay::replaces`")]
     RebuildInProgress(Uuid),

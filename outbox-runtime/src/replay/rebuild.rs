@@ -98,6 +98,9 @@ where
 
     async fn begin(&self, run: RunInfo<'_>) -> Result<bool, Interrupt> {
         let consumer = validated(&self.consumer)?;
+        if consumer.has_sagas() {
+            return Err(ReplayError::HasSagas.into());
+        }
         consumer.initialize().await?;
         let RunInfo { id, producer_id, selection, has_progress, replaces } = run;
         if has_progress && consumer.active_rebuild().await? != Some(id) {

@@ -101,7 +101,7 @@ define_metrics! {
         "Events at or below the consumer's position that are not in its inbox.";
 
     CONSUMER_IGNORED: Counter("outbox_consumer_ignored_events_total", ["consumer"]),
-        "Events skipped because no handler accepts their type or version.";
+        "Events skipped because no handler accepts their type or version, or a saga does not need them.";
 
     CONSUMER_NEWER_VERSION: Counter("outbox_consumer_newer_version_events_total", ["consumer"]),
         "Events parked until the consumer is upgraded.";
@@ -115,6 +115,11 @@ define_metrics! {
     /// `state` is `succeeded`, `failed`, or `unknown` if there was no response. See [`Effects`](crate::Effects).
     CONSUMER_EFFECTS: Counter("outbox_consumer_effects_total", ["consumer", "state"]),
         "Completed attempts of external effects, by result.";
+
+    /// `reason` is `before_start_point`, `already_started`, `unknown_key` or `late_reply`. An event whose transaction
+    /// is retried can be counted more than once.
+    SAGA_IGNORED: Counter("outbox_saga_ignored_events_total", ["saga", "reason"]),
+        "Start events and replies that caused no transition.";
 
     PUBLISH_SECONDS: Histogram("outbox_publish_seconds", []),
         "Duration of publish attempts, including failed ones.";
@@ -161,6 +166,12 @@ define_metrics! {
 
     OLDEST_PARKED_SECONDS: Gauge("outbox_consumer_oldest_parked_seconds", ["consumer", "reason"]),
         "Time that the oldest parked event has been waiting.";
+
+    STUCK_SAGAS: Gauge("outbox_stuck_sagas", ["saga"]),
+        "Saga instances that cannot continue on their own.";
+
+    OVERDUE_SAGAS: Gauge("outbox_overdue_sagas", ["saga"]),
+        "Saga instances whose deadline passed over a minute ago.";
 
     /// Estimated on MariaDB and unavailable on SQLite.
     TABLE_BYTES: Gauge("outbox_table_bytes", ["table"]),
@@ -219,6 +230,13 @@ pub(crate) fn count_effect(consumer: &str, state: &'static str) {
     ::metrics::counter!(CONSUMER_EFFECTS, "consumer" => consumer.to_owned(), "state" => state).increment(1);
     #[cfg(not(feature = "metrics"))]
     let _ = (consumer, state);
+}
+
+pub(crate) fn count_saga_ignored(saga: &'static str, reason: &'static str) {
+    #[cfg(feature = "metrics")]
+    ::metrics::counter!(SAGA_IGNORED, "saga" => saga, "reason" => reason).increment(1);
+    #[cfg(not(feature = "metrics"))]
+    let _ = (saga, reason);
 }
 
 pub(crate) fn record_duration(name: &'static str, duration: Duration) {

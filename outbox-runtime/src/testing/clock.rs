@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// The columns that [`advance_clock`] shifts, by table.
-const TIMESTAMP_COLUMNS: [(&str, &[&str]); 8] = [
+const TIMESTAMP_COLUMNS: [(&str, &[&str]); 9] = [
     ("outbox_events", &["recorded_at"]),
     ("outbox_pending", &["available_at"]),
     ("outbox_holds", &["retry_at", "since"]),
@@ -19,9 +19,11 @@ const TIMESTAMP_COLUMNS: [(&str, &[&str]); 8] = [
     ("processed_events", &["processed_at"]),
     ("consumer_parked", &["retry_at", "since"]),
     ("consumer_effects", &["started_at", "ended_at"]),
+    ("consumer_sagas", &["deadline", "stuck_since", "finished_at"]),
 ];
 
-/// Simulates that `duration` has passed, so that retries and scheduled events become due and old rows expire.
+/// Simulates that `duration` has passed, so that retries, scheduled events and saga deadlines become due and old rows
+/// expire.
 ///
 /// These depend on the database clock, which a test cannot set, so this moves the stored timestamps into the past
 /// instead. Leases are unchanged because their owners are still running. Relays in this process check their holds

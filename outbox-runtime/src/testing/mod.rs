@@ -6,6 +6,7 @@
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Retries, scheduled events and retention | [`advance_clock`] |
+//! | The transitions of a saga | [`SagaTest`] |
 //! | Crash recovery | [`crash_test`], or [`fault`] for individual faults |
 //! | A broker adapter | [`conformance`] |
 
@@ -15,12 +16,14 @@ mod crash;
 mod emitted;
 mod mock;
 mod recording;
+mod saga;
 
 pub use clock::advance_clock;
 pub use crash::{CrashError, crash_test};
 pub use emitted::Emitted;
 pub use mock::MockOutbox;
 pub use recording::RecordingPublisher;
+pub use saga::SagaTest;
 
 pub mod fault {
     //! Injects crashes, errors and delays at named points in the library.

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use checkout::events::OutOfStock;
 use outbox_runtime::{
     CallError, CleanupConfig, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
+    testing::advance_clock,
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     consumer::fixture::{Added, Broker, add, event, fast_retries, parked, until, within},
     relay::age,
+    saga::fixture::{self as saga, Orchestrator},
 };
 
 const HOUR: Duration = Duration::from_hours(1);
@@ -84,6 +87,20 @@ async fn run_effects_and_cleanup(fixture: &RoleFixture, Client { db, .. }: &Clie
     within(running).await.unwrap().unwrap();
 }
 
+/// Exercises a saga's replies, deadlines and retention, which also need the writer role.
+async fn run_saga(fixture: &RoleFixture, client: &Client) {
+    let combined = fixture.login_as(&["outbox_consumer", "outbox_writer"]).await;
+    let mut shop = Orchestrator::start(&combined.db, saga::builder().retention(HOUR).build().unwrap()).await;
+    shop.send(saga::placed(1)).await;
+    shop.send(saga::placed(2)).await;
+    shop.send(OutOfStock { order: 2 }).await;
+    advance_clock(&fixture.db.conn, 2 * HOUR).await.unwrap();
+    saga::wait_for(&combined.db, 1, "compensating reserve").await;
+    fixture.db.until("SELECT count(*) FROM consumer_sagas WHERE saga_key = '2'", 0).await;
+    shop.stop().await;
+    client.merge_statements(&combined, "consumer_sagas");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires PostgreSQL and MariaDB"]
 async fn consumer_privileges_are_sufficient_and_minimal() {
@@ -91,6 +108,7 @@ async fn consumer_privileges_are_sufficient_and_minimal() {
     let full_workload = async |fixture: &RoleFixture, client: &Client| {
         consume(fixture, client).await;
         run_effects_and_cleanup(fixture, client).await;
+        run_saga(fixture, client).await;
     };
     let denied = [
         "INSERT INTO outbox_events (event_id) VALUES ('00000000-0000-7000-8000-000000000000')",

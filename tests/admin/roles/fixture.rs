@@ -40,9 +40,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Moves the statements recorded by `other` into this client.
-    pub fn merge_statements(&self, other: &Self) {
-        self.executed.lock().unwrap().extend(std::mem::take(&mut *other.executed.lock().unwrap()));
+    /// Moves the statements recorded by `other` that contain `text` into this client.
+    pub fn merge_statements(&self, other: &Self, text: &str) {
+        let statements = std::mem::take(&mut *other.executed.lock().unwrap());
+        self.executed.lock().unwrap().extend(statements.into_iter().filter(|(sql, _)| sql.contains(text)));
     }
 
     /// Returns the distinct statements executed so far.

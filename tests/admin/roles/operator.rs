@@ -9,6 +9,7 @@ use outbox_runtime::{
         repair::{self, Audit, RepairFilter, Target},
     },
     replay::{Replay, ReplayError, Selection},
+    saga::Repair,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::json;
@@ -18,6 +19,7 @@ use crate::{
     consumer::fixture::{Broker, event_of, until, within},
     fixtures::order::{OrderEvent, OrderRaised},
     relay::{age, fast_relay, save_orders},
+    saga::fixture::{self as saga, Orchestrator},
     support::publisher::{Failing, Recorder},
 };
 
@@ -153,7 +155,14 @@ async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     assert!(matches!(within(previous.run()).await, Err(ReplayError::Failed { .. })));
     let rebuild = Replay::rebuild(db.clone(), Selection::all(), books(), reset).replaces(previous_id);
     assert_eq!(within(rebuild.run()).await.unwrap().sent, 78);
-    operator.merge_statements(&combined);
+    operator.merge_statements(&combined, "");
+}
+
+async fn repair_saga(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let mut shop = Orchestrator::start(&fixture.db.conn, saga::saga()).await;
+    shop.fail_refund(1).await;
+    shop.stop().await;
+    admin::sagas::repair(db, &saga::find(db, 1).await, Repair::Retry, AUDIT).await.unwrap();
 }
 
 async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
@@ -180,6 +189,7 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         repairs(fixture, operator).await;
         run_replays(fixture, operator).await;
         run_cleanup(fixture, &operator.db).await;
+        repair_saga(fixture, &operator.db).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",

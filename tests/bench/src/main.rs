@@ -20,6 +20,7 @@ mod producer;
 mod relay;
 mod report;
 mod rivals;
+mod saga;
 mod sample;
 mod soak;
 mod upcast;
@@ -45,6 +46,11 @@ enum Suite {
     Latency(latency::LatencyArguments),
     /// Measures consumer throughput with and without batching.
     Consumer(consumer::ConsumerArguments),
+    /// Measures the rate of saga transitions, also with many waiting sagas.
+    Saga(saga::SagaArguments),
+    /// Child process of `saga`. Prints its peak memory use in kB.
+    #[command(hide = true)]
+    SagaChild { url: String, sagas: u32 },
     /// Measures the time to decode and upcast an old payload.
     Upcast(upcast::UpcastArguments),
     /// Measures end-to-end throughput through real brokers.
@@ -94,6 +100,7 @@ impl Suite {
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
+            Self::Saga(arguments) => (postgres, arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
             Self::Brokers(arguments) => (postgres, arguments.options.json),
@@ -104,7 +111,11 @@ impl Suite {
             Self::Overhead(arguments) => (postgres, arguments.options.json),
             Self::Memory(arguments) => (postgres, arguments.options.json),
             Self::Soak(_) => (postgres, false),
-            Self::SoakChild(_) | Self::LatencyChild { .. } | Self::MemoryChild { .. } | Self::Drain { .. } => {
+            Self::SoakChild(_)
+            | Self::SagaChild { .. }
+            | Self::LatencyChild { .. }
+            | Self::MemoryChild { .. }
+            | Self::Drain { .. } => {
                 return None;
             }
         })
@@ -123,6 +134,8 @@ async fn main() -> anyhow::Result<()> {
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
+        Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
+        Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,
         #[cfg(feature = "brokers")]
         Suite::Brokers(arguments) => Box::pin(brokers::run(&arguments)).await,

@@ -169,6 +169,10 @@ fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
             }
         }
     }
+    if attributes.is_empty() && body.is_empty() {
+        // The entry is not a CloudEvent. Quarantine its fields, one name or value per line.
+        return decode::envelope(attributes, &content_type, &fields.join(&b'\n'), location);
+    }
     decode::envelope(attributes, &content_type, body, location)
 }
 
@@ -184,5 +188,16 @@ impl Drop for RedisSource {
 impl fmt::Debug for RedisSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RedisSource").field("keys", &self.keys).field("member", &self.member).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_without_data_is_quarantined_with_its_fields() {
+        let envelope = decode_fields(&[b"payload".to_vec(), b"text".to_vec()], "here");
+        assert_eq!(envelope.payload.get("body"), Some(&"payload\ntext".into()));
     }
 }

@@ -13,6 +13,7 @@ mod positions;
 mod processed;
 pub(crate) mod rebuild;
 pub(crate) mod repair;
+pub(crate) mod sagas;
 mod scope;
 
 use std::time::Duration;

@@ -24,7 +24,7 @@ impl ProcessedEvents {
                 "INSERT INTO processed_events (consumer_name, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING"
             }
             // `INSERT IGNORE` hides unrelated errors, and the row count of `ON DUPLICATE KEY` depends on a connection
-            // flag. The position lock rules out a concurrent insert.
+            // flag. A concurrent insert under another position lock causes a unique violation.
             Dialect::MySql => {
                 "INSERT INTO processed_events (consumer_name, event_id) SELECT $1, $2 FROM DUAL
                  WHERE NOT EXISTS (SELECT 1 FROM processed_events p WHERE p.consumer_name = $1 AND p.event_id = $2)"

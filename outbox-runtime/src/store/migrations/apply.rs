@@ -17,8 +17,9 @@ use crate::{
 
 const LOCK_TIMEOUT: Duration = Duration::from_mins(5);
 const POSTGRES_LOCK: i64 = i64::from_be_bytes(*b"outboxmg");
-/// Lock names are shared by all databases of a server, and limited to 64 characters.
-const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(DATABASE()))";
+/// Lock names are shared by all databases of a server, and limited to 64 characters. If no database is selected, the
+/// lock must still succeed, so that a later statement reports the cause.
+const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(COALESCE(DATABASE(), '')))";
 
 /// An error from [`migrate`](crate::migrate). Converts into [`DbErr`].
 #[derive(Debug, thiserror::Error)]
@@ -137,6 +138,10 @@ impl Session {
                     if let Some(foreign) = objects.iter().find(|object| !object.is_marked) {
                         return Err(MigrateError::NameConflict { name: foreign.name });
                     }
+                    // Resuming an interrupted migration would give existing sequences a new producer ID.
+                    if action != Action::Drop && self.has_sequences(&objects).await? {
+                        return Err(MigrateError::MissingVersion { table: schema.meta_table() });
+                    }
                     plan.push((schema, objects));
                 }
             }
@@ -251,6 +256,12 @@ impl Session {
             return Err(MigrateError::MissingVersion { table });
         }
         Ok(rows.first().map(|row| row.try_get::<i32>("", "schema_version")).transpose().map_err(StoreError::from)?)
+    }
+
+    async fn has_sequences(&self, objects: &[Object]) -> Result<bool, StoreError> {
+        let select = self.dialect.statement("SELECT 1 FROM outbox_sequences LIMIT 1", []);
+        let has_table = objects.iter().any(|object| object.name == "outbox_sequences");
+        Ok(has_table && self.tx.query_one_raw(select).await?.is_some())
     }
 
     async fn create(&self, schema: Schema, lanes: u16, existing: &[Object]) -> Result<(), StoreError> {

@@ -137,3 +137,24 @@ CREATE TABLE consumer_effects (
   PRIMARY KEY (consumer_name, event_id, part, step)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name varchar(64) NOT NULL,
+  saga_key varchar(255) NOT NULL,
+  phase varchar(16) NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  step varchar(64) NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record longtext NOT NULL,
+  revision bigint NOT NULL,
+  started_at datetime(6) NOT NULL,
+  deadline datetime(6),
+  stuck_reason longtext,
+  stuck_since datetime(6),
+  finished_at datetime(6),
+  PRIMARY KEY (saga_name, saga_key),
+  KEY consumer_sagas_due (deadline),
+  KEY consumer_sagas_stuck (stuck_since),
+  KEY consumer_sagas_finished (finished_at)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

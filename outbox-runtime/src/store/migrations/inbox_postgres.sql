@@ -124,6 +124,26 @@ CREATE TABLE consumer_effects (
   PRIMARY KEY (consumer_name, event_id, part, step)
 );
 
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name text COLLATE "C" NOT NULL,
+  saga_key text COLLATE "C" NOT NULL,
+  phase text NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  step text NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record text NOT NULL,
+  revision bigint NOT NULL,
+  started_at timestamptz NOT NULL,
+  deadline timestamptz,
+  stuck_reason text,
+  stuck_since timestamptz,
+  finished_at timestamptz,
+  PRIMARY KEY (saga_name, saga_key)
+);
+CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;
+
 -- ---------------------------------------------------------------------------------------------------------------------
 -- Table padding
 --
@@ -133,6 +153,7 @@ ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
+ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
 ALTER TABLE processed_events SET (vacuum_truncate = false);
 -- Unlike a savepoint, this block also rolls back if the script runs outside a transaction.
 DO $$ BEGIN
@@ -147,6 +168,8 @@ SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
 INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);
+INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
+SELECT '', n, 'running', '', repeat(' ', 1850), 0, clock_timestamp() FROM generate_series(1, 100) n;
 INSERT INTO processed_events (consumer_name, event_id)
 SELECT repeat(' ', 1850), gen_random_uuid() FROM generate_series(1, 100);
 RAISE EXCEPTION 'roll back the padding';

@@ -120,3 +120,23 @@ CREATE TABLE consumer_effects (
   ended_at INTEGER,
   PRIMARY KEY (consumer_name, event_id, part, step)
 );
+
+-- Saga instances. The row with an empty key stores the saga's start point in started_at.
+CREATE TABLE consumer_sagas (
+  saga_name TEXT NOT NULL,
+  saga_key TEXT NOT NULL,
+  phase TEXT NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  step TEXT NOT NULL,
+  -- JSON text with the planned steps, state, history, requested repair and headers.
+  record TEXT NOT NULL,
+  revision INTEGER NOT NULL,
+  started_at INTEGER NOT NULL,
+  deadline INTEGER,
+  stuck_reason TEXT,
+  stuck_since INTEGER,
+  finished_at INTEGER,
+  PRIMARY KEY (saga_name, saga_key)
+);
+CREATE INDEX consumer_sagas_due ON consumer_sagas (deadline) WHERE deadline IS NOT NULL;
+CREATE INDEX consumer_sagas_stuck ON consumer_sagas (stuck_since) WHERE stuck_since IS NOT NULL;
+CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finished_at IS NOT NULL;

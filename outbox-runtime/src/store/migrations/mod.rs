@@ -49,6 +49,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_rebuilds",
     "consumer_former_positions",
     "consumer_effects",
+    "consumer_sagas",
 ];
 
 /// A set of tables that is migrated and versioned as a unit. A database may contain either or both.

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::{
     db::{
-        ConnectionRef, Dialect, StoreError, database_error,
+        Dialect, StoreError, database_error,
         dialect::{
             json_list,
             mysql::{BINARY, UUID},
@@ -61,7 +61,7 @@ fn unexpected_result(problem: impl std::fmt::Display) -> DbErr {
 ///
 /// Each aggregate's sequence row stays locked until the transaction ends. Sequence order is therefore commit order, and
 /// a rollback leaves no gap (INV-1, INV-2).
-pub(crate) async fn append(tx: &ConnectionRef<'_>, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+pub(crate) async fn append(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
     match (dialect_of(tx)?, events) {
         (_, []) => Ok(Vec::new()),
         (Dialect::Postgres, [event]) => Ok(vec![append_one_postgres(tx, event).await?]),
@@ -121,7 +121,7 @@ WITH seq AS (
 )
 SELECT last_sequence FROM seq";
 
-async fn append_one_postgres(tx: &ConnectionRef<'_>, event: &NewEvent) -> Result<i64, DbErr> {
+async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
     let values = [
         event.sequence_name.into(),
         (&event.aggregate_id).into(),
@@ -171,7 +171,7 @@ WITH input AS (
 )
 SELECT event_id, aggregate_sequence FROM log";
 
-async fn append_postgres(tx: &ConnectionRef<'_>, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
     let dialect = Dialect::Postgres;
     let values = [
         dialect.list(events.iter().map(|event| event.event_id)),
@@ -200,7 +200,7 @@ type LastSequences = HashMap<(String, String), i64>;
 
 /// Locks the sequence rows on SQLite or MySQL and advances each by its number of events.
 async fn advance_sequences(
-    tx: &ConnectionRef<'_>,
+    tx: &impl ConnectionTrait,
     dialect: Dialect,
     events: &[NewEvent],
 ) -> Result<LastSequences, DbErr> {
@@ -266,7 +266,7 @@ fn assign_sequences(events: &[NewEvent], mut last: LastSequences) -> Result<Vec<
 }
 
 async fn insert_log(
-    tx: &ConnectionRef<'_>,
+    tx: &impl ConnectionTrait,
     dialect: Dialect,
     events: &[NewEvent],
     sequences: &[i64],
@@ -310,7 +310,7 @@ async fn insert_log(
     tx.execute_raw(dialect.statement(sql, [rows])).await.map(drop)
 }
 
-async fn insert_pending(tx: &ConnectionRef<'_>, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
+async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[NewEvent]) -> Result<(), DbErr> {
     const INSERT: &str = "INSERT INTO outbox_pending (lane, event_id, available_at)";
     let sql = if dialect == Dialect::MySql {
         format!(

@@ -70,6 +70,9 @@ pub(crate) async fn missing_indexes(
         ("consumer_parked", "consumer_parked_order"),
         ("consumer_parked", "consumer_parked_due"),
         ("consumer_parked", "consumer_parked_heads"),
+        ("consumer_sagas", "consumer_sagas_due"),
+        ("consumer_sagas", "consumer_sagas_stuck"),
+        ("consumer_sagas", "consumer_sagas_finished"),
         ("outbox_events", if dialect == Dialect::Postgres { "outbox_events_age" } else { "outbox_events_recorded" }),
     ];
     Ok(required.into_iter().filter(|(table, index)| tables.contains(*table) && !existing.contains(*index)).collect())

@@ -17,7 +17,7 @@ const PARKED_SAMPLE: i64 = 20_000;
 /// Tables that grow, or that are updated so often that dead rows would slow them down.
 const MONITORED_TABLES: &str = "'outbox_events', 'outbox_pending', 'outbox_published', 'outbox_holds',
     'outbox_sequences', 'outbox_lanes', 'outbox_idempotency_keys', 'processed_events', 'consumer_parked',
-    'consumer_positions', 'consumer_effects'";
+    'consumer_positions', 'consumer_effects', 'consumer_sagas'";
 
 /// The size of a table. Values that the database does not report are `None`; MySQL reports estimates.
 #[derive(Debug, FromQueryResult)]

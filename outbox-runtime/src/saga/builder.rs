@@ -1,0 +1,360 @@
+//! The typed API that defines and validates a saga.
+
+use std::{collections::HashSet, fmt, marker::PhantomData, sync::Arc, time::Duration};
+
+use super::{
+    definition::{
+        Action, Definition, Message, Reply, Saga, StartPoint, Step, Subscription, TransitionError, Trigger, Undo,
+        UpdateFn,
+    },
+    progress::{Cause, Phase, StoredState},
+};
+use crate::event::{
+    AggregateDescriptor, DomainEvent, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, RawEvent, to_payload,
+};
+
+/// An invalid saga definition, returned by [`SagaBuilder::build`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid saga `{saga}`{}: {problem}", .step.map(|step| format!(" at step `{step}`")).unwrap_or_default())]
+#[non_exhaustive]
+pub struct DefinitionError {
+    /// The name of the saga.
+    pub saga: &'static str,
+    /// The step that has the problem, if it is limited to one.
+    pub step: Option<&'static str>,
+    /// The problem and its remedy.
+    pub problem: String,
+}
+
+/// Defines a [`Saga`] with the state `S` and the key `K`.
+///
+/// The state is declared and versioned like an event. The key identifies an instance by its `Display` output, which
+/// must have 1 to 255 characters. Closures must be free of side effects, because they may run more than once.
+///
+/// Replies belong to the preceding [`step`](Self::step) or [`compensate`](Self::compensate). Each step must be
+/// compensated, [`irreversible`](Self::irreversible) or [`read_only`](Self::read_only).
+///
+/// ```
+/// use std::time::Duration;
+/// use outbox_runtime::{prelude::*, saga::{SagaBuilder, StartPoint}};
+/// # macro_rules! events { ($($name:ident $type:literal)*) => {$(
+/// #     #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+/// #     #[event(type = $type, version = 1)]
+/// #     struct $name { trip: u64 }
+/// # )*}}
+/// # events!(Booking "booking.state" Requested "trip.requested" Reserve "room.reserve" Reserved "room.reserved"
+/// #     Full "hotel.full" Release "room.release" Released "room.released" Issue "ticket.issue" Issued "ticket.issued");
+///
+/// let minute = Duration::from_mins(1);
+/// let booking = SagaBuilder::new("booking", StartPoint::FirstRun)
+///     .starts_on(|event: Requested| (event.trip, Booking { trip: event.trip }))
+///     .step("hotel", 5 * minute, |state| Reserve { trip: state.trip })
+///     .done_on(|event: &Reserved| event.trip)
+///     .failed_on(|event: &Full| event.trip)
+///     .compensate(60 * minute, |state| Release { trip: state.trip })
+///     .done_on(|event: &Released| event.trip)
+///     .step("ticket", 5 * minute, |state| Issue { trip: state.trip })
+///     .done_on(|event: &Issued| event.trip)
+///     .irreversible()
+///     .build()?;
+/// # Ok::<(), outbox_runtime::saga::DefinitionError>(())
+/// ```
+#[must_use = "call `build` to create the saga"]
+pub struct SagaBuilder<S, K> {
+    definition: Definition,
+    /// The first mistake, which `build` returns.
+    error: Option<DefinitionError>,
+    types: PhantomData<fn() -> (S, K)>,
+}
+
+impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
+    /// Starts a definition.
+    ///
+    /// The name identifies the saga's instances in the database and must not change. It is also the aggregate type of
+    /// the saga's commands, so no aggregate may have the same name. Saga and step names have up to 64 ASCII letters,
+    /// digits, `.`, `_` and `-`.
+    pub fn new(name: &'static str, start_point: StartPoint) -> Self {
+        let mut definition = Definition {
+            name,
+            start_point,
+            retention: None,
+            steps: Vec::new(),
+            subscriptions: Vec::new(),
+            on_completed: None,
+            on_compensated: None,
+            external_steps: Vec::new(),
+        };
+        S::external_steps(&mut definition.external_steps);
+        Self { definition, error: None, types: PhantomData }
+    }
+
+    /// Starts an instance for each event `E`, with the key and initial state that `start` returns. If an instance with
+    /// that key exists, the event is ignored. A saga can have several start events.
+    pub fn starts_on<E: Payload>(mut self, start: impl Fn(E) -> (K, S) + Send + Sync + 'static) -> Self {
+        self.subscribe::<E>(Trigger::Start(Box::new(move |event| {
+            let (key, state) = start(load_event(event)?);
+            Ok((encode_key(&key)?, store_state(&state)?))
+        })));
+        self
+    }
+
+    /// Adds a step that sends the command returned by `command` and waits up to `timeout` for a reply.
+    ///
+    /// The timeout uses the database clock, is checked once per second and is capped at ten years. After a timeout the
+    /// outcome is unknown, so this step is compensated along with the earlier ones.
+    pub fn step<C: DomainEvent>(
+        mut self,
+        name: &'static str,
+        timeout: Duration,
+        command: impl Fn(&S) -> C + Send + Sync + 'static,
+    ) -> Self {
+        self.definition.steps.push(Step { name, action: action(timeout, command), undo: None, is_disabled: false });
+        self
+    }
+
+    /// Declares `E` as a success reply. `key` returns the key of the instance that the event belongs to.
+    pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
+        self.add_reply(true, key, None);
+        self
+    }
+
+    /// Declares a success reply like [`done_on`](Self::done_on), and copies data from it to the state.
+    ///
+    /// `update` does not run after a timeout or [`Repair::Resolve`](super::Repair::Resolve), so the step's compensation
+    /// and later steps must tolerate the missing data.
+    pub fn done_with<E: Payload>(
+        mut self,
+        key: impl Fn(&E) -> K + Send + Sync + 'static,
+        update: impl Fn(&mut S, &E) + Send + Sync + 'static,
+    ) -> Self {
+        let update: UpdateFn = Box::new(move |state, event| {
+            let mut state = load_state(state)?;
+            update(&mut state, &load_event(event)?);
+            store_state(&state)
+        });
+        self.add_reply(true, key, Some(update));
+        self
+    }
+
+    /// Declares `E` as a failure reply, which states that the command had no effect.
+    ///
+    /// After a failed step, the earlier steps are compensated. After a failed compensation, the instance is stuck.
+    pub fn failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
+        self.add_reply(false, key, None);
+        self
+    }
+
+    /// Sets the command that undoes the current step. If no success reply arrives within `timeout`, the instance is
+    /// stuck.
+    pub fn compensate<C: DomainEvent>(
+        mut self,
+        timeout: Duration,
+        command: impl Fn(&S) -> C + Send + Sync + 'static,
+    ) -> Self {
+        self.set_undo(Undo::Compensate(action(timeout, command)));
+        self
+    }
+
+    /// Declares that the current step cannot be undone. If it times out, or a later step fails or times out, the
+    /// instance is stuck instead of compensated.
+    #[doc(alias = "pivot")]
+    pub fn irreversible(mut self) -> Self {
+        self.set_undo(Undo::Irreversible);
+        self
+    }
+
+    /// Declares that the current step has no effect to undo, such as a fraud check.
+    pub fn read_only(mut self) -> Self {
+        self.set_undo(Undo::ReadOnly);
+        self
+    }
+
+    /// Omits the current step from new instances. Instances that started with the step still run and compensate it.
+    ///
+    /// Use this for one deployment before adding a step, so that all replicas recognize its replies, and before
+    /// removing one, until the instances that use it have finished.
+    pub fn disabled(mut self) -> Self {
+        if let Some(step) = self.current_step() {
+            step.is_disabled = true;
+        }
+        self
+    }
+
+    /// Sets the event that is emitted when all steps have succeeded. By default there is none.
+    pub fn on_completed<E: DomainEvent>(mut self, event: impl Fn(&S) -> E + Send + Sync + 'static) -> Self {
+        self.definition.on_completed = Some(Box::new(move |state| message(&event(&load_state(state)?))));
+        self
+    }
+
+    /// Sets the event that is emitted when all compensations have succeeded. By default there is none.
+    pub fn on_compensated<E: DomainEvent>(mut self, event: impl Fn(&S, &Cause) -> E + Send + Sync + 'static) -> Self {
+        self.definition.on_compensated =
+            Some(Box::new(move |state, cause| message(&event(&load_state(state)?, cause))));
+        self
+    }
+
+    /// Sets how long finished instances and their history are kept. By default they are kept forever.
+    ///
+    /// A key can be used again after its instance is deleted. A start event that is older than `retention` may belong
+    /// to a deleted instance, so the consumer quarantines it.
+    pub fn retention(mut self, retention: Duration) -> Self {
+        self.definition.retention = Some(retention);
+        self
+    }
+
+    /// Validates the definition.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first mistake, such as a repeated step name, an event type with two meanings, a command without a
+    /// success reply, or a compensation that can never run.
+    pub fn build(self) -> Result<Saga, DefinitionError> {
+        let Self { definition, error, .. } = self;
+        let invalid = |step, problem: &str| DefinitionError { saga: definition.name, step, problem: problem.into() };
+        if let Some(error) = error {
+            return Err(error);
+        }
+        if let Some(problem) = saga_problem(&definition) {
+            return Err(invalid(None, problem));
+        }
+        let (mut names, mut is_past_irreversible) = (HashSet::new(), false);
+        for step in &definition.steps {
+            let problem = if names.insert(step.name) {
+                step_problem(&definition, step, is_past_irreversible)
+            } else {
+                Some("another step has the same name")
+            };
+            if let Some(problem) = problem {
+                return Err(invalid(Some(step.name), problem));
+            }
+            is_past_irreversible |= !step.is_disabled && matches!(step.undo, Some(Undo::Irreversible));
+        }
+        Ok(Saga(Arc::new(definition)))
+    }
+
+    fn add_reply<E: Payload>(
+        &mut self,
+        is_success: bool,
+        key: impl Fn(&E) -> K + Send + Sync + 'static,
+        update: Option<UpdateFn>,
+    ) {
+        let Some(step) = self.current_step() else { return };
+        let phase = if matches!(step.undo, Some(Undo::Compensate(_))) { Phase::Compensating } else { Phase::Running };
+        let key = Box::new(move |event: &RawEvent| encode_key(&key(&load_event(event)?)));
+        let reply = Reply { step: step.name, phase, is_success, key, update };
+        self.subscribe::<E>(Trigger::Reply(reply));
+    }
+
+    fn subscribe<E: Payload>(&mut self, trigger: Trigger) {
+        let is_taken = |name: &&str| {
+            let mut known = self.definition.subscriptions.iter();
+            known.any(|known| known.event_type == *name || known.formerly.contains(name))
+        };
+        if let Some(name) = E::FORMERLY.iter().copied().chain([E::TYPE]).find(is_taken) {
+            let step = if let Trigger::Reply(reply) = &trigger { Some(reply.step) } else { None };
+            self.fail(step, format!("`{name}` is already a start event or a reply; use a separate event type"));
+        }
+        E::external_steps(&mut self.definition.external_steps);
+        self.definition.subscriptions.push(Subscription { event_type: E::TYPE, formerly: E::FORMERLY, trigger });
+    }
+
+    fn set_undo(&mut self, undo: Undo) {
+        let Some(step) = self.current_step() else { return };
+        if step.undo.replace(undo).is_some() {
+            let name = step.name;
+            self.fail(Some(name), "use only one of `compensate`, `irreversible` and `read_only`".into());
+        }
+    }
+
+    fn current_step(&mut self) -> Option<&mut Step> {
+        if self.definition.steps.is_empty() {
+            self.fail(None, "call `step` before declaring its replies or options".into());
+        }
+        self.definition.steps.last_mut()
+    }
+
+    fn fail(&mut self, step: Option<&'static str>, problem: String) {
+        self.error.get_or_insert(DefinitionError { saga: self.definition.name, step, problem });
+    }
+}
+
+impl<S, K> fmt::Debug for SagaBuilder<S, K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SagaBuilder").field("name", &self.definition.name).finish_non_exhaustive()
+    }
+}
+
+const INVALID_NAME: &str = "the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`";
+
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_AGGREGATE_TYPE).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+}
+
+fn saga_problem(definition: &Definition) -> Option<&'static str> {
+    let name = definition.name;
+    Some(if !is_valid_name(name) {
+        INVALID_NAME
+    } else if AggregateDescriptor::all().any(|aggregate| aggregate.name == name || aggregate.sequence_name == name) {
+        "an aggregate has the same name; choose another name"
+    } else if !definition.subscriptions.iter().any(|subscription| matches!(subscription.trigger, Trigger::Start(_))) {
+        "there is no start event; call `starts_on`"
+    } else if definition.enabled_steps().next().is_none() {
+        "there is no enabled step; call `step`"
+    } else if definition.retention.is_some_and(|retention| retention.is_zero()) {
+        "`retention` must be greater than zero"
+    } else {
+        return None;
+    })
+}
+
+fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool) -> Option<&'static str> {
+    let has_success_reply = |phase| !definition.replies(step.name, phase, true).is_empty();
+    Some(match &step.undo {
+        _ if !is_valid_name(step.name) => INVALID_NAME,
+        _ if step.action.timeout.is_zero() => "the timeout must be greater than zero",
+        _ if !has_success_reply(Phase::Running) => "there is no success reply; call `done_on` after `step`",
+        None => "call `compensate`, `irreversible` or `read_only`",
+        Some(Undo::Compensate(action)) if action.timeout.is_zero() => {
+            "the timeout of the compensation must be greater than zero"
+        }
+        Some(Undo::Compensate(_)) if !has_success_reply(Phase::Compensating) => {
+            "the compensation has no success reply; call `done_on` after `compensate`"
+        }
+        Some(Undo::Compensate(_)) if is_past_irreversible && !step.is_disabled => {
+            "the compensation can never run, because an earlier step is irreversible; reorder the steps"
+        }
+        Some(_) => return None,
+    })
+}
+
+fn action<S: DomainEvent, C: DomainEvent>(
+    timeout: Duration,
+    command: impl Fn(&S) -> C + Send + Sync + 'static,
+) -> Action {
+    Action { event_type: C::TYPE, timeout, command: Box::new(move |state| message(&command(&load_state(state)?))) }
+}
+
+fn message<E: DomainEvent>(event: &E) -> Result<Message, TransitionError> {
+    let payload = to_payload(event).map_err(|error| TransitionError::Payload(E::TYPE, error))?;
+    Ok(Message { event_type: E::TYPE, version: E::VERSION, compatible_version: E::COMPATIBLE_VERSION, payload })
+}
+
+fn store_state<S: DomainEvent>(state: &S) -> Result<StoredState, TransitionError> {
+    let Message { event_type, version, payload, .. } = message(state)?;
+    Ok(StoredState { event_type: event_type.to_owned(), version, payload })
+}
+
+fn load_state<S: Payload>(state: &StoredState) -> Result<S, TransitionError> {
+    S::load(&state.to_event()).map_err(TransitionError::State)
+}
+
+fn load_event<E: Payload>(event: &RawEvent) -> Result<E, TransitionError> {
+    E::load(event).map_err(TransitionError::Event)
+}
+
+fn encode_key(key: &impl fmt::Display) -> Result<String, TransitionError> {
+    let key = key.to_string();
+    let is_valid = (1..=MAX_AGGREGATE_ID).contains(&key.chars().count()) && !key.contains('\0');
+    if is_valid { Ok(key) } else { Err(TransitionError::InvalidKey) }
+}

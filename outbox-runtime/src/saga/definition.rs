@@ -1,0 +1,226 @@
+//! A validated saga whose event and state types are erased.
+
+use std::{fmt, fmt::Write as _, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use serde_json::Value;
+
+use super::progress::{Cause, Phase, StoredState};
+use crate::event::{DecodeError, ExternalStep, MAX_AGGREGATE_ID, PayloadError, RawEvent, has_type};
+
+/// The time from which events start a saga. Events with an earlier `occurred_at` start nothing, even in a replay.
+///
+/// The first consumer that runs the saga stores the time in its database. Changing the definition afterwards has no
+/// effect on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StartPoint {
+    /// The first startup of a consumer with this saga, by the database clock. Events from a producer whose clock is
+    /// behind are ignored for that long.
+    FirstRun,
+    /// A fixed time. Use this if the saga takes over from other code that stops at the same time.
+    At(DateTime<Utc>),
+    /// All events, including any history that the broker or a replay delivers. Use this in a new system. History that
+    /// is older than the [retention](super::SagaBuilder::retention) is quarantined.
+    Beginning,
+}
+
+/// Why a transition cannot be computed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TransitionError {
+    #[error(transparent)]
+    Event(DecodeError),
+    #[error("cannot decode the saga's state")]
+    State(#[source] DecodeError),
+    #[error("this deployment cannot run or compensate step `{0}`; deploy a definition that contains it")]
+    UnknownStep(String),
+    #[error("cannot serialize `{0}`")]
+    Payload(&'static str, #[source] PayloadError),
+    #[error("saga key must have 1 to {MAX_AGGREGATE_ID} characters and must not contain U+0000")]
+    InvalidKey,
+    #[error("the saga is unfinished but has no state")]
+    MissingState,
+}
+
+impl TransitionError {
+    /// Returns whether another deployment may be able to compute the transition.
+    pub(crate) fn needs_upgrade(&self) -> bool {
+        matches!(
+            self,
+            Self::UnknownStep(_) | Self::State(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
+        )
+    }
+}
+
+/// A command or final event that is ready to be stored.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) event_type: &'static str,
+    pub(crate) version: u16,
+    pub(crate) compatible_version: u16,
+    pub(crate) payload: Value,
+}
+
+type Fallible<T> = Result<T, TransitionError>;
+pub(super) type CommandFn = Box<dyn Fn(&StoredState) -> Fallible<Message> + Send + Sync>;
+pub(super) type CompensatedFn = Box<dyn Fn(&StoredState, &Cause) -> Fallible<Message> + Send + Sync>;
+pub(super) type UpdateFn = Box<dyn Fn(&StoredState, &RawEvent) -> Fallible<StoredState> + Send + Sync>;
+pub(super) type KeyFn = Box<dyn Fn(&RawEvent) -> Fallible<String> + Send + Sync>;
+pub(super) type StartFn = Box<dyn Fn(&RawEvent) -> Fallible<(String, StoredState)> + Send + Sync>;
+
+/// The command of a step or of its compensation.
+pub(super) struct Action {
+    pub(super) event_type: &'static str,
+    pub(super) timeout: Duration,
+    pub(super) command: CommandFn,
+}
+
+pub(super) enum Undo {
+    Compensate(Action),
+    Irreversible,
+    ReadOnly,
+}
+
+pub(super) struct Step {
+    pub(super) name: &'static str,
+    pub(super) action: Action,
+    /// Always set after validation.
+    pub(super) undo: Option<Undo>,
+    pub(super) is_disabled: bool,
+}
+
+pub(crate) struct Reply {
+    pub(super) step: &'static str,
+    /// `Running` for a reply to the step, and `Compensating` for a reply to its compensation.
+    pub(super) phase: Phase,
+    pub(super) is_success: bool,
+    pub(super) key: KeyFn,
+    pub(super) update: Option<UpdateFn>,
+}
+
+impl Reply {
+    /// Returns the key of the instance that `event` replies to, or `None` if no instance can have that key.
+    pub(crate) fn key(&self, event: &RawEvent) -> Fallible<Option<String>> {
+        match (self.key)(event) {
+            Err(TransitionError::InvalidKey) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+}
+
+/// The meaning of an event type for a saga.
+pub(crate) enum Trigger {
+    Start(StartFn),
+    Reply(Reply),
+}
+
+pub(super) struct Subscription {
+    pub(super) event_type: &'static str,
+    pub(super) formerly: &'static [&'static str],
+    pub(super) trigger: Trigger,
+}
+
+pub(super) struct Definition {
+    pub(super) name: &'static str,
+    pub(super) start_point: StartPoint,
+    pub(super) retention: Option<Duration>,
+    pub(super) steps: Vec<Step>,
+    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) on_completed: Option<CommandFn>,
+    pub(super) on_compensated: Option<CompensatedFn>,
+    pub(super) external_steps: Vec<ExternalStep>,
+}
+
+impl Definition {
+    pub(super) fn enabled_steps(&self) -> impl Iterator<Item = &Step> {
+        self.steps.iter().filter(|step| !step.is_disabled)
+    }
+
+    /// Returns the event types of the matching replies.
+    pub(super) fn replies(&self, step: &str, phase: Phase, is_success: bool) -> Vec<&'static str> {
+        let is_match = |subscription: &&Subscription| {
+            matches!(&subscription.trigger, Trigger::Reply(reply)
+                if (reply.step, reply.phase, reply.is_success) == (step, phase, is_success))
+        };
+        self.subscriptions.iter().filter(is_match).map(|subscription| subscription.event_type).collect()
+    }
+}
+
+/// The definition of a workflow, created by a [`SagaBuilder`](super::SagaBuilder). Cheap to clone.
+///
+/// Run it with [`Consumer::saga`](crate::Consumer::saga), or test it with `testing::SagaTest`.
+#[derive(Clone)]
+#[doc(alias("workflow", "process manager", "orchestration"))]
+pub struct Saga(pub(super) Arc<Definition>);
+
+impl Saga {
+    /// Returns the saga's name.
+    pub fn name(&self) -> &'static str {
+        self.0.name
+    }
+
+    /// Returns the enabled steps as a [Mermaid](https://mermaid.js.org/syntax/stateDiagram.html) state diagram.
+    ///
+    /// Repairs and late replies, which leave the `stuck` state, are not shown.
+    pub fn to_mermaid(&self) -> String {
+        let definition = &*self.0;
+        let mut text = String::from("stateDiagram-v2\n");
+        let mut edges = Vec::new();
+        let is_start = |subscription: &&Subscription| matches!(subscription.trigger, Trigger::Start(_));
+        let starts = definition.subscriptions.iter().filter(is_start).map(|subscription| subscription.event_type);
+        let (mut previous, mut advances_on) = ("[*]".to_owned(), starts.collect::<Vec<_>>());
+        // The state that follows a failure of the next step.
+        let mut fallback = "compensated".to_owned();
+        for (number, step) in (1..).zip(definition.enabled_steps()) {
+            let (name, state) = (step.name, format!("step{number}"));
+            let _ = writeln!(text, "    state \"{name} ({})\" as {state}", step.action.event_type);
+            edges.push((previous, state.clone(), advances_on));
+            edges.push((state.clone(), fallback.clone(), definition.replies(name, Phase::Running, false)));
+            match &step.undo {
+                Some(Undo::Compensate(action)) => {
+                    let undo = format!("undo{number}");
+                    let _ = writeln!(text, "    state \"compensate {name} ({})\" as {undo}", action.event_type);
+                    edges.push((undo.clone(), fallback, definition.replies(name, Phase::Compensating, true)));
+                    let mut failures = definition.replies(name, Phase::Compensating, false);
+                    failures.push("timeout");
+                    edges.push((undo.clone(), "stuck".to_owned(), failures));
+                    fallback = undo;
+                }
+                Some(Undo::Irreversible) => "stuck".clone_into(&mut fallback),
+                Some(Undo::ReadOnly) | None => {}
+            }
+            edges.push((state.clone(), fallback.clone(), vec!["timeout"]));
+            (previous, advances_on) = (state, definition.replies(name, Phase::Running, true));
+        }
+        edges.push((previous, "completed".to_owned(), advances_on));
+        for (from, to, labels) in edges.iter().filter(|(_, _, labels)| !labels.is_empty()) {
+            let _ = writeln!(text, "    {from} --> {to}: {}", labels.join(", "));
+        }
+        text
+    }
+
+    pub(crate) fn start_point(&self) -> StartPoint {
+        self.0.start_point
+    }
+
+    pub(crate) fn retention(&self) -> Option<Duration> {
+        self.0.retention
+    }
+
+    /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
+    pub(crate) fn external_steps(&self) -> &[ExternalStep] {
+        &self.0.external_steps
+    }
+
+    pub(crate) fn trigger(&self, event: &RawEvent) -> Option<&Trigger> {
+        let mut subscriptions = self.0.subscriptions.iter();
+        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
+    }
+}
+
+impl fmt::Debug for Saga {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let steps: Vec<_> = self.0.steps.iter().map(|step| step.name).collect();
+        f.debug_struct("Saga").field("name", &self.0.name).field("steps", &steps).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,26 @@
+//! Workflows that span several services and compensate their completed steps after a failure.
+//!
+//! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply.
+//! [`Consumer::saga`](crate::Consumer::saga) runs it, with one instance per key. Every instance completes, is
+//! compensated in reverse order, or becomes *stuck* until a late reply or a [repair](crate::admin::sagas) resumes it.
+//!
+//! Sagas are not isolated: other transactions see the results of steps that may still be compensated.
+//!
+//! # Obligations of participants
+//!
+//! - Consume all commands of a saga from one topic, in order. This is the default for a [`Consumer`](crate::Consumer).
+//! - Accept a compensation when there is nothing to undo. A step that timed out is compensated too.
+//! - Answer a repeated command as before, including a refusal. A [retry](Repair::Retry) has a new event ID, so detect
+//!   it by its business key.
+
+// This module performs no I/O. `consumer::saga` connects it to the database.
+mod builder;
+mod definition;
+mod machine;
+mod progress;
+
+pub use builder::{DefinitionError, SagaBuilder};
+pub(crate) use definition::{Message, Reply, TransitionError, Trigger};
+pub use definition::{Saga, StartPoint};
+pub(crate) use machine::{Machine, Transition};
+pub use progress::{Cause, Change, HistoryEntry, Phase, Progress, Repair};

@@ -1,0 +1,290 @@
+//! The stored form of a saga instance. It can be read and repaired without the saga's definition.
+
+use std::fmt;
+
+use chrono::{DateTime, Utc};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use uuid::Uuid;
+
+use crate::event::RawEvent;
+
+/// The direction or outcome of a saga instance. A stuck instance keeps its phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Phase {
+    /// The instance is waiting for the reply to a step.
+    Running,
+    /// The instance is waiting for the reply to a compensation.
+    Compensating,
+    /// All steps have succeeded.
+    Completed,
+    /// All steps that may have taken effect have been compensated.
+    Compensated,
+}
+
+impl Phase {
+    /// Returns whether the phase is final.
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Completed | Self::Compensated)
+    }
+}
+
+impl fmt::Display for Phase {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Running => "running",
+            Self::Compensating => "compensating",
+            Self::Completed => "completed",
+            Self::Compensated => "compensated",
+        })
+    }
+}
+
+/// The reason why a saga instance is compensated.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Cause {
+    /// The named step received a failure reply.
+    Failed(String),
+    /// The named step received no reply in time.
+    TimedOut(String),
+    /// An operator aborted the instance during the named step.
+    Aborted(String),
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Failed(step) => write!(f, "step `{step}` failed"),
+            Self::TimedOut(step) => write!(f, "step `{step}` timed out"),
+            Self::Aborted(step) => write!(f, "aborted during step `{step}`"),
+        }
+    }
+}
+
+/// An operator's intervention in a saga instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Repair {
+    /// Sends the command or compensation of a stuck instance again, as a new event with a new timeout.
+    Retry,
+    /// Continues a stuck instance as if its command or compensation had succeeded. There is no reply, so
+    /// [`done_with`](super::SagaBuilder::done_with) does not update the state.
+    Resolve,
+    /// Compensates the current step and all earlier ones. Requires a running instance that has not reached an
+    /// irreversible step.
+    Abort,
+}
+
+impl fmt::Display for Repair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Retry => "retry",
+            Self::Resolve => "resolve",
+            Self::Abort => "abort",
+        })
+    }
+}
+
+/// An entry in the history of a saga instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct HistoryEntry {
+    /// The time of the change, by the clock of the process that made it.
+    pub at: DateTime<Utc>,
+    /// The phase in which the change occurred.
+    pub phase: Phase,
+    /// The step at which the change occurred.
+    pub step: String,
+    /// The change.
+    pub change: Change,
+}
+
+/// A change to a saga instance. Contains no payload data.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Change {
+    /// The event with this ID started the instance.
+    Started(Uuid),
+    /// The event with this ID reported success.
+    Succeeded(Uuid),
+    /// The event with this ID reported failure.
+    Failed(Uuid),
+    /// No reply arrived in time.
+    TimedOut,
+    /// The instance became stuck for this reason.
+    Stuck(String),
+    /// An operator requested a repair.
+    RepairRequested {
+        /// The repair.
+        repair: Repair,
+        /// The person or process that requested it.
+        actor: String,
+        /// The reason that the actor gave.
+        reason: String,
+    },
+    /// A consumer carried out the requested repair.
+    RepairApplied(Repair),
+    /// The requested repair was not carried out, because a reply came first or the repair failed.
+    RepairDiscarded(Repair),
+    /// The instance reached its final phase.
+    Finished,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Started(event_id) => write!(f, "started by event {event_id}"),
+            Self::Succeeded(event_id) => write!(f, "succeeded with event {event_id}"),
+            Self::Failed(event_id) => write!(f, "failed with event {event_id}"),
+            Self::TimedOut => f.write_str("timed out"),
+            Self::Stuck(reason) => write!(f, "stuck: {reason}"),
+            Self::RepairRequested { repair, actor, reason } => write!(f, "{repair} requested by {actor}: {reason}"),
+            Self::RepairApplied(repair) => write!(f, "{repair} applied"),
+            Self::RepairDiscarded(repair) => write!(f, "{repair} discarded"),
+            Self::Finished => f.write_str("finished"),
+        }
+    }
+}
+
+/// The application's state, in the schema version in which it was last written.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct StoredState {
+    pub(super) event_type: String,
+    pub(super) version: u16,
+    pub(super) payload: Value,
+}
+
+impl StoredState {
+    /// The event claims no compatibility with older readers, which would drop newer fields when they update the state.
+    pub(super) fn to_event(&self) -> RawEvent {
+        RawEvent::new(self.event_type.clone(), self.version, self.payload.clone())
+    }
+}
+
+impl fmt::Debug for StoredState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_event().fmt(f)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct PlannedStep {
+    pub(super) name: String,
+    pub(super) is_irreversible: bool,
+}
+
+/// The position, state and history of a saga instance.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    pub(super) phase: Phase,
+    /// The steps that were enabled when the instance started. Later deployments do not change them.
+    pub(super) plan: Vec<PlannedStep>,
+    /// The index of the current step in `plan`.
+    pub(super) position: usize,
+    pub(super) state: Option<StoredState>,
+    pub(super) cause: Option<Cause>,
+    pub(super) requested: Option<Repair>,
+    pub(super) history: Vec<HistoryEntry>,
+    /// Stored in its own column, which can be set even if the rest cannot be decoded.
+    #[serde(skip)]
+    pub(crate) stuck_reason: Option<String>,
+}
+
+impl Progress {
+    /// Creates an instance at its first step. `plan` contains the name of each step and whether it is irreversible.
+    pub(crate) fn new(plan: impl IntoIterator<Item = (String, bool)>, state: Option<StoredState>) -> Self {
+        Self {
+            phase: Phase::Running,
+            plan: plan.into_iter().map(|(name, is_irreversible)| PlannedStep { name, is_irreversible }).collect(),
+            position: 0,
+            state,
+            cause: None,
+            requested: None,
+            history: Vec::new(),
+            stuck_reason: None,
+        }
+    }
+
+    /// Returns the phase.
+    pub fn phase(&self) -> Phase {
+        self.phase
+    }
+
+    /// Returns the step that is being run or compensated, or the last such step of a finished instance.
+    pub fn step(&self) -> &str {
+        self.plan.get(self.position).map_or("", |step| &step.name)
+    }
+
+    /// Returns why the instance cannot continue on its own, if it is stuck.
+    pub fn stuck_reason(&self) -> Option<&str> {
+        self.stuck_reason.as_deref()
+    }
+
+    /// Returns why the instance is being, or has been, compensated.
+    pub fn cause(&self) -> Option<&Cause> {
+        self.cause.as_ref()
+    }
+
+    /// Returns the repair that is waiting for a consumer.
+    pub fn requested_repair(&self) -> Option<Repair> {
+        self.requested
+    }
+
+    /// Returns the stored state, which [`Payload::load`](crate::Payload::load) decodes. A finished instance has none.
+    pub fn state(&self) -> Option<RawEvent> {
+        self.state.as_ref().map(StoredState::to_event)
+    }
+
+    /// Returns all changes, oldest first.
+    pub fn history(&self) -> &[HistoryEntry] {
+        &self.history
+    }
+
+    /// Returns why `repair` is not allowed now, or `None` if it is.
+    pub fn repair_obstacle(&self, repair: Repair) -> Option<String> {
+        if self.phase.is_finished() {
+            Some(format!("it is already {}", self.phase))
+        } else if let Some(requested) = self.requested {
+            Some(format!("an earlier `{requested}` is still waiting for a consumer"))
+        } else if repair != Repair::Abort {
+            self.stuck_reason.is_none().then(|| "it is not stuck".to_owned())
+        } else if self.phase == Phase::Compensating {
+            Some("it is already compensating".to_owned())
+        } else {
+            self.irreversible_step(self.position + 1).map(|step| format!("step `{step}` is irreversible"))
+        }
+    }
+
+    /// Records a repair that [`repair_obstacle`](Self::repair_obstacle) allows. The caller must make the deadline due.
+    pub(crate) fn request(&mut self, repair: Repair, actor: &str, reason: &str, at: DateTime<Utc>) {
+        self.requested = Some(repair);
+        self.record(at, Change::RepairRequested { repair, actor: actor.to_owned(), reason: reason.to_owned() });
+    }
+
+    /// Makes the instance wait for a late reply or a repair.
+    pub(crate) fn mark_stuck(&mut self, reason: String, at: DateTime<Utc>) {
+        self.discard_request(at);
+        self.record(at, Change::Stuck(reason.clone()));
+        self.stuck_reason = Some(reason);
+    }
+
+    pub(super) fn discard_request(&mut self, at: DateTime<Utc>) {
+        if let Some(repair) = self.requested.take() {
+            self.record(at, Change::RepairDiscarded(repair));
+        }
+    }
+
+    pub(super) fn record(&mut self, at: DateTime<Utc>, change: Change) {
+        self.history.push(HistoryEntry { at, phase: self.phase, step: self.step().to_owned(), change });
+    }
+
+    /// Returns an irreversible step among the first `count` steps.
+    pub(super) fn irreversible_step(&self, count: usize) -> Option<&str> {
+        self.plan.iter().take(count).find(|step| step.is_irreversible).map(|step| &*step.name)
+    }
+}

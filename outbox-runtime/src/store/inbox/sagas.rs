@@ -1,0 +1,332 @@
+//! Saga instances (`consumer_sagas`). The row lock serializes the replies, deadlines and repairs of an instance.
+//!
+//! Instances belong to a saga's name, not to a consumer. The row with an empty key stores the saga's start point.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
+use serde::{Deserialize, Serialize};
+
+use super::scope::ConsumerScope;
+use crate::{
+    db::{Dialect, StoreError, autocommit, dialect::millis},
+    event::Headers,
+    saga::{Phase, Progress},
+};
+
+const COLUMNS: &str = "saga_name, saga_key, step, record, stuck_reason, revision, started_at, deadline";
+
+/// Matches the saga's name without using the primary key. A plan made for an empty table could otherwise read all
+/// instances of the saga instead of a range of the intended index.
+const NAME_FILTER: &str = "substr(saga_name, 1) = $1";
+
+/// A stored saga instance.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct SagaInstance {
+    /// The name of the saga.
+    pub name: String,
+    /// The key of the instance.
+    pub key: String,
+    /// The position, state and history.
+    pub progress: Progress,
+    /// The correlation ID and trace context that the instance's commands carry.
+    pub headers: Headers,
+    /// A number that increases with every change.
+    pub revision: i64,
+    /// The time at which the instance started, by the database clock.
+    pub started_at: DateTime<Utc>,
+    /// The time at which the current command times out or a requested repair is due, by the database clock.
+    pub deadline: Option<DateTime<Utc>>,
+}
+
+/// The contents of the `record` column.
+#[derive(Serialize, Deserialize)]
+struct Record<P, H> {
+    progress: P,
+    headers: H,
+}
+
+/// Selects the instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SagaFilter<'a> {
+    /// Selects the instances of this saga.
+    pub name: Option<&'a str>,
+    /// Selects the instances in this phase.
+    pub phase: Option<Phase>,
+    /// Selects only stuck instances.
+    pub stuck: bool,
+    /// Starts after this name and key, the last ones of the previous page.
+    pub after: Option<(&'a str, &'a str)>,
+}
+
+/// The number of instances of one saga that need attention.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SagaProblems {
+    /// The name of the saga.
+    pub name: String,
+    /// Instances that cannot continue without a late reply, a repair or a deployment.
+    pub stuck: u64,
+    /// Instances whose deadline passed over a minute ago, typically because no consumer is running the saga.
+    pub overdue: u64,
+}
+
+/// The instances of one saga.
+#[derive(Debug)]
+pub(crate) struct Sagas {
+    /// Binds the saga's name in place of a consumer's.
+    scope: ConsumerScope,
+}
+
+impl Sagas {
+    pub(crate) fn new(db: &DatabaseConnection, name: &str) -> Result<Self, StoreError> {
+        Ok(Self { scope: ConsumerScope::new(db, name)? })
+    }
+
+    /// Stores `proposed`, or else the current time, unless the saga already has a start point. Returns the stored one.
+    pub(crate) async fn ensure_start_point(
+        &self,
+        db: &DatabaseConnection,
+        proposed: Option<DateTime<Utc>>,
+    ) -> Result<DateTime<Utc>, StoreError> {
+        let dialect = self.scope.dialect();
+        let time = if proposed.is_some() { "$2" } else { dialect.now() };
+        let sql = format!(
+            "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at)
+             VALUES ($1, '', 'start_point', '', '', 1, {time}) {}",
+            dialect.upsert("saga_name, saga_key", &["phase"])
+        );
+        autocommit::execute(db, &self.scope.statement(sql, proposed.map(|at| dialect.timestamp(at)))).await?;
+        let sql = "SELECT started_at FROM consumer_sagas WHERE saga_name = $1 AND saga_key = ''";
+        let row = autocommit::query_one(db, &self.scope.statement(sql, [])).await?;
+        Ok(dialect.get_timestamp(&row.ok_or(StoreError::NotMigrated)?, "started_at")?)
+    }
+
+    /// Inserts a running instance. Returns `false` if the key exists, after waiting for any concurrent insert.
+    pub(crate) async fn insert(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        progress: &Progress,
+        headers: &Headers,
+        timeout: Option<Duration>,
+    ) -> Result<bool, DbErr> {
+        let dialect = self.scope.dialect();
+        // On MySQL, the row count depends on a connection flag, so `LAST_INSERT_ID` reports an existing revision.
+        let (revision, on_conflict) = match dialect {
+            Dialect::MySql => ("1 + LAST_INSERT_ID(0)", "ON DUPLICATE KEY UPDATE revision = LAST_INSERT_ID(revision)"),
+            Dialect::Postgres | Dialect::Sqlite => ("1", "ON CONFLICT DO NOTHING"),
+        };
+        let (now, timeout_sql) = (dialect.now(), dialect.interval("$6"));
+        let sql = format!(
+            "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
+             VALUES ($1, $2, $3, $4, $5, {revision}, {now}, {now} + {timeout_sql}) {on_conflict}"
+        );
+        let result = tx.execute_raw(self.scope.key_statement(sql, key, encode(progress, headers, timeout)?)).await?;
+        Ok(if dialect == Dialect::MySql { result.last_insert_id() == 0 } else { result.rows_affected() == 1 })
+    }
+
+    /// Updates a locked instance. Its deadline becomes `timeout` from now.
+    pub(crate) async fn update(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        progress: &Progress,
+        headers: &Headers,
+        timeout: Option<Duration>,
+    ) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let (now, timeout_sql) = (dialect.now(), dialect.interval("$6"));
+        let stuck_since =
+            if progress.stuck_reason().is_some() { &format!("COALESCE(stuck_since, {now})") } else { "NULL" };
+        let finished_at = if progress.phase().is_finished() { now } else { "NULL" };
+        let sql = format!(
+            "UPDATE consumer_sagas SET phase = $3, step = $4, record = $5, deadline = {now} + {timeout_sql},
+               stuck_reason = $7, stuck_since = {stuck_since}, finished_at = {finished_at}, revision = revision + 1
+             WHERE saga_name = $1 AND saga_key = $2"
+        );
+        let values = encode(progress, headers, timeout)?.into_iter().chain([progress.stuck_reason.clone().into()]);
+        tx.execute_raw(self.scope.key_statement(sql, key, values)).await.map(drop)
+    }
+
+    /// Returns an instance without locking it.
+    pub(crate) async fn find(&self, db: &DatabaseConnection, key: &str) -> Result<Option<SagaInstance>, StoreError> {
+        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2 AND $2 <> ''");
+        let row = autocommit::query_one(db, &self.scope.key_statement(sql, key, [])).await?;
+        row.map(|row| decode(self.scope.dialect(), &row)).transpose()
+    }
+
+    /// Locks an instance until the transaction ends.
+    pub(crate) async fn lock(&self, tx: &impl ConnectionTrait, key: &str) -> Result<Option<SagaInstance>, StoreError> {
+        let lock = self.scope.dialect().for_update();
+        let sql = format!("SELECT {COLUMNS} FROM consumer_sagas WHERE saga_name = $1 AND saga_key = $2 {lock}");
+        let row = tx.query_one_raw(self.scope.key_statement(sql, key, [])).await?;
+        row.map(|row| decode(self.scope.dialect(), &row)).transpose()
+    }
+
+    /// Locks an instance if its deadline has passed and no other transaction has locked it.
+    pub(crate) async fn try_lock_due(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+    ) -> Result<Option<SagaInstance>, StoreError> {
+        let dialect = self.scope.dialect();
+        let lock = if dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
+        let timeouts = if dialect == Dialect::Postgres { self.scope.timeouts() } else { "1" };
+        let sql = format!(
+            "SELECT {COLUMNS}, {} AS remaining, {timeouts} FROM consumer_sagas
+             WHERE saga_name = $1 AND saga_key = $2 {lock}",
+            dialect.millis_until("deadline")
+        );
+        let Some(row) = tx.query_one_raw(self.scope.key_statement(sql, key, [])).await? else { return Ok(None) };
+        let is_due = row.try_get::<Option<i64>>("", "remaining")?.is_some_and(|remaining| remaining <= 0);
+        is_due.then(|| decode(dialect, &row)).transpose()
+    }
+
+    /// Returns the keys of up to `limit` instances whose deadline has passed, oldest first.
+    pub(crate) async fn due(&self, db: &DatabaseConnection, limit: u16) -> Result<Vec<String>, StoreError> {
+        let now = stable_now(self.scope.dialect());
+        let sql = format!(
+            "SELECT saga_key FROM consumer_sagas WHERE deadline <= {now} AND {NAME_FILTER}
+             ORDER BY deadline LIMIT {limit}"
+        );
+        autocommit::query_map(db, || self.scope.statement(&sql, []), |row| Ok(row.try_get_by_index(0)?)).await
+    }
+
+    /// Reports a due instance as stuck and moves its deadline, without reading or changing its record.
+    pub(crate) async fn postpone(
+        &self,
+        db: &DatabaseConnection,
+        key: &str,
+        reason: &str,
+        delay: Duration,
+    ) -> Result<(), StoreError> {
+        let dialect = self.scope.dialect();
+        let (now, delay_sql) = (dialect.now(), dialect.interval("$4"));
+        let sql = format!(
+            "UPDATE consumer_sagas SET stuck_reason = $3, stuck_since = COALESCE(stuck_since, {now}),
+               deadline = {now} + {delay_sql}
+             WHERE saga_name = $1 AND saga_key = $2 AND deadline <= {now}"
+        );
+        let statement = self.scope.key_statement(sql, key, [reason.into(), millis(delay).into()]);
+        autocommit::execute(db, &statement).await.map(drop)
+    }
+
+    /// Deletes up to `limit` instances that finished over `retention` ago, and returns their number.
+    pub(crate) async fn delete_expired(
+        &self,
+        db: &DatabaseConnection,
+        retention: Duration,
+        limit: u16,
+    ) -> Result<u64, StoreError> {
+        let dialect = self.scope.dialect();
+        let is_expired = format!("finished_at < {} - {}", stable_now(dialect), dialect.interval("$2"));
+        let expired = format!("WHERE {is_expired} AND {NAME_FILTER} ORDER BY finished_at LIMIT {limit}");
+        let sql = match dialect {
+            Dialect::MySql => format!("DELETE FROM consumer_sagas {expired}"),
+            Dialect::Postgres => format!(
+                "DELETE FROM consumer_sagas WHERE ctid = ANY (ARRAY(SELECT ctid FROM consumer_sagas {expired}))"
+            ),
+            Dialect::Sqlite => {
+                format!("DELETE FROM consumer_sagas WHERE rowid IN (SELECT rowid FROM consumer_sagas {expired})")
+            }
+        };
+        autocommit::execute(db, &self.scope.statement(sql, [millis(retention).into()])).await
+    }
+}
+
+/// Returns up to `limit` instances, ordered by name and key.
+pub(crate) async fn list(
+    db: &DatabaseConnection,
+    filter: &SagaFilter<'_>,
+    limit: u32,
+) -> Result<Vec<SagaInstance>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (after_name, after_key) = filter.after.unwrap_or_default();
+    let conditions = [
+        (filter.name.is_some(), " AND saga_name = $3"),
+        (filter.phase.is_some(), " AND phase = $4"),
+        (filter.stuck, " AND stuck_since IS NOT NULL"),
+    ];
+    let conditions: String = conditions.iter().filter(|(is_set, _)| *is_set).map(|(_, sql)| *sql).collect();
+    let sql = format!(
+        "SELECT {COLUMNS} FROM consumer_sagas
+         WHERE saga_key <> '' AND (saga_name, saga_key) > ($1, $2){conditions} ORDER BY saga_name, saga_key LIMIT $5"
+    );
+    let values: [Value; 5] = [
+        after_name.into(),
+        after_key.into(),
+        filter.name.unwrap_or_default().into(),
+        filter.phase.map(|phase| phase.to_string()).unwrap_or_default().into(),
+        i64::from(limit).into(),
+    ];
+    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| decode_or_substitute(dialect, row))
+        .await
+}
+
+/// Returns the sagas that have stuck or overdue instances, ordered by name. Reads only those instances.
+pub(crate) async fn problems(db: &DatabaseConnection) -> Result<Vec<SagaProblems>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT saga_name, count(stuck) AS stuck, count(overdue) AS overdue FROM (
+           SELECT saga_name, 1 AS stuck, NULL AS overdue FROM consumer_sagas WHERE stuck_since IS NOT NULL
+           UNION ALL SELECT saga_name, NULL, 1 FROM consumer_sagas WHERE deadline < {} - {}
+         ) problems GROUP BY saga_name ORDER BY saga_name",
+        stable_now(dialect),
+        dialect.interval("60000")
+    );
+    let decode = |row: &QueryResult| {
+        let count = |column| row.try_get::<i64>("", column).map(i64::unsigned_abs);
+        Ok(SagaProblems { name: row.try_get("", "saga_name")?, stuck: count("stuck")?, overdue: count("overdue")? })
+    };
+    autocommit::query_map(db, || dialect.statement(&sql, []), decode).await
+}
+
+/// Returns the database clock in a form that can bound an index scan.
+fn stable_now(dialect: Dialect) -> &'static str {
+    if dialect == Dialect::Postgres { "statement_timestamp()" } else { dialect.now() }
+}
+
+/// Returns the parameters `$3` to `$6`: phase, step, record and timeout.
+fn encode(progress: &Progress, headers: &Headers, timeout: Option<Duration>) -> Result<[Value; 4], DbErr> {
+    let record =
+        serde_json::to_string(&Record { progress, headers }).map_err(|error| DbErr::Json(error.to_string()))?;
+    Ok([progress.phase().to_string().into(), progress.step().into(), record.into(), timeout.map(millis).into()])
+}
+
+fn decode(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
+    // Serde's error is dropped because it may quote the state.
+    let record = serde_json::from_str(&row.try_get::<String>("", "record")?).map_err(|_| StoreError::Corrupt {
+        table: "consumer_sagas",
+        found: "the `record` column of the saga cannot be decoded".into(),
+    })?;
+    with_record(dialect, row, record)
+}
+
+/// Substitutes an empty record for a corrupt one, so that a single row cannot prevent listing the others.
+fn decode_or_substitute(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
+    decode(dialect, row).or_else(|_| {
+        let progress = Progress::new([(row.try_get("", "step")?, false)], None);
+        with_record(dialect, row, Record { progress, headers: Headers::new() })
+    })
+}
+
+fn with_record(
+    dialect: Dialect,
+    row: &QueryResult,
+    Record { mut progress, headers }: Record<Progress, Headers>,
+) -> Result<SagaInstance, StoreError> {
+    progress.stuck_reason = row.try_get("", "stuck_reason")?;
+    Ok(SagaInstance {
+        name: row.try_get("", "saga_name")?,
+        key: row.try_get("", "saga_key")?,
+        progress,
+        headers,
+        revision: row.try_get("", "revision")?,
+        started_at: dialect.get_timestamp(row, "started_at")?,
+        // The column is either null or valid.
+        deadline: dialect.get_timestamp(row, "deadline").ok(),
+    })
+}

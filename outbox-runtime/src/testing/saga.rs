@@ -1,0 +1,139 @@
+//! Runs a saga in memory with a simulated clock.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt::Display,
+    time::Duration,
+};
+
+use chrono::{DateTime, TimeDelta, Utc};
+use uuid::Uuid;
+
+use crate::{
+    db::dialect::millis,
+    event::{BoxError, DomainEvent, EventSet, Payload, RawEvent, to_payload},
+    saga::{Machine, Progress, Repair, Saga, Transition, Trigger},
+};
+
+/// Tests a [`Saga`] without a database, a broker or real time. It computes the same transitions as a consumer.
+///
+/// The start point and retention are ignored, and only `#[upcaster]` functions supply external steps. The guide's
+/// chapter on sagas has an example.
+#[derive(Debug)]
+pub struct SagaTest {
+    saga: Saga,
+    now: DateTime<Utc>,
+    instances: BTreeMap<String, (Progress, Option<DateTime<Utc>>)>,
+    sent: VecDeque<RawEvent>,
+}
+
+impl SagaTest {
+    /// Creates a test without instances. The clock starts at the Unix epoch.
+    pub fn new(saga: Saga) -> Self {
+        Self { saga, now: DateTime::UNIX_EPOCH, instances: BTreeMap::new(), sent: VecDeque::new() }
+    }
+
+    /// Delivers a start event or a reply. Like a consumer, this ignores a repeated start and an unexpected reply.
+    ///
+    /// # Errors
+    /// Returns an error if the saga does not read `E`, or if a key, state or command is invalid.
+    pub fn deliver<E: DomainEvent>(&mut self, event: &E) -> Result<(), BoxError> {
+        let mut event = RawEvent::new(E::TYPE, E::VERSION, to_payload(event)?);
+        (event.context.event_id, event.context.occurred_at) = (Uuid::now_v7(), self.now);
+        let machine = Machine::new(&self.saga, self.now);
+        let (key, transition) = match self.saga.trigger(&event) {
+            None => return Err(format!("saga `{}` does not read `{}`", self.saga.name(), E::TYPE).into()),
+            Some(Trigger::Start(start)) => {
+                let (key, transition) = machine.start(start, &event)?;
+                let transition = (!self.instances.contains_key(&key)).then_some(transition);
+                (key, transition)
+            }
+            Some(Trigger::Reply(reply)) => {
+                let Some(key) = reply.key(&event)? else { return Ok(()) };
+                let Some(progress) = self.progress(&key) else { return Ok(()) };
+                let transition = machine.reply(progress.clone(), reply, &event)?;
+                (key, transition)
+            }
+        };
+        if let Some(transition) = transition {
+            self.apply(key, transition);
+        }
+        Ok(())
+    }
+
+    /// Advances the clock by up to ten years, and handles the deadlines on the way in order.
+    ///
+    /// # Errors
+    /// Returns an error if a state or command is invalid.
+    pub fn advance(&mut self, duration: Duration) -> Result<(), BoxError> {
+        let end = self.after(duration);
+        loop {
+            let deadlines = self.instances.iter().filter_map(|(key, (progress, at))| Some(((*at)?, key, progress)));
+            let Some((at, key, progress)) = deadlines.filter(|(at, ..)| *at <= end).min_by_key(|(at, ..)| *at) else {
+                self.now = end;
+                return Ok(());
+            };
+            let (key, transition) = (key.clone(), Machine::new(&self.saga, at).deadline(progress.clone())?);
+            self.now = at;
+            self.apply(key, transition);
+        }
+    }
+
+    /// Requests a repair and carries it out.
+    ///
+    /// # Errors
+    /// Returns an error if there is no such instance, the repair is not allowed, or a state or command is invalid.
+    pub fn repair(&mut self, key: impl Display, repair: Repair) -> Result<(), BoxError> {
+        let key = key.to_string();
+        let mut progress = self.progress(&key).ok_or_else(|| format!("no instance has the key `{key}`"))?.clone();
+        if let Some(reason) = progress.repair_obstacle(repair) {
+            return Err(format!("cannot {repair} the saga: {reason}").into());
+        }
+        progress.request(repair, "test", "test", self.now);
+        let transition = Machine::new(&self.saga, self.now).deadline(progress)?;
+        self.apply(key, transition);
+        Ok(())
+    }
+
+    /// Removes and returns the oldest command or final event that the saga has sent.
+    ///
+    /// # Errors
+    /// Returns an error, and removes nothing, if there is none or it is not an `E`.
+    pub fn next_sent<E: Payload>(&mut self) -> Result<E, BoxError> {
+        let found = self.sent.front().map_or("nothing", |event| &event.event_type);
+        let mismatch = format!("expected the saga to send `{}`, but it sent `{found}`", E::TYPE);
+        let event = self.sent.front().and_then(|event| E::decode(event).ok()?.pop()).ok_or(mismatch)?;
+        self.sent.pop_front();
+        Ok(event)
+    }
+
+    /// Removes and returns all commands and final events that the saga has sent, oldest first.
+    pub fn take_sent(&mut self) -> Vec<RawEvent> {
+        self.sent.drain(..).collect()
+    }
+
+    /// Returns the instance with this key.
+    pub fn progress(&self, key: impl Display) -> Option<&Progress> {
+        self.instances.get(&key.to_string()).map(|(progress, _)| progress)
+    }
+
+    /// Replaces the definition and keeps the instances, as a deployment does.
+    pub fn redeploy(&mut self, saga: Saga) {
+        self.saga = saga;
+    }
+
+    fn apply(&mut self, key: String, Transition { progress, message, timeout }: Transition) {
+        if let Some(message) = message {
+            let mut event = RawEvent::new(message.event_type, message.version, message.payload);
+            self.saga.name().clone_into(&mut event.context.aggregate_type);
+            event.context.aggregate_id.clone_from(&key);
+            event.context.occurred_at = self.now;
+            self.sent.push_back(event);
+        }
+        self.instances.insert(key, (progress, timeout.map(|timeout| self.after(timeout))));
+    }
+
+    fn after(&self, duration: Duration) -> DateTime<Utc> {
+        self.now.checked_add_signed(TimeDelta::milliseconds(millis(duration))).unwrap_or(DateTime::<Utc>::MAX_UTC)
+    }
+}

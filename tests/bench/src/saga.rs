@@ -1,0 +1,194 @@
+//! Compares saga transitions with a handwritten handler, and with many waiting instances. PostgreSQL only.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, ensure};
+use outbox_runtime::{
+    Handlers, Incoming, RawEvent,
+    prelude::*,
+    saga::{Saga, SagaBuilder, StartPoint},
+};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
+use tokio::sync::mpsc;
+use uuid::Uuid;
+
+use crate::{
+    database::{BenchDatabase, DatabaseKind, connect_with},
+    machine,
+    report::{Case, Goal, IS_SET, RunOptions},
+};
+
+const CONCURRENCY: u32 = 8;
+
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct SagaArguments {
+    /// Number of sagas per measurement. Each receives two replies.
+    #[arg(long, default_value_t = 4_000, default_value_if("quick", IS_SET, "100"))]
+    sagas: u32,
+    /// Number of additional sagas that are waiting for a reply.
+    #[arg(long, default_value_t = 100_000, default_value_if("quick", IS_SET, "1000"))]
+    waiting: u32,
+    #[command(flatten)]
+    pub(crate) options: RunOptions,
+}
+
+macro_rules! events {
+    ($($name:ident $event_type:literal)*) => {$(
+        #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+        #[event(type = $event_type, version = 1)]
+        pub(crate) struct $name {
+            id: Uuid,
+        }
+    )*};
+}
+
+events!(State "job.state" Started "job.started" Work "job.work" FirstDone "job.first_done" SecondDone "job.second_done");
+
+#[aggregate(name = "bench_job", key = Uuid, events(Work))]
+pub(crate) struct Job;
+
+#[derive(Debug, EventSet)]
+enum Reply {
+    First(FirstDone),
+    Second(SecondDone),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Variant {
+    Saga,
+    Waiting,
+    Handwritten,
+}
+
+fn saga() -> Result<Saga> {
+    let (day, work) = (Duration::from_hours(24), |state: &State| Work { id: state.id });
+    let builder = SagaBuilder::new("job", StartPoint::Beginning)
+        .starts_on(|event: Started| (event.id, State { id: event.id }))
+        .step("first", day, work)
+        .done_on(|event: &FirstDone| event.id)
+        .read_only()
+        .step("second", day, work)
+        .done_on(|event: &SecondDone| event.id)
+        .read_only()
+        .on_completed(work);
+    Ok(builder.build()?)
+}
+
+/// Updates one row and emits one event.
+async fn handwritten(reply: Reply, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let (Reply::First(FirstDone { id }) | Reply::Second(SecondDone { id })) = reply;
+    let sql = "UPDATE bench_jobs SET step = step + 1 WHERE id = $1";
+    tx.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [id.into()])).await?;
+    Job::append(tx, id, Work { id }).await?;
+    Ok(())
+}
+
+pub(crate) async fn run(SagaArguments { sagas, waiting, options }: &SagaArguments) -> Result<()> {
+    let empty = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    empty.conn.execute_unprepared("CREATE TABLE bench_jobs (id uuid PRIMARY KEY, step integer NOT NULL)").await?;
+    let crowded = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    start(&crowded.conn, &[Uuid::now_v7()]).await?;
+    let copy = format!(
+        "INSERT INTO consumer_sagas (saga_name, saga_key, phase, step, record, revision, started_at, deadline)
+         SELECT saga_name, gen_random_uuid(), phase, step, record, revision, started_at, deadline
+         FROM consumer_sagas, generate_series(2, {waiting}) WHERE saga_key <> ''"
+    );
+    crowded.conn.execute_unprepared(&copy).await?;
+    crowded.checkpoint((*waiting).into()).await?;
+
+    let (name, crowd) = (format!("{sagas} sagas, concurrency {CONCURRENCY}"), format!("{waiting} waiting sagas"));
+    let mut rate = Case::new("saga", name, "transitions/s", Variant::Saga, "saga").against(
+        Variant::Handwritten,
+        "handler that updates a row and emits an event",
+        Goal::AtLeast(0.7),
+    );
+    let against_empty = |unit, goal| {
+        Case::new("saga", crowd.clone(), unit, Variant::Waiting, "waiting").against(Variant::Saga, "none waiting", goal)
+    };
+    let mut growth = against_empty("transitions/s", Goal::AtLeast(0.8));
+    let mut memory = against_empty("peak kB", Goal::AtMost(1.2));
+    let url = |variant| if variant == Variant::Waiting { &crowded.url } else { &empty.url };
+    for round in 0..options.round_count {
+        let mut variants = [Variant::Saga, Variant::Handwritten, Variant::Waiting];
+        variants.rotate_left(round as usize % 3);
+        for variant in variants {
+            let measurement = measure(url(variant), *sagas, variant == Variant::Handwritten).await?;
+            rate.record(variant, measurement);
+            growth.record(variant, measurement);
+        }
+    }
+    let count = (sagas / 10).to_string();
+    memory
+        .measure(options, async |variant| machine::child_peak_memory(&["saga-child", url(variant), &count]).await)
+        .await?;
+    for case in [rate, growth, memory] {
+        case.print(options);
+    }
+    empty.drop().await?;
+    crowded.drop().await
+}
+
+pub(crate) async fn run_child(url: &str, sagas: u32) -> Result<()> {
+    measure(url, sagas, false).await?;
+    machine::print_peak_memory()
+}
+
+/// Creates `count` jobs, and returns the rate at which their replies are applied.
+async fn measure(url: &str, count: u32, is_handwritten: bool) -> Result<f64> {
+    let db = connect_with(url, CONCURRENCY + 2).await?;
+    let ids: Vec<Uuid> = (0..count).map(|_| Uuid::now_v7()).collect();
+    let replies = [events::<FirstDone>(&ids), events::<SecondDone>(&ids)].concat();
+    // The consumer polls deadlines after two idle seconds. Those polls are part of the cost.
+    let warm_up = Duration::from_millis(2_200);
+    let rate = if is_handwritten {
+        let sql = "INSERT INTO bench_jobs SELECT unnest($1::uuid[]), 0";
+        db.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [ids.into()])).await?;
+        consume(consumer(&db).on(handwritten), replies, warm_up).await?
+    } else {
+        start(&db, &ids).await?;
+        consume(consumer(&db).saga(saga()?), replies, warm_up).await?
+    };
+    db.close().await?;
+    Ok(rate)
+}
+
+async fn start(db: &DatabaseConnection, ids: &[Uuid]) -> Result<()> {
+    consume(consumer(db).saga(saga()?), events::<Started>(ids), Duration::ZERO).await.map(drop)
+}
+
+fn consumer(db: &DatabaseConnection) -> Consumer {
+    Consumer::builder(db.clone(), "bench").concurrency(CONCURRENCY as usize)
+}
+
+/// Returns one event per job, each from an aggregate of its own.
+fn events<E: Payload>(ids: &[Uuid]) -> Vec<Envelope> {
+    let event = |id: &Uuid| {
+        let mut event = RawEvent::new(E::TYPE, E::VERSION, serde_json::json!({ "id": id }));
+        event.context.event_id = Uuid::now_v7();
+        event.context.aggregate_type = E::TYPE.into();
+        event.context.aggregate_id = id.to_string();
+        event.context.aggregate_sequence = 1;
+        event.context.occurred_at = chrono::Utc::now();
+        event.into()
+    };
+    ids.iter().map(event).collect()
+}
+
+/// Delivers `events` after `warm_up` and returns the number applied per second.
+async fn consume(consumer: Consumer<impl Handlers>, events: Vec<Envelope>, warm_up: Duration) -> Result<f64> {
+    let (count, status) = (u32::try_from(events.len())?, consumer.status());
+    let (broker, deliveries) = mpsc::channel(events.len());
+    let feed = async move {
+        tokio::time::sleep(warm_up).await;
+        for event in events {
+            broker.try_send(Incoming::new(event, async || Ok(()))).ok().context("delivery channel is full")?;
+        }
+        anyhow::Ok(Instant::now())
+    };
+    let (result, started) = tokio::join!(consumer.run(deliveries), feed);
+    let elapsed = started?.elapsed();
+    result?;
+    let applied = status.borrow().applied;
+    ensure!(applied == u64::from(count), "{applied} of {count} events were applied");
+    Ok(f64::from(count) / elapsed.as_secs_f64())
+}

@@ -1,0 +1,156 @@
+//! Runs the services of `examples/checkout` as processes on PostgreSQL and NATS, and kills them at random.
+
+use std::{collections::BTreeSet, env, time::Duration};
+
+use checkout::{
+    events::{Charge, Charged, Declined, PurchasePlaced, ReserveStock, Ship, Shipped, StockReserved, Undeliverable},
+    payments,
+    shop::{self, Checkout},
+    warehouse,
+};
+use outbox_runtime::{
+    Consumer, Relay, Service, admin,
+    saga::{Saga, SagaBuilder, StartPoint},
+    testing::conformance::Broker as _,
+};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use tokio::time::{Instant, sleep};
+
+use super::{program::connect, report, seed};
+use crate::{
+    brokers::adapters::Nats,
+    drill::{child::Child, until},
+    support::{Kind, TestDb},
+};
+
+const INITIAL_STOCK: i32 = 10_000;
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The orchestrator has two replicas.
+const ROLES: [&str; 4] = ["shop", "shop", "warehouse", "payments"];
+
+/// The checkout saga, except that it neither releases stock nor refunds a charge.
+fn without_compensations() -> Saga {
+    SagaBuilder::new("checkout", StartPoint::Beginning)
+        .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
+        .step("reserve", TIMEOUT, |state| ReserveStock { order: state.order, discs: state.discs })
+        .done_on(|event: &StockReserved| event.order)
+        .read_only()
+        .step("charge", TIMEOUT, |state| Charge { order: state.order, cents: state.cents })
+        .done_on(|event: &Charged| event.order)
+        .failed_on(|event: &Declined| event.order)
+        .read_only()
+        .step("ship", TIMEOUT, |state| Ship { order: state.order })
+        .done_on(|event: &Shipped| event.order)
+        .failed_on(|event: &Undeliverable| event.order)
+        .irreversible()
+        .build()
+        .unwrap()
+}
+
+/// Entry point of a service's process.
+#[tokio::test]
+#[ignore = "runs as a child process of other tests"]
+async fn another_program() {
+    let setting = |name| env::var(format!("OUTBOX_CHILD_{name}"));
+    let Ok(role) = setting("ROLE") else { return };
+    let (db, nats) = (connect(setting("URL").unwrap()).await, Nats::at(setting("PORT").unwrap().parse().unwrap()));
+    let relay = Relay::builder(db.clone(), nats.publisher().await.unwrap())
+        .lease(Duration::from_secs(8))
+        .publish_timeout(Duration::from_millis(6_200));
+    let (consumer, source) = (Consumer::builder(db, &role), nats.source(&role).await.unwrap());
+    let service = Service::builder().relay(relay);
+    let service = match &*role {
+        "warehouse" => service.consumer(consumer.on(warehouse::handle).run(source)),
+        "payments" => service.consumer(consumer.on(payments::handle).run(source)),
+        _ if setting("COMPENSATE").unwrap() == "false" => {
+            service.consumer(consumer.saga(without_compensations()).run(source))
+        }
+        _ => {
+            service.consumer(consumer.saga(shop::checkout(StartPoint::Beginning, TIMEOUT).build().unwrap()).run(source))
+        }
+    };
+    service.start().await.unwrap().run_until(std::future::pending::<()>()).await.unwrap();
+}
+
+/// Runs `orders` sagas and returns the violated properties.
+async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
+    let mut random = StdRng::seed_from_u64(seed());
+    let nats = Nats::start().await;
+    let new_database = || TestDb::new(Kind::Postgres);
+    let (shop, warehouse, payments) = (new_database().await, new_database().await, new_database().await);
+    warehouse::create_tables(&warehouse.conn, INITIAL_STOCK).await.unwrap();
+    payments::create_tables(&payments.conn).await.unwrap();
+    let (port, compensate) = (nats.port().to_string(), compensate.to_string());
+    let start = |index: usize| {
+        let url = &[&shop, &shop, &warehouse, &payments][index].url;
+        let settings = [("ROLE", ROLES[index]), ("URL", url), ("PORT", &port), ("COMPENSATE", &compensate)];
+        Child::start_program("crash::saga::another_program", &settings, &[])
+    };
+    let mut children = [0, 1, 2, 3].map(start);
+
+    let settled = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> '' AND deadline IS NULL";
+    let (mut kills, mut victims, mut last_kill) = (0, Vec::new(), Instant::now());
+    for order in 1..=orders {
+        // A longer backlog would make every step time out.
+        until(&shop, Duration::from_mins(2), settled, |count| count + 100 >= i64::from(order)).await;
+        shop::place(&shop.conn, order, random.random_range(1..=5), random.random_range(500..=11_000)).await.unwrap();
+        if order % 50 == 0 {
+            // Every process is killed once per round, in random order.
+            if victims.is_empty() {
+                victims.extend(0..ROLES.len());
+            }
+            let victim = victims.swap_remove(random.random_range(0..victims.len()));
+            sleep(Duration::from_millis(random.random_range(500..1_000)).saturating_sub(last_kill.elapsed())).await;
+            assert_eq!(children[victim].exit_status(), None, "{} exited", ROLES[victim]);
+            children[victim].kill().await;
+            children[victim] = start(victim);
+            (kills, last_kill) = (kills + 1, Instant::now());
+        }
+    }
+    // A saga that is stuck after a timeout resumes when its reply arrives, so only failed refunds remain.
+    let ended = format!("{settled} AND (finished_at IS NOT NULL OR stuck_reason LIKE '%`charge` failed')");
+    until(&shop, Duration::from_mins(3), &ended, |count| count == i64::from(orders)).await;
+    drop(children);
+
+    let keys = async |db: &TestDb, sql: &str| BTreeSet::from_iter(db.texts(sql).await);
+    let sagas = async |condition| keys(&shop, &format!("SELECT saga_key FROM consumer_sagas WHERE {condition}")).await;
+    let (completed, stuck) = (sagas("phase = 'completed'").await, sagas("stuck_reason IS NOT NULL").await);
+    let compensated = sagas("phase = 'compensated'").await.len();
+    report(&format!(
+        "sagas={orders} kills={kills} completed={} compensated={compensated} stuck={}",
+        completed.len(),
+        stuck.len()
+    ));
+    assert!(completed.len() > 2 * compensated && compensated > 0, "the run must mostly succeed, but not always");
+
+    let reservations = async |status| {
+        keys(&warehouse, &format!("SELECT order_id::text FROM reservations WHERE status = '{status}'")).await
+    };
+    let charged = keys(&payments, "SELECT order_id::text FROM charges WHERE status = 'charged'").await;
+    let stock = "SELECT available + (SELECT sum(discs) FROM reservations WHERE status IN ('reserved', 'shipped'))
+                 FROM stock";
+    let surplus = "SELECT cents - (SELECT sum(cents) FROM charges WHERE status = 'charged')::bigint FROM balance";
+    let reported: u64 = admin::status(&shop.conn).await.unwrap().sagas.iter().map(|saga| saga.stuck).sum();
+    let properties = [
+        ("stock is conserved", warehouse.count(stock).await == i64::from(INITIAL_STOCK)),
+        ("money is conserved", payments.count(surplus).await == 0),
+        ("exactly the completed orders are shipped", reservations("shipped").await == completed),
+        ("exactly the stuck orders hold stock", reservations("reserved").await == stuck),
+        ("exactly the completed and stuck orders are charged", charged == &completed | &stuck),
+        ("stuck sagas are reported", reported == stuck.len() as u64),
+    ];
+    properties.into_iter().filter(|(_, holds)| !holds).map(|(name, _)| name).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn money_and_stock_are_conserved_despite_kills() {
+    assert_eq!(run(1_000, true).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn omitted_compensation_is_detected() {
+    let expected = ["exactly the stuck orders hold stock", "exactly the completed and stuck orders are charged"];
+    assert_eq!(run(160, false).await, expected);
+}

@@ -1,0 +1,98 @@
+//! Validation and export of definitions.
+
+use std::time::Duration;
+
+use checkout::{events::*, shop::Checkout};
+use expect_test::expect;
+use outbox_runtime::saga::{SagaBuilder, StartPoint};
+
+use super::fixture::{HOUR, saga};
+
+type Builder = SagaBuilder<Checkout, i32>;
+
+fn started(name: &'static str) -> Builder {
+    SagaBuilder::new(name, StartPoint::Beginning).starts_on(|event: PurchasePlaced| (event.order, event.into()))
+}
+
+fn ship(builder: Builder, name: &'static str, timeout: Duration) -> Builder {
+    builder.step(name, timeout, |state| Ship { order: state.order }).done_on(|event: &Shipped| event.order)
+}
+
+fn charge(builder: Builder, name: &'static str) -> Builder {
+    builder.step(name, HOUR, |state| Charge { order: state.order, cents: 1 })
+}
+
+#[test]
+fn invalid_definition_names_the_step() {
+    let shipped = || ship(started("test"), "ship", HOUR).irreversible();
+    let charged = |builder| charge(builder, "charge").done_on(|event: &Charged| event.order);
+    let refund = |builder: Builder, timeout| builder.compensate(timeout, |state| Refund { order: state.order });
+    let refunded = |builder, timeout| refund(builder, timeout).done_on(|event: &Refunded| event.order);
+    let mistakes = [
+        ship(started("a/b"), "ship", HOUR).irreversible(),
+        ship(started("order"), "ship", HOUR).irreversible(),
+        ship(SagaBuilder::new("test", StartPoint::Beginning), "ship", HOUR).irreversible(),
+        started("test"),
+        shipped().disabled(),
+        shipped().retention(Duration::ZERO),
+        started("test").done_on(|event: &Shipped| event.order),
+        ship(started("test"), "ship it", HOUR).irreversible(),
+        ship(started("test"), "ship", Duration::ZERO).irreversible(),
+        ship(started("test"), "ship", HOUR),
+        shipped().read_only(),
+        ship(shipped(), "again", HOUR).irreversible(),
+        shipped().failed_on(|event: &PurchasePlaced| event.order),
+        charge(shipped(), "ship").irreversible(),
+        charge(shipped(), "charge").irreversible(),
+        refund(charged(started("test")), HOUR),
+        refunded(charged(started("test")), Duration::ZERO),
+        refunded(charged(shipped()), HOUR),
+    ];
+    expect![[r#"
+        invalid saga `a/b`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
+        invalid saga `order`: an aggregate has the same name; choose another name
+        invalid saga `test`: there is no start event; call `starts_on`
+        invalid saga `test`: there is no enabled step; call `step`
+        invalid saga `test`: there is no enabled step; call `step`
+        invalid saga `test`: `retention` must be greater than zero
+        invalid saga `test`: call `step` before declaring its replies or options
+        invalid saga `test` at step `ship it`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
+        invalid saga `test` at step `ship`: the timeout must be greater than zero
+        invalid saga `test` at step `ship`: call `compensate`, `irreversible` or `read_only`
+        invalid saga `test` at step `ship`: use only one of `compensate`, `irreversible` and `read_only`
+        invalid saga `test` at step `again`: `parcel.sent` is already a start event or a reply; use a separate event type
+        invalid saga `test` at step `ship`: `purchase.placed` is already a start event or a reply; use a separate event type
+        invalid saga `test` at step `ship`: another step has the same name
+        invalid saga `test` at step `charge`: there is no success reply; call `done_on` after `step`
+        invalid saga `test` at step `charge`: the compensation has no success reply; call `done_on` after `compensate`
+        invalid saga `test` at step `charge`: the timeout of the compensation must be greater than zero
+        invalid saga `test` at step `charge`: the compensation can never run, because an earlier step is irreversible; reorder the steps
+    "#]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
+}
+
+#[test]
+fn diagram_shows_every_transition() {
+    expect![[r#"
+        stateDiagram-v2
+            state "reserve (stock.reserve)" as step1
+            state "compensate reserve (stock.release)" as undo1
+            state "charge (card.charge)" as step2
+            state "compensate charge (card.refund)" as undo2
+            state "ship (parcel.ship)" as step3
+            [*] --> step1: purchase.placed
+            step1 --> compensated: stock.exhausted
+            undo1 --> compensated: stock.released
+            undo1 --> stuck: timeout
+            step1 --> undo1: timeout
+            step1 --> step2: stock.reserved
+            step2 --> undo1: card.declined
+            undo2 --> undo1: card.refunded
+            undo2 --> stuck: card.refund_failed, timeout
+            step2 --> undo2: timeout
+            step2 --> step3: card.charge_succeeded
+            step3 --> undo2: parcel.undeliverable
+            step3 --> stuck: timeout
+            step3 --> completed: parcel.sent
+    "#]]
+    .assert_eq(&saga().to_mermaid());
+}

@@ -1,0 +1,140 @@
+//! Monitoring and repair of sagas.
+
+use std::process::ExitCode;
+
+use checkout::events::*;
+use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+use outbox_runtime::{
+    Payload as _,
+    admin::{
+        self, Sampler, Severity,
+        repair::Audit,
+        sagas::{self, SagaError},
+    },
+    saga::{Change, Repair},
+    testing::advance_clock,
+};
+use serde_json::json;
+
+use super::fixture::{HOUR, Orchestrator, charged, find, placed, saga, sent, wait_for};
+use crate::{
+    cli::outbox::{outbox, outbox_ok},
+    support::{Kind, TestDb, each_database},
+};
+
+const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "ticket 7" };
+
+fn words(command: &str) -> Vec<&str> {
+    command.split(' ').collect()
+}
+
+each_database! {
+    async fn commands_list_show_and_repair_sagas(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.fail_refund(1).await;
+        shop.fail_refund(2).await;
+        shop.send(placed(3)).await;
+        for (filter, expected) in [
+            ("", &["1", "2", "3"][..]),
+            (" --stuck", &["1", "2"]),
+            (" --name checkout --phase running", &["3"]),
+            (" --limit 1 --after checkout/1", &["2"]),
+            (" --name other", &[]),
+        ] {
+            let listed = outbox_ok(&db, &words(&format!("saga list --json{filter}"))).await.json();
+            let keys: Vec<_> = listed.as_array().unwrap().iter().map(|saga| saga["key"].as_str().unwrap()).collect();
+            assert_eq!(keys, expected, "{filter}");
+        }
+        let shown = outbox_ok(&db, &words("saga show checkout 1")).await.stdout;
+        assert!(shown.contains("the compensation of step `charge` failed") && !shown.contains("secret"), "{shown}");
+        assert!(outbox_ok(&db, &words("saga show checkout 1 --reveal")).await.stdout.contains("secret receipt"));
+        let status = outbox_ok(&db, &words("status --json")).await.json();
+        assert_eq!(status["sagas"], json!([{ "saga": "checkout", "stuck": 2, "overdue": 0 }]));
+
+        let before = find(&db.conn, 1).await;
+        for (command, code, message) in [
+            ("retry checkout 9 --yes", 1, "no instance with key `9`"),
+            ("retry checkout 3 --yes", 1, "it is not stuck"),
+            ("abort checkout 1 --yes", 1, "already compensating"),
+            ("resolve checkout 1 --step reserve --yes", 1, "the saga is at step `charge`"),
+            ("retry checkout 1 --dry-run", 0, ""),
+        ] {
+            let output = outbox(&db, &words(&format!("saga {command} --actor ada --reason test"))).await;
+            assert!(output.code == ExitCode::from(code) && output.stderr.contains(message), "{command}: {output:?}");
+        }
+        assert_eq!(find(&db.conn, 1).await, before);
+
+        for command in ["retry checkout 1", "resolve checkout 2 --step charge", "abort checkout 3"] {
+            outbox_ok(&db, &words(&format!("saga {command} --actor ada --reason ticket-7 --yes"))).await;
+        }
+        wait_for(&db.conn, 1, "compensating charge").await;
+        wait_for(&db.conn, 2, "compensating reserve").await;
+        wait_for(&db.conn, 3, "compensating reserve").await;
+        assert_eq!(sent(&db, 1).await[3..], [Refund::TYPE, Refund::TYPE]);
+        assert_eq!(sent(&db, 2).await[3..], [Refund::TYPE, ReleaseStock::TYPE]);
+        let shown = outbox_ok(&db, &words("saga show checkout 2")).await.stdout;
+        assert!(shown.contains("resolve requested by ada: ticket-7") && shown.contains("resolve applied"), "{shown}");
+        assert!(admin::status(&db.conn).await.unwrap().sagas.is_empty());
+    }
+}
+
+each_database! {
+    async fn repair_of_a_changed_instance_is_refused_or_discarded(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.fail_refund(1).await;
+        shop.stop().await;
+        let seen = find(&db.conn, 1).await;
+        let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit { reason: " ", ..AUDIT }).await;
+        assert!(matches!(blank, Err(SagaError::InvalidAudit)));
+        sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
+        assert!(matches!(sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await, Err(SagaError::Changed { .. })));
+
+        // Let a reply come first. The request must not resolve the next step.
+        db.run("UPDATE consumer_sagas SET deadline = NULL").await;
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(Refunded { order: 1 }).await;
+        let progress = find(&db.conn, 1).await.progress;
+        assert_eq!((progress.step(), progress.requested_repair()), ("reserve", None));
+        assert!(progress.history().iter().any(|entry| entry.change == Change::RepairDiscarded(Repair::Resolve)));
+    }
+}
+
+/// Uses a single-threaded runtime so that the thread-local recorder captures every metric.
+#[tokio::test]
+async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {
+    let recorder = DebuggingRecorder::new();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.fail_refund(1).await;
+    for order in [1, 2, 3] {
+        shop.send(placed(order)).await;
+    }
+    shop.send(charged(1)).await;
+    shop.send(charged(9)).await;
+    assert_eq!((shop.status.borrow().ignored, db.rows("consumer_parked").await), (3, 0));
+    shop.stop().await;
+    advance_clock(&db.conn, 2 * HOUR).await.unwrap();
+    Sampler::new(db.conn.clone()).sample().await.unwrap();
+
+    let mut found = Vec::new();
+    for (key, _, _, value) in recorder.snapshotter().snapshot().into_vec() {
+        let labels: Vec<_> = key.key().labels().map(metrics::Label::value).collect();
+        match value {
+            _ if !key.key().name().contains("saga") => {}
+            DebugValue::Counter(count) => found.push(format!("{} {count}", labels.join(" "))),
+            DebugValue::Gauge(count) => found.push(format!("{} {} {count}", labels.join(" "), key.key().name())),
+            DebugValue::Histogram(_) => unreachable!(),
+        }
+    }
+    found.sort();
+    let expected =
+        ["already_started 1", "late_reply 1", "outbox_overdue_sagas 2", "outbox_stuck_sagas 1", "unknown_key 1"];
+    assert_eq!(found, expected.map(|metric| format!("checkout {metric}")));
+
+    let findings = admin::examine(&db.conn).await.unwrap();
+    let problems =
+        findings.iter().filter(|finding| finding.subject == "sagas" && finding.severity == Severity::Problem);
+    let problems: Vec<_> = problems.map(|finding| &finding.found).collect();
+    assert_eq!(problems, ["stuck instances of `checkout`: 1", "overdue instances of `checkout`: 2"]);
+}

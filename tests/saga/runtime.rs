@@ -1,0 +1,336 @@
+//! Sagas in a consumer: atomicity, races, start points, deployments and retention.
+
+use std::time::Duration;
+
+use checkout::{
+    events::*,
+    shop::{self, Checkout},
+};
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{
+    CAUSATION_HEADER, CORRELATION_HEADER, ConsumeError, Consumer, LocalBus, MigrateOptions,
+    admin::{
+        repair::{self, Reason, Target},
+        sagas,
+    },
+    prelude::*,
+    replay::{Replay, ReplayError, Selection},
+    saga::{Saga, SagaBuilder, StartPoint},
+    testing::advance_clock,
+};
+
+use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
+use crate::{
+    consumer::fixture::{Broker, until, within},
+    relay::fast_relay,
+    support::{Kind, TestDb, each_database},
+};
+
+const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> ''";
+
+each_database! {
+    async fn concurrent_starts_create_one_instance_and_one_command(db: TestDb) {
+        let mut first = Orchestrator::start(&db.conn, saga()).await;
+        let mut second = Orchestrator::start(&db.connect().await, saga()).await;
+        for order in 1..=40 {
+            tokio::join!(first.send(placed(order)), second.send(placed(order)));
+        }
+        assert_eq!(db.count(INSTANCES).await, 40);
+        assert_eq!(db.stored("processed_events").await, [80, 40, 40, 40]);
+        let statuses = [*first.status.borrow(), *second.status.borrow()];
+        assert_eq!(statuses.map(|status| status.parked), [0, 0]);
+        assert_eq!(statuses[0].ignored + statuses[1].ignored, 40);
+    }
+}
+
+each_database! {
+    async fn either_the_reply_or_the_timeout_wins(db: TestDb) {
+        const ORDERS: i32 = 60;
+        let mut first = Orchestrator::start(&db.conn, saga()).await;
+        let mut second = Orchestrator::start(&db.connect().await, saga()).await;
+        for order in 1..=ORDERS {
+            first.send(placed(order)).await;
+        }
+        first.send(StockReserved { order: ORDERS }).await;
+        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE step = 'reserve'").await;
+        // Start replying as soon as the timers of either consumer start to work through the deadlines.
+        within(async {
+            while db.count("SELECT count(*) FROM consumer_sagas WHERE phase = 'compensating'").await == 0 {}
+        })
+        .await;
+        for order in (1..ORDERS).rev() {
+            second.send(StockReserved { order }).await;
+        }
+        let mut outcomes = std::collections::BTreeSet::new();
+        for order in 1..=ORDERS {
+            let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
+            let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
+            assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
+            assert_eq!(progress.history().len(), 2, "order {order}");
+            outcomes.insert(expected);
+        }
+        assert_eq!(outcomes.len(), 2);
+    }
+}
+
+each_database! {
+    async fn failed_transition_rolls_back_state_deadline_and_inbox(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(placed(1)).await;
+        shop.send(placed(2)).await;
+        let before = find(&db.conn, 1).await;
+        // The last write of each transition fails.
+        db.run("ALTER TABLE outbox_pending RENAME TO unavailable").await;
+        shop.send(StockReserved { order: 1 }).await;
+        shop.send(placed(3)).await;
+        until(&mut shop.status, |status| status.quarantined == 2).await;
+        assert_eq!(find(&db.conn, 1).await, before);
+        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key = '2'").await;
+        wait_for(&db.conn, 2, "running reserve stuck").await;
+        db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
+        assert_eq!((db.count(INSTANCES).await, db.stored("processed_events").await), (2, [2; 4]));
+
+        repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default()).await.unwrap();
+        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+        until(&mut shop.status, |status| status.applied == 4).await;
+        wait_for(&db.conn, 2, "compensating reserve").await;
+        assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE]);
+        assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, ReleaseStock::TYPE]);
+        assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
+    }
+}
+
+each_database! {
+    async fn events_before_the_start_point_start_nothing_even_in_a_replay(db: TestDb) {
+        let define = |start_point| shop::checkout(start_point, HOUR).build().unwrap();
+        shop::place(&db.conn, 1, 1, 100).await.unwrap();
+        // SQLite's clock has a resolution of one millisecond.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        Orchestrator::start(&db.conn, define(StartPoint::FirstRun)).await.stop().await;
+        shop::place(&db.conn, 2, 1, 100).await.unwrap();
+
+        // Neither a restart nor another definition moves the start point.
+        let bus = LocalBus::new(["shop"]).unwrap();
+        let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::FirstRun));
+        let mut status = consumer.status();
+        let service = Service::builder()
+            .relay(fast_relay(&db.conn, bus.clone()))
+            .consumer(consumer.run(bus.source("shop").unwrap()))
+            .start()
+            .await
+            .unwrap();
+        until(&mut status, |status| (status.applied, status.ignored) == (1, 2)).await;
+        within(Replay::to_publisher(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
+        until(&mut status, |status| status.duplicates >= 2).await;
+        service.stop().await.unwrap();
+        let renamed = Consumer::builder(db.conn.clone(), "renamed").saga(define(StartPoint::Beginning));
+        let outcome = within(Replay::redeliver(db.conn.clone(), Selection::of("purchase"), renamed).run()).await;
+        assert_eq!(outcome.unwrap().sent, 2);
+
+        assert_eq!(db.count(INSTANCES).await, 1);
+        assert_eq!((sent(&db, 1).await.len(), sent(&db, 2).await.len()), (0, 1));
+    }
+}
+
+each_database! {
+    async fn fixed_start_point_is_inclusive(db: TestDb) {
+        let at = "2026-01-31T12:00:00.000500Z".parse().unwrap();
+        let saga = shop::checkout(StartPoint::At(at), HOUR).build().unwrap();
+        let mut shop = Orchestrator::start(&db.conn, saga).await;
+        for (order, offset) in [(1, -1), (2, 0)] {
+            let mut event = envelope(&placed(order));
+            event.context.occurred_at = at + TimeDelta::microseconds(offset);
+            shop.broker.settle(&event).await;
+        }
+        assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
+    }
+}
+
+/// A later release of [`Checkout`].
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "checkout.state", version = 2)]
+#[changed(in = 2, renamed(cents => total))]
+struct NewCheckout {
+    order: i32,
+    total: i64,
+}
+
+/// Returns a saga with the newer state, whose first step has the given name.
+fn new_release(step: &'static str) -> Saga {
+    SagaBuilder::new("checkout", StartPoint::Beginning)
+        .starts_on(|event: PurchasePlaced| (event.order, NewCheckout { order: event.order, total: event.cents }))
+        .step(step, HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+        .done_on(|event: &StockReserved| event.order)
+        .compensate(HOUR, |state| ReleaseStock { order: state.order })
+        .done_on(|event: &StockReleased| event.order)
+        .step("charge", HOUR, |state| Charge { order: state.order, cents: state.total })
+        .done_on(|event: &Charged| event.order)
+        .irreversible()
+        .build()
+        .unwrap()
+}
+
+each_database! {
+    async fn old_release_waits_for_a_newer_state_or_an_unknown_step(db: TestDb) {
+        let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
+        new.send(placed(1)).await;
+        new.send(placed(2)).await;
+        new.stop().await;
+        let mut renamed = Orchestrator::start(&db.conn, new_release("hold")).await;
+        renamed.send(placed(3)).await;
+        renamed.stop().await;
+
+        let mut old = Orchestrator::start(&db.conn, saga()).await;
+        old.send(placed(4)).await;
+        old.send(StockReserved { order: 1 }).await;
+        // The old release knows this reply, but as the reply to another step.
+        old.send(StockReserved { order: 3 }).await;
+        let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
+        assert_eq!(parked.iter().map(|event| &event.reason).collect::<Vec<_>>(), [&Reason::NewerVersion; 2]);
+        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('2', '3')").await;
+        for (order, reason) in [(2, "version 2 is newer"), (3, "step `hold`")] {
+            wait_for(&db.conn, order, if order == 2 { "running reserve stuck" } else { "running hold stuck" }).await;
+            let instance = find(&db.conn, order).await;
+            assert!(instance.progress.stuck_reason().unwrap().contains(reason), "{instance:?}");
+            assert!(instance.deadline.is_some());
+        }
+        old.stop().await;
+
+        let mut new = Orchestrator::start(&db.conn, new_release("reserve")).await;
+        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+        wait_for(&db.conn, 1, "running charge").await;
+        wait_for(&db.conn, 2, "compensating reserve").await;
+        // The state that the old release wrote is upcast.
+        new.send(StockReserved { order: 4 }).await;
+        let sql = "SELECT CAST(payload AS text) FROM outbox_events WHERE aggregate_id = '4' AND aggregate_sequence = 2";
+        assert!(db.texts(sql).await[0].contains("4200"));
+    }
+}
+
+each_database! {
+    async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: TestDb) {
+        let saga = SagaBuilder::new("checkout", StartPoint::Beginning)
+            .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
+            .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+            .done_on(|event: &StockReserved| event.order)
+            .compensate(HOUR, |state| {
+                assert_ne!(state.order, 1, "unlucky");
+                ReleaseStock { order: state.order }
+            })
+            .done_on(|event: &StockReleased| event.order);
+        let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
+        for order in 1..=3 {
+            shop.send(placed(order)).await;
+        }
+        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '2'").await;
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        wait_for(&db.conn, 3, "compensating reserve").await;
+        wait_for(&db.conn, 1, "running reserve stuck").await;
+        assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
+        db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
+        // One corrupt row must not hide the others from an operator.
+        let stuck = sagas::SagaFilter { stuck: true, ..Default::default() };
+        assert_eq!(sagas::list(&db.conn, &stuck, 10).await.unwrap().len(), 2);
+        shop.stop().await;
+    }
+}
+
+each_database! {
+    async fn retention_deletes_only_finished_instances_and_rejects_their_start_events(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, builder().retention(24 * HOUR).build().unwrap()).await;
+        shop.fail_refund(1).await;
+        for order in [2, 3] {
+            shop.send(placed(order)).await;
+            shop.send(OutOfStock { order }).await;
+            advance_clock(&db.conn, 13 * HOUR).await.unwrap();
+        }
+        db.until(INSTANCES, 2).await;
+        assert_eq!(db.texts("SELECT saga_key FROM consumer_sagas ORDER BY saga_key").await, ["", "1", "3"]);
+
+        let mut late = envelope(&placed(2));
+        late.context.occurred_at = Utc::now() - 26 * HOUR;
+        shop.broker.settle(&late).await;
+        assert_eq!(shop.status.borrow().quarantined, 1);
+        assert_eq!((db.count(INSTANCES).await, sent(&db, 2).await.len()), (2, 2));
+        // A new event can reuse the key.
+        shop.send(placed(2)).await;
+        assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE, ReserveStock::TYPE]);
+    }
+}
+
+#[tokio::test]
+async fn correlation_id_continues_across_replies_and_timeouts() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    let (mut start, reply) = (envelope(&placed(1)), envelope(&StockReserved { order: 1 }));
+    start.context.headers.insert(CORRELATION_HEADER.into(), "request-17".into());
+    shop.broker.settle(&start).await;
+    // This reply has no correlation ID, as if a webhook had produced it.
+    shop.broker.settle(&reply).await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 1, "compensating charge").await;
+    let header = async |name| {
+        db.texts(&format!("SELECT headers ->> '{name}' FROM outbox_events ORDER BY aggregate_sequence")).await
+    };
+    assert_eq!(header(CORRELATION_HEADER).await, ["request-17"; 3]);
+    assert_eq!(
+        header(CAUSATION_HEADER).await,
+        [&start, &reply, &reply].map(|event| event.context.event_id.to_string())
+    );
+}
+
+#[tokio::test]
+#[ignore = "installs a tracing subscriber; requires nextest"]
+async fn trace_continues_across_replies_and_timeouts() {
+    use opentelemetry::trace::TracerProvider as _;
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
+    let provider = opentelemetry_sdk::trace::SdkTracerProvider::builder().build();
+    let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
+    tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer)).unwrap();
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    let mut start = envelope(&placed(1));
+    start.context.headers.insert("traceparent".into(), format!("00-{TRACE_ID}-b7ad6b7169203331-01"));
+    shop.broker.settle(&start).await;
+    shop.send(StockReserved { order: 1 }).await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 1, "compensating charge").await;
+    assert_eq!(db.texts("SELECT substr(headers ->> 'traceparent', 4, 32) FROM outbox_events").await, [TRACE_ID; 3]);
+}
+
+#[tokio::test]
+async fn invalid_key_quarantines_a_start_but_not_a_reply() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let saga = SagaBuilder::new("checkout", StartPoint::Beginning)
+        .starts_on(|event: PurchasePlaced| ("", Checkout::from(event)))
+        .step("charge", HOUR, |state| Charge { order: state.order, cents: 1 })
+        .done_on(|_: &Charged| "")
+        .irreversible();
+    let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
+    shop.send(placed(1)).await;
+    shop.send(charged(1)).await;
+    let status = *shop.status.borrow();
+    assert_eq!((status.quarantined, status.ignored, db.count(INSTANCES).await), (1, 1, 0));
+}
+
+#[tokio::test]
+async fn rebuild_is_refused() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer = Consumer::builder(db.conn.clone(), "shop").saga(saga());
+    let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, async |_: &Tx| Ok(()));
+    assert!(matches!(within(rebuild.run()).await, Err(ReplayError::HasSagas)));
+    assert_eq!(db.rows("consumer_rebuilds").await, 0);
+}
+
+#[tokio::test]
+async fn startup_fails_without_an_outbox_or_with_a_repeated_saga() {
+    let db = TestDb::empty(Kind::Sqlite).await;
+    MigrateOptions::default().inbox_only().run(&db.conn).await.unwrap();
+    let consumer = || Consumer::builder(db.conn.clone(), "shop").saga(saga());
+    let error = consumer().run(Broker::new().1).await.unwrap_err();
+    assert!(error.to_string().contains("outbox tables"), "{error}");
+    let error = consumer().saga(saga()).run(Broker::new().1).await.unwrap_err();
+    assert!(matches!(error, ConsumeError::InvalidConfig(_)), "{error}");
+}
