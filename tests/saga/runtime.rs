@@ -15,7 +15,7 @@ use outbox_runtime::{
     },
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    saga::{Saga, SagaBuilder, StartPoint},
+    saga::{Repair, Saga, SagaBuilder, StartPoint},
     testing::advance_clock,
 };
 
@@ -180,9 +180,12 @@ each_database! {
         renamed.send(placed(3)).await;
         renamed.stop().await;
 
+        advance_clock(&db.conn, Duration::from_secs(3_570)).await.unwrap();
         let mut old = Orchestrator::start(&db.conn, saga()).await;
         old.send(placed(4)).await;
+        let retry_at = Utc::now() + Duration::from_mins(1);
         old.send(StockReserved { order: 1 }).await;
+        assert!(find(&db.conn, 1).await.deadline.unwrap() > retry_at, "the timeout would overtake the parked reply");
         // The old release knows this reply, but as the reply to another step.
         old.send(StockReserved { order: 3 }).await;
         let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
@@ -193,6 +196,11 @@ each_database! {
             let instance = find(&db.conn, order).await;
             assert!(instance.progress.stuck_reason().unwrap().contains(reason), "{instance:?}");
             assert!(instance.deadline.is_some());
+        }
+        // A repair that this release cannot carry out must not block another.
+        for repair in [Repair::Retry, Repair::Resolve] {
+            let audit = repair::Audit { actor: "ada", reason: "the step was removed" };
+            sagas::repair(&db.conn, &find(&db.conn, 3).await, repair, audit).await.unwrap();
         }
         old.stop().await;
 
@@ -232,6 +240,11 @@ each_database! {
         let stuck = sagas::SagaFilter { stuck: true, ..Default::default() };
         assert_eq!(sagas::list(&db.conn, &stuck, 10).await.unwrap().len(), 2);
         shop.stop().await;
+
+        // The timeout is not forgotten, so a corrected release compensates the instance.
+        let _corrected = Orchestrator::start(&db.conn, builder().build().unwrap()).await;
+        advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
+        wait_for(&db.conn, 1, "compensating reserve").await;
     }
 }
 
@@ -256,6 +269,18 @@ each_database! {
         shop.send(placed(2)).await;
         assert_eq!(sent(&db, 2).await, [ReserveStock::TYPE, CheckoutCancelled::TYPE, ReserveStock::TYPE]);
     }
+}
+
+#[tokio::test]
+async fn failing_retention_does_not_stop_timeouts() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.run("CREATE TRIGGER denied BEFORE DELETE ON consumer_sagas BEGIN SELECT RAISE(ABORT, 'denied'); END").await;
+    let mut shop = Orchestrator::start(&db.conn, builder().retention(HOUR / 2).build().unwrap()).await;
+    shop.send(placed(1)).await;
+    shop.send(placed(2)).await;
+    shop.send(OutOfStock { order: 2 }).await;
+    advance_clock(&db.conn, HOUR).await.unwrap();
+    wait_for(&db.conn, 1, "compensating reserve").await;
 }
 
 #[tokio::test]

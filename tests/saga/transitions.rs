@@ -212,3 +212,15 @@ fn read_only_step_is_skipped_during_compensation() {
     test.advance(HOUR).unwrap();
     assert_eq!(sent(&mut test), [ReserveStock::TYPE, Ship::TYPE, ReleaseStock::TYPE]);
 }
+
+#[test]
+fn deployment_cannot_drop_the_compensation_of_a_running_instance() {
+    let mut test = at_charge(charge_after(reserve));
+    test.redeploy(charge_after(|builder| {
+        builder
+            .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+            .done_on(|event: &StockReserved| event.order)
+            .read_only()
+    }));
+    assert!(test.deliver(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
+}

@@ -92,8 +92,8 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
 
 /// Requests a repair and records `audit` in the instance's history. Returns without waiting for a consumer.
 ///
-/// A running consumer carries out the repair within about a second. If a reply changes the instance first, the request
-/// is discarded, which the history shows.
+/// A running consumer carries out the repair within about a second. If a reply or another request comes first, this
+/// one is discarded, which the history shows.
 ///
 /// # Errors
 /// Returns [`SagaError::Changed`] if `instance` is out of date, [`SagaError::Store`], or an error of [`check`].

@@ -93,7 +93,7 @@ impl SagaRunner {
                 Some(Trigger::Start(_)) if self.start_point.get().is_none_or(|at| event.context.occurred_at < *at) => {
                     Ok(Some("before_start_point"))
                 }
-                Some(Trigger::Start(start)) => match self.compute(|machine| machine.start(start, event)) {
+                Some(Trigger::Start(start)) => match self.compute("", |machine| machine.start(start, event)) {
                     Ok((key, transition)) => self.start(tx, &key, transition, event).await,
                     Err(failure) => Err(failure),
                 },
@@ -143,11 +143,11 @@ impl SagaRunner {
 
     async fn reply(&self, tx: &Tx, reply: &Reply, event: &RawEvent) -> Result<Option<Ignored>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
-        let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
+        let Some(key) = self.compute("", |_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let Some(SagaInstance { progress, headers, .. }) = self.store.lock(tx, &key).await.map_err(failed)? else {
             return Ok(Some("unknown_key"));
         };
-        let Some(transition) = self.compute(|machine| machine.reply(progress, reply, event))? else {
+        let Some(transition) = self.compute(&key, |machine| machine.reply(progress, reply, event))? else {
             return Ok(Some("late_reply"));
         };
         let current = propagation::headers();
@@ -155,13 +155,32 @@ impl SagaRunner {
         Ok(None)
     }
 
-    /// Runs application closures with the consumer's upcasters, and converts errors and panics.
-    fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
+    /// Keeps an instance from timing out while its reply is parked for an upgrade. A newer replica would otherwise
+    /// handle the deadline before the reply is due again.
+    pub(super) async fn on_parked(&self, tx: &Tx, failure: &Failure) -> Result<(), DbErr> {
+        match failure {
+            Failure::NeedsUpgrade { saga, key, .. } if *saga == self.saga.name() => {
+                let delay = self.upgrade_retry_interval.saturating_add(MAX_CATCH_UP);
+                self.store.extend_deadline(tx, key, delay).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs application closures with the consumer's upcasters, and converts errors and panics. `key` is empty if no
+    /// instance has been read.
+    fn compute<T>(
+        &self,
+        key: &str,
+        step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>,
+    ) -> Result<T, Failure> {
         let machine = Machine::new(&self.saga, Utc::now());
         match catch_unwind(AssertUnwindSafe(|| self.upcasters.scope(|| step(machine)))) {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
-            Ok(Err(error)) if error.needs_upgrade() => Err(Failure::NeedsUpgrade(chain(&error))),
+            Ok(Err(error)) if error.needs_upgrade() => {
+                Err(Failure::NeedsUpgrade { saga: self.saga.name(), key: key.to_owned(), reason: chain(&error) })
+            }
             Ok(Err(error)) => Err(Failure::from_handler(permanent(error))),
             Err(panic) => Err(Failure::from_panic(&*panic)),
         }
@@ -226,7 +245,7 @@ impl SagaRunner {
                         db::failover::reconnect_if_read_only(db, error);
                     }
                     let (saga, error) = (self.saga.name(), chain(&error));
-                    tracing::warn!(saga, error, "failed to process saga deadlines; retrying");
+                    tracing::warn!(saga, error, "failed to process saga deadlines or retention; retrying");
                 }
             }
         }
@@ -241,26 +260,30 @@ impl SagaRunner {
     ) -> Result<u64, StoreError> {
         let Some(connection) = stop.run_until_cancelled(quota.acquire()).await else { return Ok(0) };
         let keys = quiet(self.store.due(db, BATCH)).await?;
-        let mut handled = match self.saga.retention() {
-            Some(retention) => quiet(self.store.delete_expired(db, retention, BATCH)).await?,
-            None => 0,
-        };
+        let mut handled = 0;
         drop(connection);
         for key in keys {
             let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await else { break };
             let reason = match self.handle_deadline(db, &key).await {
                 Ok(Deadline::Handled) => None,
                 Ok(Deadline::NotDue) => continue,
-                Ok(Deadline::NeedsUpgrade(reason)) => Some(reason),
+                Ok(Deadline::Failed(reason)) => Some(reason),
                 Err(error) if is_temporary(db, &error) => return Err(error),
                 Err(error) => Some(chain(&error)),
             };
             // The problem may affect only this instance, which must not stay at the front of the queue.
             if let Some(reason) = reason {
                 tracing::warn!(saga = self.saga.name(), key, reason, "cannot process saga deadline; postponing it");
+                let reason = format!("cannot process the deadline: {}", reason.replace('\0', "\u{fffd}"));
                 self.store.postpone(db, &key, &reason, self.upgrade_retry_interval).await?;
             }
             handled += 1;
+        }
+        // This comes last, so that a missing privilege cannot stop the deadlines.
+        if let Some(retention) = self.saga.retention()
+            && let Some(_connection) = stop.run_until_cancelled(quota.acquire()).await
+        {
+            handled += quiet(self.store.delete_expired(db, retention, BATCH)).await?;
         }
         Ok(handled)
     }
@@ -277,16 +300,12 @@ impl SagaRunner {
     }
 
     async fn apply_deadline(&self, tx: &Tx, key: &str) -> Result<Deadline, StoreError> {
-        let Some(SagaInstance { mut progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
+        let Some(SagaInstance { progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
             return Ok(Deadline::NotDue);
         };
-        let transition = match self.compute(|machine| machine.deadline(progress.clone())) {
+        let transition = match self.compute(key, |machine| machine.deadline(progress)) {
             Ok(transition) => transition,
-            Err(Failure::NeedsUpgrade(reason)) => return Ok(Deadline::NeedsUpgrade(reason)),
-            Err(failure) => {
-                progress.mark_stuck(format!("cannot process the deadline: {}", failure.describe()), Utc::now());
-                Transition { progress, message: None, timeout: None }
-            }
+            Err(failure) => return Ok(Deadline::Failed(failure.describe())),
         };
         self.commit(tx, key, transition, &headers).await?;
         Ok(Deadline::Handled)
@@ -297,7 +316,8 @@ enum Deadline {
     Handled,
     /// A reply or another instance came first.
     NotDue,
-    NeedsUpgrade(String),
+    /// This deployment cannot compute the transition, for the given reason.
+    Failed(String),
 }
 
 fn failed(error: impl Into<StoreError>) -> Failure {

@@ -199,7 +199,7 @@ pub enum Failure {
     /// The broker's message is malformed, or is a foreign event that the consumer does not accept.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
-    NeedsUpgrade(String),
+    NeedsUpgrade { saga: &'static str, key: String, reason: String },
     /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),
 }
@@ -218,7 +218,7 @@ impl Failure {
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             // Decoding is deterministic.
-            Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade(_) => true,
+            Self::Decode(_) | Self::Unreadable(_) | Self::NeedsUpgrade { .. } => true,
             Self::Handler(error) => is_permanent(&**error),
         }
     }
@@ -231,7 +231,8 @@ impl Failure {
     pub(super) fn needs_upgrade(&self) -> bool {
         matches!(
             self,
-            Self::NeedsUpgrade(_) | Self::Decode(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
+            Self::NeedsUpgrade { .. }
+                | Self::Decode(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
         )
     }
 
@@ -239,7 +240,7 @@ impl Failure {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Decode(error) => chain(error),
-            Self::Unreadable(message) | Self::NeedsUpgrade(message) => message.clone(),
+            Self::Unreadable(message) | Self::NeedsUpgrade { reason: message, .. } => message.clone(),
             Self::Handler(error) => chain(&**error),
         }
     }

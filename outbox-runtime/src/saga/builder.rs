@@ -310,7 +310,11 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
 
 fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool) -> Option<&'static str> {
     let has_success_reply = |phase| !definition.replies(step.name, phase, true).is_empty();
+    let is_read = |action: &Action| definition.subscriptions.iter().any(|read| read.event_type == action.event_type);
     Some(match &step.undo {
+        _ if is_read(&step.action) || matches!(&step.undo, Some(Undo::Compensate(action)) if is_read(action)) => {
+            "a command is also a start event or a reply; use a separate event type"
+        }
         _ if !is_valid_name(step.name) => INVALID_NAME,
         _ if step.action.timeout.is_zero() => "the timeout must be greater than zero",
         _ if !has_success_reply(Phase::Running) => "there is no success reply; call `done_on` after `step`",

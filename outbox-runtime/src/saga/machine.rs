@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 
 use super::{
     definition::{Action, Definition, Message, Reply, Saga, StartFn, Step, TransitionError, Undo},
-    progress::{Cause, Change, Phase, Progress, Repair, StoredState},
+    progress::{Cause, Change, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::RawEvent;
 
@@ -36,9 +36,15 @@ impl<'a> Machine<'a> {
     /// Returns the key and the first transition of a new instance.
     pub(crate) fn start(self, start: &StartFn, event: &RawEvent) -> Result<(String, Transition), TransitionError> {
         let (key, state) = start(event)?;
-        let steps = self.definition.enabled_steps();
-        let plan = steps.map(|step| (step.name.to_owned(), matches!(step.undo, Some(Undo::Irreversible))));
-        let mut progress = Progress::new(plan, Some(state));
+        let plan = self.definition.enabled_steps().map(|step| {
+            let kind = match step.undo {
+                Some(Undo::Compensate(_)) => StepKind::Compensated,
+                Some(Undo::Irreversible) | None => StepKind::Irreversible,
+                Some(Undo::ReadOnly) => StepKind::ReadOnly,
+            };
+            PlannedStep { name: step.name.to_owned(), kind }
+        });
+        let mut progress = Progress::new(plan.collect(), Some(state));
         progress.record(self.now, Change::Started(event.context.event_id));
         Ok((key, self.send(progress)?))
     }
@@ -116,11 +122,9 @@ impl<'a> Machine<'a> {
 
     /// Compensates the last of the first `count` steps that has an effect, or finishes if there is none.
     fn compensate(self, mut progress: Progress, count: usize) -> Outcome {
-        for position in (0..count).rev() {
+        if let Some(position) = progress.plan.iter().take(count).rposition(|step| step.kind != StepKind::ReadOnly) {
             progress.position = position;
-            if !matches!(self.step(&progress)?.undo, Some(Undo::ReadOnly)) {
-                return self.send(progress);
-            }
+            return self.send(progress);
         }
         let event = self.definition.on_compensated.as_ref().zip(progress.cause.as_ref());
         let event = event.map(|(event, cause)| event(state(&progress)?, cause)).transpose()?;

@@ -129,7 +129,7 @@ pub enum Change {
     },
     /// A consumer carried out the requested repair.
     RepairApplied(Repair),
-    /// The requested repair was not carried out, because a reply came first or the repair failed.
+    /// The requested repair was not carried out, because a reply or another request came first.
     RepairDiscarded(Repair),
     /// The instance reached its final phase.
     Finished,
@@ -172,10 +172,18 @@ impl fmt::Debug for StoredState {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum StepKind {
+    Compensated,
+    Irreversible,
+    ReadOnly,
+}
+
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct PlannedStep {
     pub(super) name: String,
-    pub(super) is_irreversible: bool,
+    pub(super) kind: StepKind,
 }
 
 /// The position, state and history of a saga instance.
@@ -196,11 +204,16 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Creates an instance at its first step. `plan` contains the name of each step and whether it is irreversible.
-    pub(crate) fn new(plan: impl IntoIterator<Item = (String, bool)>, state: Option<StoredState>) -> Self {
+    /// Returns a substitute for an instance at `step` whose stored form is corrupt.
+    pub(crate) fn placeholder(step: String) -> Self {
+        Self::new(vec![PlannedStep { name: step, kind: StepKind::Irreversible }], None)
+    }
+
+    /// Creates an instance at its first step.
+    pub(super) fn new(plan: Vec<PlannedStep>, state: Option<StoredState>) -> Self {
         Self {
             phase: Phase::Running,
-            plan: plan.into_iter().map(|(name, is_irreversible)| PlannedStep { name, is_irreversible }).collect(),
+            plan,
             position: 0,
             state,
             cause: None,
@@ -249,8 +262,6 @@ impl Progress {
     pub fn repair_obstacle(&self, repair: Repair) -> Option<String> {
         if self.phase.is_finished() {
             Some(format!("it is already {}", self.phase))
-        } else if let Some(requested) = self.requested {
-            Some(format!("an earlier `{requested}` is still waiting for a consumer"))
         } else if repair != Repair::Abort {
             self.stuck_reason.is_none().then(|| "it is not stuck".to_owned())
         } else if self.phase == Phase::Compensating {
@@ -262,13 +273,13 @@ impl Progress {
 
     /// Records a repair that [`repair_obstacle`](Self::repair_obstacle) allows. The caller must make the deadline due.
     pub(crate) fn request(&mut self, repair: Repair, actor: &str, reason: &str, at: DateTime<Utc>) {
+        self.discard_request(at);
         self.requested = Some(repair);
         self.record(at, Change::RepairRequested { repair, actor: actor.to_owned(), reason: reason.to_owned() });
     }
 
     /// Makes the instance wait for a late reply or a repair.
-    pub(crate) fn mark_stuck(&mut self, reason: String, at: DateTime<Utc>) {
-        self.discard_request(at);
+    pub(super) fn mark_stuck(&mut self, reason: String, at: DateTime<Utc>) {
         self.record(at, Change::Stuck(reason.clone()));
         self.stuck_reason = Some(reason);
     }
@@ -285,6 +296,6 @@ impl Progress {
 
     /// Returns an irreversible step among the first `count` steps.
     pub(super) fn irreversible_step(&self, count: usize) -> Option<&str> {
-        self.plan.iter().take(count).find(|step| step.is_irreversible).map(|step| &*step.name)
+        self.plan.iter().take(count).find(|step| step.kind == StepKind::Irreversible).map(|step| &*step.name)
     }
 }

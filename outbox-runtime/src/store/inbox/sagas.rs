@@ -214,6 +214,21 @@ impl Sagas {
         autocommit::execute(db, &statement).await.map(drop)
     }
 
+    /// Moves an instance's deadline to `delay` from now, unless it is later or there is none.
+    pub(crate) async fn extend_deadline(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        delay: Duration,
+    ) -> Result<(), DbErr> {
+        let dialect = self.scope.dialect();
+        let later = format!("{} + {}", dialect.now(), dialect.interval("$3"));
+        let sql = format!(
+            "UPDATE consumer_sagas SET deadline = {later} WHERE saga_name = $1 AND saga_key = $2 AND deadline < {later}"
+        );
+        tx.execute_raw(self.scope.key_statement(sql, key, [millis(delay).into()])).await.map(drop)
+    }
+
     /// Deletes up to `limit` instances that finished over `retention` ago, and returns their number.
     pub(crate) async fn delete_expired(
         &self,
@@ -308,7 +323,7 @@ fn decode(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreErro
 /// Substitutes an empty record for a corrupt one, so that a single row cannot prevent listing the others.
 fn decode_or_substitute(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
     decode(dialect, row).or_else(|_| {
-        let progress = Progress::new([(row.try_get("", "step")?, false)], None);
+        let progress = Progress::placeholder(row.try_get("", "step")?);
         with_record(dialect, row, Record { progress, headers: Headers::new() })
     })
 }
