@@ -209,6 +209,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
 ///   lock, and `save` reports a concurrent change as a conflict.
 /// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename.
+/// - `stream = "…"`: numbers the events in one sequence with those of all aggregates in the named stream, so that they
+///   are published and applied in commit order. Transactions that write to a stream run one at a time.
 /// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too. Cannot be combined with `version`.
 /// - `crate = path`: the path of `outbox_runtime`, if it is renamed or re-exported.
 #[proc_macro_attribute]

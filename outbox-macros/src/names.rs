@@ -12,6 +12,9 @@ pub(crate) const MAX_AGGREGATE_TYPE: usize = 64;
 /// The prefix of the library's own event types, such as `outbox.skipped`.
 const RESERVED_PREFIX: &str = "outbox.";
 
+/// The prefix of a stream's sequence name. Must match `event/envelope.rs` in the runtime.
+pub(crate) const STREAM_PREFIX: &str = "outbox.stream.";
+
 pub(crate) fn check_event_type(event_type: &LitStr, errors: &Diagnostics) {
     if event_type.value().starts_with(RESERVED_PREFIX) {
         errors.push_spanned(event_type, format!("the event type prefix `{RESERVED_PREFIX}` is reserved"));
@@ -31,8 +34,16 @@ pub(crate) fn check_former_event_type(event_type: &LitStr, errors: &Diagnostics)
 }
 
 pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Diagnostics) {
-    if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
+    if name.value().starts_with(STREAM_PREFIX) {
+        errors.push_spanned(name, format!("the aggregate name prefix `{STREAM_PREFIX}` is reserved"));
+    } else if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
         errors.push_spanned(name, format!("aggregate name {problem}"));
+    }
+}
+
+pub(crate) fn check_stream_name(name: &LitStr, errors: &Diagnostics) {
+    if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE - STREAM_PREFIX.len()) {
+        errors.push_spanned(name, format!("stream name {problem}"));
     }
 }
 

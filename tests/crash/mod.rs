@@ -7,6 +7,7 @@
 mod case;
 mod checker;
 mod fault;
+mod global_order;
 mod journal;
 mod mutations;
 mod program;

@@ -21,7 +21,10 @@ use uuid::Uuid;
 use crate::{
     brokers::adapters::{Kafka, Nats, Rabbit, Redis},
     drill::notify_parent,
-    fixtures::order::{Order, OrderEvent},
+    fixtures::{
+        ledger::Booked,
+        order::{Order, OrderEvent},
+    },
 };
 
 const AGGREGATES: u128 = 40;
@@ -264,7 +267,8 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
         .batch(batch)
         .retries(retries)
         .order(order)
-        .on(record_effect);
+        .on(record_effect)
+        .on(record_booking);
     notify_parent("consumer");
     let result = consumer.run(source).await;
     panic!("{result:?}");
@@ -285,6 +289,12 @@ async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(),
     } else {
         Ok(())
     }
+}
+
+/// Records the ID of an event of the `ledger` stream in place of its aggregate.
+async fn record_booking(_: Booked, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id) VALUES ('{}')", delivery.event_id())).await?;
+    Ok(())
 }
 
 /// Adds a row to `batches` if this transaction has written inbox rows for several events that it has yet to apply.

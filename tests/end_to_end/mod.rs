@@ -8,4 +8,5 @@ mod pooler;
 mod reference;
 mod service;
 mod state_machine;
+pub mod stream;
 mod trace;

@@ -49,7 +49,7 @@ fn invalid_definition_names_the_step() {
         refunded(charged(shipped()), HOUR),
         shipped().failed_on(|event: &Ship| event.order),
     ];
-    expect![[r#"
+    expect![[r"
         invalid saga `a/b`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
         invalid saga `order`: an aggregate has the same name; choose another name
         invalid saga `test`: there is no start event; call `starts_on`
@@ -69,7 +69,7 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `charge`: the timeout of the compensation must be greater than zero
         invalid saga `test` at step `charge`: the compensation can never run, because an earlier step is irreversible; reorder the steps
         invalid saga `test` at step `ship`: a command is also a start event or a reply; use a separate event type
-    "#]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
+    "]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
 }
 
 #[test]

@@ -9,7 +9,7 @@ FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills rando
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
 UI='package(outbox-ui-tests)'
 MODEL='package(outbox-model)'
-CRASH_MATRIX='test(/^crash::(matrix$|saga::money)/)'
+CRASH_MATRIX='test(/^crash::(matrix$|saga::money|global_order::)/)'
 CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
 LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
@@ -222,7 +222,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency growth consumer saga upcast brokers sample overhead memory; do
+  for suite in producer relay latency growth consumer saga stream upcast brokers sample overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

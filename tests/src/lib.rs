@@ -31,6 +31,9 @@ struct Headers;
 #[doc = include_str!("../../book/src/idempotent-requests.md")]
 struct IdempotentRequests;
 
+#[doc = include_str!("../../book/src/global-ordering.md")]
+struct GlobalOrdering;
+
 #[doc = include_str!("../../book/src/producing-from-sql.md")]
 struct ProducingFromSql;
 

@@ -92,7 +92,11 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         attributes,
         vis: vis.clone(),
         root,
-        sequence_name: args.formerly.map_or_else(|| name.clone(), |formerly| formerly.value()),
+        sequence_name: match (args.stream, args.formerly) {
+            (Some(stream), _) => format!("{}{}", names::STREAM_PREFIX, stream.value()),
+            (None, Some(formerly)) => formerly.value(),
+            (None, None) => name.clone(),
+        },
         name,
         events,
         set: builder.build(&krate),
@@ -185,7 +189,12 @@ fn check_names(args: &Args, errors: &Diagnostics) {
     for name in args.name.iter().chain(&args.formerly) {
         names::check_aggregate_name(name, errors);
     }
-    if let (Some(name), Some(formerly)) = (&args.name, &args.formerly)
+    if let Some(stream) = &args.stream {
+        names::check_stream_name(stream, errors);
+        if let Some(formerly) = &args.formerly {
+            errors.push_spanned(formerly, "a stream's sequence does not depend on `name`; remove `formerly`");
+        }
+    } else if let (Some(name), Some(formerly)) = (&args.name, &args.formerly)
         && name.value() == formerly.value()
     {
         errors.push_spanned(

@@ -12,7 +12,8 @@ use crate::{
     keys::{self, SingleValue},
 };
 
-const KEYS: [&str; 10] = ["entity", "key", "root", "name", "events", "reads", "version", "formerly", "nested", "crate"];
+const KEYS: [&str; 11] =
+    ["entity", "key", "root", "name", "events", "reads", "version", "formerly", "stream", "nested", "crate"];
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
@@ -27,6 +28,7 @@ pub(super) struct Args {
     pub(super) reads: Vec<ReadEntry>,
     pub(super) version: Option<Ident>,
     pub(super) formerly: Option<LitStr>,
+    pub(super) stream: Option<LitStr>,
     pub(super) nested: bool,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
@@ -41,7 +43,8 @@ pub(super) enum ReadEntry {
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
-    let (mut entity, mut key_type) = (SingleValue::default(), SingleValue::default());
+    let (mut entity, mut key_type, mut stream) =
+        (SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut version, mut formerly, mut nested, mut krate) =
@@ -57,6 +60,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "reads" => reads.set(key, key.list(input, READS_EXAMPLE, |list| read_list(list, errors))?, errors),
                 "version" => version.set(key, key.ident(input, "version = column")?, errors),
                 "formerly" => formerly.set(key, key.string(input, r#"formerly = "old_name""#)?, errors),
+                "stream" => stream.set(key, key.string(input, r#"stream = "ledger""#)?, errors),
                 "nested" => nested.set(key, key.flag(input)?, errors),
                 _ => krate.set(key, key.path(input, "crate = path::to::outbox_runtime")?, errors),
             }
@@ -73,6 +77,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         reads: reads.into_inner().unwrap_or_default(),
         version: version.into_inner(),
         formerly: formerly.into_inner(),
+        stream: stream.into_inner(),
         nested: nested.into_inner().is_some(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.

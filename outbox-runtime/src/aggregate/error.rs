@@ -136,6 +136,17 @@ pub enum SaveError {
         /// The event's type.
         event_type: &'static str,
     },
+    /// An aggregate in a stream used `emit_at`, which would delay the whole stream. Remove the event with
+    /// `retract(event_id)`.
+    #[error(
+        "cannot schedule event `{event_type}` ({event_id}) in a stream; emit it from an aggregate outside the stream"
+    )]
+    ScheduledInStream {
+        /// The event's type.
+        event_type: &'static str,
+        /// The event's ID.
+        event_id: Uuid,
+    },
     /// The primary key cannot be encoded as an aggregate ID.
     #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
     Key {

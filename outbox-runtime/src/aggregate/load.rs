@@ -8,7 +8,7 @@ use super::{
     error::LoadError,
     root::Aggregate,
 };
-use crate::db::ConnectionRef;
+use crate::{db::ConnectionRef, store::outbox::append::lock_stream};
 
 type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
@@ -35,6 +35,7 @@ where
     if matches!(tx.connection_kind(), ConnectionKind::Tx(tx) if tx.has_open_savepoint()) {
         return Err(LoadError::SavepointOpen { aggregate: A::NAME });
     }
+    lock_stream(tx, A::SEQUENCE_NAME).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
     // SQLite has no row locks. A `Tx` begins with `BEGIN IMMEDIATE`, which already excludes other writers.
     read(tx, A::Entity::find_by_id(id).lock_exclusive()).await
 }

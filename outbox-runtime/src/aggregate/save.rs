@@ -17,10 +17,8 @@ use super::{
 };
 use crate::{
     db::ConnectionRef,
-    store::{
-        lane_hash,
-        outbox::append::{NewEvent, append, is_duplicate_event},
-    },
+    event::is_stream,
+    store::outbox::append::{NewEvent, append, is_duplicate_event, lock_stream},
     telemetry::span,
 };
 
@@ -30,7 +28,7 @@ use crate::{
 pub struct StoredEvent {
     /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
-    /// The event's position within its aggregate, starting at 1.
+    /// The event's position within its aggregate or stream, starting at 1.
     pub aggregate_sequence: i64,
 }
 
@@ -140,6 +138,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
     let work = async move |tx: ConnectionRef<'_>| {
+        lock_stream(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
         match A::__delete(row, tx).await {
             // Only a `nested` delete returns 0. Its hooks have run and may have written data.
             Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME }.into()),
@@ -166,6 +165,9 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
         if let Some(error) = event.payload_error() {
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
+        if event.available_at().is_some() && is_stream(A::SEQUENCE_NAME) {
+            return Err(SaveError::ScheduledInStream { event_type, event_id });
+        }
     }
     let scope = match db.connection_kind() {
         ConnectionKind::Tx(tx) if tx.has_open_savepoint() => {
@@ -188,6 +190,7 @@ async fn write_all<A: Aggregate>(
     writes: &[Write],
     tx: ConnectionRef<'_>,
 ) -> Result<Vec<(A::Row, Saved<A::Model>)>, SaveFailure> {
+    lock_stream(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
     if roots.len() > 1 {
         in_key_order.sort_by_cached_key(|(_, (root, _))| {
@@ -240,7 +243,6 @@ pub(super) fn build_events<M>(
                 sequence_name,
                 aggregate_type: aggregate,
                 aggregate_id: aggregate_id.to_owned(),
-                lane_hash: lane_hash(sequence_name, aggregate_id),
                 event_type,
                 schema_version: event.schema_version(),
                 payload,

@@ -26,7 +26,6 @@ use crate::{
     saga::{Machine, Message, Reply, Saga, StartPoint, Transition, TransitionError, Trigger},
     store::{
         inbox::sagas::{SagaInstance, Sagas},
-        lane_hash,
         outbox::append::{NewEvent, append},
     },
     telemetry::{chain, metrics, propagation, quiet},
@@ -207,7 +206,6 @@ impl SagaRunner {
             sequence_name: name,
             aggregate_type: name,
             aggregate_id: key.to_owned(),
-            lane_hash: lane_hash(name, key),
             event_type,
             schema_version: version,
             payload,

@@ -25,11 +25,11 @@ pub use descriptor::{EventDescriptor, EventSetDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub(crate) use emitted::check_emitted_events;
 pub use emitted::{DuplicateEventError, EmittedEvent};
-pub(crate) use envelope::FOREIGN_PRODUCER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
     MAX_PRODUCER_ID, OrderingKey, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
+pub(crate) use envelope::{FOREIGN_PRODUCER, STREAM_ID, is_stream, sequence_id};
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};
 pub(crate) use headers::HeaderBuilder;

@@ -4,6 +4,7 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{config::ReplayConfig, error::ReplayError, gaps};
+use crate::event::{STREAM_ID, is_stream};
 use crate::store::outbox::replays::{self, Checkpoint, ClaimError, ReplaySpec, ReplayState};
 
 /// Creates and leases a replay, and closes the rebuild that it replaces.
@@ -13,6 +14,13 @@ pub(super) async fn create(
     spec: ReplaySpec,
     config: &ReplayConfig,
 ) -> Result<Checkpoint, ReplayError> {
+    if spec.sequence_name.as_deref().is_some_and(is_stream)
+        && spec.sequence_id.as_ref().is_some_and(|id| id != STREAM_ID)
+    {
+        return Err(ReplayError::InvalidConfig(
+            "cannot select one aggregate of a stream; omit the aggregate ID".into(),
+        ));
+    }
     let replaced = claim_replaced(db, &spec, config).await?;
     // Insert first, so that cleanup cannot delete events after the gap check has seen them.
     let mut checkpoint = replays::insert(db, id, spec, config.lease).await?;

@@ -8,5 +8,4 @@ pub(crate) mod outbox;
 pub(crate) mod stats;
 
 pub use migrations::{DEFAULT_LANES, MAX_LANES, apply::MigrateError};
-pub(crate) use outbox::lanes::lane_hash;
 pub use outbox::lanes::lane_of;

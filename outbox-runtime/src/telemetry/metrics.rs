@@ -171,7 +171,7 @@ define_metrics! {
         "Saga instances that cannot continue on their own.";
 
     OVERDUE_SAGAS: Gauge("outbox_overdue_sagas", ["saga"]),
-        "Saga instances whose deadline passed over a minute ago.";
+        "Saga instances that are more than a minute past their deadline.";
 
     /// Estimated on MariaDB and unavailable on SQLite.
     TABLE_BYTES: Gauge("outbox_table_bytes", ["table"]),

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 
 use crate::{
     db::PROBE,
-    event::{EventContext, RawEvent},
+    event::{EventContext, RawEvent, sequence_id},
 };
 
 /// Records the events that are saved or appended on a SeaORM [`MockDatabase`].
@@ -100,7 +100,7 @@ impl Driver {
     /// Returns the last sequence number of an aggregate.
     fn last_sequence(&self, name: &str, id: &str) -> i64 {
         let mut contexts = self.events.iter().map(|event| &event.context);
-        let last = contexts.rfind(|context| context.ordering_key().name == name && context.aggregate_id == id);
+        let last = contexts.rfind(|context| (context.ordering_key().name, context.ordering_key().id) == (name, id));
         last.map_or(0, |context| context.aggregate_sequence)
     }
 
@@ -109,9 +109,11 @@ impl Driver {
         let [event_id, name, aggregate_type, id, event_type, version, payload, headers] =
             layout.map(|position| values.get(position));
         let (name, aggregate_type, id): (String, String, String) = (read(name)?, read(aggregate_type)?, read(id)?);
+        let sequence_id = sequence_id(&name, &id);
         let context = EventContext {
             event_id: read(event_id)?,
-            aggregate_sequence: self.last_sequence(&name, &id) + 1,
+            aggregate_sequence: self.last_sequence(&name, sequence_id) + 1,
+            sequence_id: (sequence_id != id).then(|| sequence_id.to_owned()),
             sequence_name: (name != aggregate_type).then_some(name),
             aggregate_type,
             aggregate_id: id,

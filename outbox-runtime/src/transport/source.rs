@@ -18,8 +18,8 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 /// - An [`Incoming`] that is dropped unacknowledged must be redelivered, to this consumer instance or another one.
 /// - Events of an aggregate must be delivered in publish order. Duplicates are allowed.
 /// - If several instances share a subscription, each aggregate must go to one instance at a time, for example by
-///   partitioning on [`aggregate_id`](crate::EventContext::aggregate_id). The first event received for an aggregate
-///   initializes the consumer's position, so if sequence 2 overtakes sequence 1, sequence 1 becomes a conflict.
+///   partitioning on the [ordering key](crate::EventContext::ordering_key). An event that overtakes its predecessor is
+///   parked until the predecessor arrives.
 /// - Acknowledgements are ordered only within an aggregate. If the broker tracks a single offset, it must not advance
 ///   past an unacknowledged delivery.
 ///

@@ -23,6 +23,7 @@ mod rivals;
 mod saga;
 mod sample;
 mod soak;
+mod stream;
 mod upcast;
 
 use clap::{Parser, Subcommand};
@@ -40,6 +41,8 @@ struct Arguments {
 enum Suite {
     /// Measures the throughput of saving rows with events.
     Producer(producer::ProducerArguments),
+    /// Measures the cost of global ordering.
+    Stream(stream::StreamArguments),
     /// Measures relay throughput while draining a backlog.
     Relay(relay::RelayArguments),
     /// Measures the latency from commit to publish.
@@ -100,6 +103,7 @@ impl Suite {
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
+            Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
             #[cfg(feature = "brokers")]
@@ -134,6 +138,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
+        Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
         Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,
         Suite::Upcast(arguments) => upcast::run(arguments.payloads, &arguments.options).await,

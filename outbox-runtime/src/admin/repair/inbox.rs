@@ -209,6 +209,7 @@ fn stuck_event(row: ParkedRow) -> StuckEvent {
         Err(error) => (String::new(), 0, Value::Null, Some(error)),
     };
     StuckEvent {
+        sequence_name: None,
         event_id: row.event_id,
         aggregate_type: row.aggregate_type,
         aggregate_id: row.aggregate_id,

@@ -9,6 +9,7 @@ use super::{
     types::{Action, Audit, Reason, RepairFilter, StuckEvent},
 };
 use crate::{
+    event::is_stream,
     notify::signal,
     store::outbox::{
         names,
@@ -107,7 +108,11 @@ fn stuck_event(row: QuarantinedRow) -> StuckEvent {
     let (event_type, version, payload) = row.event.unwrap_or_default();
     StuckEvent {
         event_id: row.event_id,
-        aggregate_type: row.sequence_name,
+        aggregate_type: row
+            .aggregate_type
+            .filter(|_| is_stream(&row.sequence_name))
+            .unwrap_or_else(|| row.sequence_name.clone()),
+        sequence_name: Some(row.sequence_name),
         aggregate_id: row.aggregate_id,
         aggregate_sequence: row.aggregate_sequence,
         event_type,

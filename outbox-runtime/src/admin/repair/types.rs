@@ -104,7 +104,9 @@ impl RepairFilter<'_> {
 
     pub(super) fn matches(&self, event: &StuckEvent) -> bool {
         matches!(event.reason, Reason::Rejected | Reason::ReplacementRejected | Reason::Quarantined)
-            && self.aggregate_type.is_none_or(|name| name == event.aggregate_type)
+            && self
+                .aggregate_type
+                .is_none_or(|name| name == event.sequence_name.as_ref().unwrap_or(&event.aggregate_type))
             && self.event_type.is_none_or(|name| name == event.event_type)
     }
 }
@@ -142,6 +144,8 @@ pub struct StuckEvent {
     pub since: DateTime<Utc>,
     /// The last sequence of the aggregate that the consumer has applied, if any. Always `None` for the outbox.
     pub last_applied_sequence: Option<i64>,
+    /// The name that a [`RepairFilter`] selects in the outbox. `None` for a consumer.
+    pub(super) sequence_name: Option<String>,
 }
 
 /// Why an event is stuck. The first two variants apply to the outbox, the others to consumers.

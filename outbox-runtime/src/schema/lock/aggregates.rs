@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::error::LockProblem;
-use crate::event::AggregateDescriptor;
+use crate::event::{AggregateDescriptor, is_stream};
 
 const FILE_NAME: &str = "aggregates.txt";
 
@@ -25,7 +25,8 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
     let mut lines: Vec<&str> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     check_shared_names(AggregateDescriptor::all(), &lines, &path, problems);
     let locked: BTreeSet<&str> = lines.iter().copied().collect();
-    let declared: BTreeSet<&str> = AggregateDescriptor::all().map(|aggregate| aggregate.sequence_name).collect();
+    let names: Vec<String> = AggregateDescriptor::all().map(locked_name).collect();
+    let declared: BTreeSet<&str> = names.iter().map(String::as_str).collect();
     let removed = locked.difference(&declared);
     problems.extend(removed.map(|name| LockProblem::AggregateRenamed { name: (*name).to_owned(), path: path.clone() }));
     let missing: Vec<&str> = declared.difference(&locked).copied().collect();
@@ -45,6 +46,12 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
     }
 }
 
+/// Returns the aggregate's line in the file. Members of a stream have a line each, so that none can leave unnoticed.
+fn locked_name(aggregate: &AggregateDescriptor) -> String {
+    let AggregateDescriptor { name, sequence_name, .. } = aggregate;
+    if is_stream(sequence_name) { format!("{name} in {sequence_name}") } else { (*sequence_name).to_owned() }
+}
+
 /// Reports sequence names that are used by more aggregates than the file has lines for.
 ///
 /// Duplicate lines must be added manually, because only the user knows whether the aggregates' IDs can collide.
@@ -54,15 +61,15 @@ fn check_shared_names(
     path: &Path,
     problems: &mut Vec<LockProblem>,
 ) {
-    let mut by_name: BTreeMap<&str, Vec<&'static str>> = BTreeMap::new();
+    let mut by_name: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for aggregate in aggregates {
-        by_name.entry(aggregate.sequence_name).or_default().push(aggregate.rust_path);
+        by_name.entry(locked_name(aggregate)).or_default().push(aggregate.rust_path);
     }
     for (name, mut roots) in by_name {
         let allowed = lines.iter().filter(|line| **line == name).count().max(1);
         if roots.len() > allowed {
             roots.sort_unstable();
-            problems.push(LockProblem::AggregatesShareName { name: name.to_owned(), roots, path: path.to_owned() });
+            problems.push(LockProblem::AggregatesShareName { name, roots, path: path.to_owned() });
         }
     }
 }

@@ -69,7 +69,7 @@ pub struct SagaProblems {
     pub name: String,
     /// Instances that cannot continue without a late reply, a repair or a deployment.
     pub stuck: u64,
-    /// Instances whose deadline passed over a minute ago, typically because no consumer is running the saga.
+    /// Instances that are more than a minute past their deadline, typically because no consumer runs the saga.
     pub overdue: u64,
 }
 

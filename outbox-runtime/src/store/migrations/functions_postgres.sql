@@ -17,6 +17,9 @@ BEGIN
     RAISE invalid_parameter_value USING
       MESSAGE = format('cannot declare aggregate type %L: names must match %s', declared, pattern);
   END IF;
+  IF declared LIKE 'outbox.stream.%' THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'cannot declare aggregate type: the prefix "outbox.stream." is reserved';
+  END IF;
   IF EXISTS (SELECT FROM outbox_aggregates WHERE aggregate_type = declared AND sequence_name = original) THEN
     RETURN;
   END IF;
@@ -45,6 +48,7 @@ DECLARE
     ARRAY['specversion', 'id', 'source', 'type', 'subject', 'time', 'datacontenttype', 'dataschema', 'data',
           'aggregatetype', 'producerid', 'sequencename', 'sequenceid', 'sequence', 'schemaversion', 'headers'];
   original text;
+  key_id text;
   problem text;
   header text COLLATE "C";
   header_value text COLLATE "C";
@@ -118,8 +122,9 @@ BEGIN
     RAISE object_not_in_prerequisite_state USING
       MESSAGE = 'cannot append event: outbox_meta is empty; finish the migration and retry the transaction';
   END IF;
+  key_id := CASE WHEN original LIKE 'outbox.stream.%' THEN 'all' ELSE aggregate_id END;
   -- This row stays locked until the transaction ends, as it does after a save.
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES (original, aggregate_id, 1)
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES (original, key_id, 1)
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence INTO next_sequence;
 
@@ -131,10 +136,10 @@ BEGIN
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   VALUES (new_id, aggregate_type, aggregate_id, next_sequence, event_type, schema_version,
-          payload, headers, appended_at, meta.producer_id, original, aggregate_id);
+          payload, headers, appended_at, meta.producer_id, original, key_id);
 
   -- Must match outbox_runtime::lane_of.
-  digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(aggregate_id, 'UTF8'));
+  digest := sha256(convert_to(original, 'UTF8') || decode('00', 'hex') || convert_to(key_id, 'UTF8'));
   INSERT INTO outbox_pending (lane, event_id)
   VALUES ((get_byte(digest, 0) * 65536 + get_byte(digest, 1) * 256 + get_byte(digest, 2)) % meta.lanes, new_id);
   RETURN new_id;

@@ -7,6 +7,7 @@ use sea_orm::{ConnectionTrait, DbBackend, DbErr};
 use serde_json::json;
 use uuid::Uuid;
 
+use super::lanes::lane_hash;
 use crate::{
     db::{
         Dialect, StoreError, database_error,
@@ -16,7 +17,7 @@ use crate::{
         },
         mysql_number,
     },
-    event::Headers,
+    event::{Headers, STREAM_ID, is_stream, sequence_id},
 };
 
 /// An event that is ready to be stored.
@@ -26,10 +27,7 @@ pub(crate) struct NewEvent {
     /// The aggregate's original name, which identifies its sequence even after a rename.
     pub(crate) sequence_name: &'static str,
     pub(crate) aggregate_type: &'static str,
-    /// Also the ID of the sequence, because each aggregate has its own.
     pub(crate) aggregate_id: String,
-    /// Computed from the sequence name, so that a renamed aggregate stays in its lane.
-    pub(crate) lane_hash: i64,
     pub(crate) event_type: &'static str,
     pub(crate) schema_version: u16,
     pub(crate) payload: serde_json::Value,
@@ -41,7 +39,16 @@ pub(crate) struct NewEvent {
 
 impl NewEvent {
     fn sequence_key(&self) -> (String, String) {
-        (self.sequence_name.to_owned(), self.aggregate_id.clone())
+        (self.sequence_name.to_owned(), self.sequence_id().to_owned())
+    }
+
+    fn sequence_id(&self) -> &str {
+        sequence_id(self.sequence_name, &self.aggregate_id)
+    }
+
+    /// Depends only on the sequence, so that a renamed aggregate stays in its lane and a stream has one lane.
+    fn lane_hash(&self) -> i64 {
+        lane_hash(self.sequence_name, self.sequence_id())
     }
 
     fn missing_sequence(&self) -> DbErr {
@@ -75,6 +82,28 @@ pub(crate) async fn append(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Re
     }
 }
 
+/// Locks the sequence of a stream until the transaction ends. Does nothing for any other sequence name.
+///
+/// Call this before locking a row of the stream's aggregates. Otherwise a transaction that has appended could wait for
+/// a row whose holder is waiting to append.
+pub(crate) async fn lock_stream(tx: &impl ConnectionTrait, sequence_name: &str) -> Result<(), DbErr> {
+    if !is_stream(sequence_name) {
+        return Ok(());
+    }
+    let dialect = dialect_of(tx)?;
+    let on_conflict = match dialect {
+        // This locks the row without creating a new version of it.
+        Dialect::Postgres => "ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = 0 WHERE false",
+        Dialect::MySql => "ON DUPLICATE KEY UPDATE last_sequence = last_sequence",
+        // SQLite allows one writer at a time.
+        Dialect::Sqlite => return Ok(()),
+    };
+    let sql = format!(
+        "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ($1, $2, 0) {on_conflict}"
+    );
+    tx.execute_raw(dialect.statement(sql, [sequence_name.into(), STREAM_ID.into()])).await.map(drop)
+}
+
 /// Like [`Dialect::of`], for callers that return [`DbErr`].
 fn dialect_of(db: &impl ConnectionTrait) -> Result<Dialect, DbErr> {
     Dialect::of(db).map_err(|_: StoreError| DbErr::BackendNotSupported {
@@ -106,14 +135,14 @@ pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
 /// [`is_duplicate_event`] recognizes the log's constraint.
 const APPEND_ONE: &str = "\
 WITH seq AS (
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES ($1, $2, 1)
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES ($1, $12, 1)
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence
 ), log AS (
   INSERT INTO outbox_events (event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, schema_version,
                              payload, headers, occurred_at, producer_id, sequence_name, sequence_id)
   SELECT $3::uuid, $4, $2, seq.last_sequence, $5, $6::integer, $7::jsonb, $8::jsonb, $9::timestamptz,
-         (SELECT producer_id FROM outbox_meta), $1, $2 FROM seq
+         (SELECT producer_id FROM outbox_meta), $1, $12 FROM seq
   RETURNING event_id
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id, available_at)
@@ -132,8 +161,9 @@ async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Res
         event.payload.clone().into(),
         json!(event.headers).into(),
         event.occurred_at.into(),
-        event.lane_hash.into(),
+        event.lane_hash().into(),
         event.available_at.into(),
+        event.sequence_id().into(),
     ];
     let row = tx.query_one_raw(Dialect::Postgres.statement(APPEND_ONE, values)).await?;
     row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
@@ -143,16 +173,16 @@ async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Res
 const APPEND: &str = "\
 WITH input AS (
   SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::integer[],
-                       $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::bigint[])
+                       $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::bigint[], $12::text[])
   WITH ORDINALITY AS t (event_id, sequence_name, aggregate_type, aggregate_id, lane_hash, event_type, schema_version,
-                        payload, headers, occurred_at, available_at, ord)
+                        payload, headers, occurred_at, available_at, sequence_id, ord)
 ), numbered AS (
-  SELECT input.*, row_number() OVER (PARTITION BY sequence_name, aggregate_id ORDER BY ord) AS nth,
-         count(*) OVER (PARTITION BY sequence_name, aggregate_id) AS of
+  SELECT input.*, row_number() OVER (PARTITION BY sequence_name, sequence_id ORDER BY ord) AS nth,
+         count(*) OVER (PARTITION BY sequence_name, sequence_id) AS of
   FROM input
 ), seq AS (
   INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence)
-  SELECT sequence_name, aggregate_id, count(*) FROM input GROUP BY 1, 2 ORDER BY 1, 2
+  SELECT sequence_name, sequence_id, count(*) FROM input GROUP BY 1, 2 ORDER BY 1, 2
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + excluded.last_sequence
   RETURNING s.sequence_name, s.sequence_id, s.last_sequence
 ), log AS (
@@ -161,7 +191,7 @@ WITH input AS (
   SELECT n.event_id, n.aggregate_type, n.aggregate_id, seq.last_sequence - n.of + n.nth, n.event_type,
          n.schema_version, n.payload, n.headers, n.occurred_at,
          (SELECT producer_id FROM outbox_meta), seq.sequence_name, seq.sequence_id
-  FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.aggregate_id ORDER BY n.ord
+  FROM numbered n JOIN seq ON seq.sequence_name = n.sequence_name AND seq.sequence_id = n.sequence_id ORDER BY n.ord
   RETURNING event_id, aggregate_sequence
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id, available_at)
@@ -178,7 +208,7 @@ async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Resu
         dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
         dialect.list(events.iter().map(|event| event.aggregate_type.to_owned())),
         dialect.list(events.iter().map(|event| event.aggregate_id.clone())),
-        dialect.list(events.iter().map(|event| event.lane_hash)),
+        dialect.list(events.iter().map(NewEvent::lane_hash)),
         dialect.list(events.iter().map(|event| event.event_type.to_owned())),
         dialect.list(events.iter().map(|event| i32::from(event.schema_version))),
         dialect.list(events.iter().map(|event| event.payload.clone())),
@@ -186,6 +216,7 @@ async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Resu
         dialect.list(events.iter().map(|event| event.occurred_at)),
         // Arrays of optional timestamps cannot be bound, so 0 stands for null.
         dialect.list(events.iter().map(|event| event.available_at.map_or(0, |at| at.timestamp_micros()))),
+        dialect.list(events.iter().map(|event| event.sequence_id().to_owned())),
     ];
     let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
     for row in tx.query_all_raw(dialect.statement(APPEND, values)).await? {
@@ -195,7 +226,7 @@ async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Resu
     events.iter().map(|event| sequences.get(&event.event_id).copied().ok_or_else(|| event.missing_sequence())).collect()
 }
 
-/// The last assigned number, by sequence name and aggregate ID.
+/// The last assigned number, by sequence name and ID.
 type LastSequences = HashMap<(String, String), i64>;
 
 /// Locks the sequence rows on SQLite or MySQL and advances each by its number of events.
@@ -210,19 +241,19 @@ async fn advance_sequences(
     if let (Dialect::MySql, [first, rest @ ..]) = (dialect, events)
         && rest
             .iter()
-            .all(|event| event.sequence_name == first.sequence_name && event.aggregate_id == first.aggregate_id)
+            .all(|event| event.sequence_name == first.sequence_name && event.sequence_id() == first.sequence_id())
     {
         let sql = format!(
             "{INSERT} VALUES ($1, $2, LAST_INSERT_ID($3))
              ON DUPLICATE KEY UPDATE last_sequence = LAST_INSERT_ID(last_sequence + $3)"
         );
         let count = i64::try_from(events.len()).unwrap_or(i64::MAX);
-        let values = [first.sequence_name.into(), (&first.aggregate_id).into(), count.into()];
+        let values = [first.sequence_name.into(), first.sequence_id().into(), count.into()];
         let last = tx.execute_raw(dialect.statement(sql, values)).await?.last_insert_id();
         return Ok(HashMap::from([(first.sequence_key(), last.cast_signed())]));
     }
 
-    let keys = json_list(events.iter().map(|event| json!([event.sequence_name, event.aggregate_id])));
+    let keys = json_list(events.iter().map(|event| json!([event.sequence_name, event.sequence_id()])));
     let sql = if dialect == Dialect::MySql {
         let input = format!(
             "JSON_TABLE($1, '$[*]' COLUMNS (sequence_name varchar(64) {BINARY} PATH '$[0]',
@@ -282,14 +313,14 @@ async fn insert_log(
                event_type varchar(128) {BINARY} PATH '$[4]', schema_version int PATH '$[5]',
                payload longtext CHARACTER SET utf8mb4 PATH '$[6]', headers longtext CHARACTER SET utf8mb4 PATH '$[7]',
                occurred_at datetime(6) PATH '$[8]', sequence_name varchar(64) {BINARY} PATH '$[9]',
-               sequence_id varchar(255) {BINARY} PATH '$[2]')) j
+               sequence_id varchar(255) {BINARY} PATH '$[10]')) j
              CROSS JOIN (SELECT producer_id FROM outbox_meta) m ORDER BY ord"
         )
     } else {
         format!(
             "INSERT INTO outbox_events ({COLUMNS})
              SELECT value ->> 0, value ->> 1, value ->> 2, value ->> 3, value ->> 4, value ->> 5, value ->> 6,
-                    value ->> 7, value ->> 8, value ->> 9, value ->> 2, (SELECT producer_id FROM outbox_meta)
+                    value ->> 7, value ->> 8, value ->> 9, value ->> 10, (SELECT producer_id FROM outbox_meta)
              FROM json_each($1)"
         )
     };
@@ -305,6 +336,7 @@ async fn insert_log(
             json!(event.headers).to_string(),
             json_timestamp(dialect, event.occurred_at),
             event.sequence_name,
+            event.sequence_id(),
         ])
     }));
     tx.execute_raw(dialect.statement(sql, [rows])).await.map(drop)
@@ -327,7 +359,7 @@ async fn insert_pending(tx: &impl ConnectionTrait, dialect: Dialect, events: &[N
         )
     };
     let rows = json_list(events.iter().map(|event| {
-        json!([event.event_id, event.lane_hash, event.available_at.map(|at| json_timestamp(dialect, at))])
+        json!([event.event_id, event.lane_hash(), event.available_at.map(|at| json_timestamp(dialect, at))])
     }));
     let inserted = tx.execute_raw(dialect.statement(sql, [rows])).await?.rows_affected();
     if dialect == Dialect::MySql && inserted != events.len() as u64 {

@@ -10,7 +10,10 @@ use sea_orm::{
 use uuid::Uuid;
 
 use super::names;
-use crate::db::{Dialect, StoreError, autocommit};
+use crate::{
+    db::{Dialect, StoreError, autocommit},
+    event::is_stream,
+};
 
 /// Returns whether a committed event with this ID is in the log.
 pub(crate) async fn event_exists(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
@@ -95,7 +98,8 @@ impl fmt::Display for EventState {
 /// Selects events from the log. The default matches all events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct EventFilter<'a> {
-    /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names.
+    /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names,
+    /// unless the aggregate is in a stream. Searching for an aggregate in a stream may scan the log.
     pub aggregate_type: Option<&'a str>,
     /// Matches [`LoggedEvent::aggregate_id`].
     pub aggregate_id: Option<&'a str>,
@@ -171,16 +175,19 @@ pub(crate) async fn list(
     limit: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
     let dialect = Dialect::of(db)?;
-    // The log is indexed by sequence, and each aggregate has its own sequence.
     let sequence_names = match (filter.aggregate_type, filter.aggregate_id) {
         (Some(name), id) => Some(BTreeSet::from([names::resolve(db, name, id).await?])),
         (None, Some(_)) => Some(names::sequence_names(db).await?),
         (None, None) => None,
     };
     let mut query = LoggedEvent::select();
+    // The log is indexed by sequence. Within a stream, an aggregate's events can only be found by scanning.
+    let has_stream = sequence_names.iter().flatten().any(|name| is_stream(name));
+    let sequence_names = sequence_names.filter(|_| !has_stream);
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
     for (column, value) in [
-        ("sequence_id", filter.aggregate_id),
+        ("aggregate_type", filter.aggregate_type.filter(|_| has_stream)),
+        (if has_stream { "aggregate_id" } else { "sequence_id" }, filter.aggregate_id),
         ("event_type", filter.event_type),
         ("state", filter.state.map(EventState::as_str)),
     ] {

@@ -13,7 +13,7 @@ use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begi
 pub(crate) const SKIP_MARKER_VERSION: u16 = 1;
 
 const SELECT_HELD: &str = "\
-    SELECT h.event_id, h.sequence_name, COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id,
+    SELECT h.event_id, h.sequence_name, e.aggregate_type, COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id,
       h.aggregate_sequence, e.event_type,
       COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload) AS payload,
       h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced
@@ -26,6 +26,8 @@ const SELECT_HELD: &str = "\
 pub(crate) struct QuarantinedRow {
     pub(crate) event_id: Uuid,
     pub(crate) sequence_name: String,
+    /// `None` if the event is missing from the log.
+    pub(crate) aggregate_type: Option<String>,
     pub(crate) aggregate_id: String,
     pub(crate) aggregate_sequence: i64,
     /// The event type, schema version and payload, or `None` if the event is missing from the log.
@@ -45,6 +47,7 @@ impl QuarantinedRow {
         Ok(Self {
             event_id: dialect.get_uuid(row, "event_id")?,
             sequence_name: row.try_get("", "sequence_name")?,
+            aggregate_type: row.try_get("", "aggregate_type")?,
             aggregate_id: row.try_get("", "aggregate_id")?,
             aggregate_sequence: row.try_get("", "aggregate_sequence")?,
             event,

@@ -93,7 +93,8 @@ impl Statements {
                 .bind(json!({}))
                 .bind(at)
                 .bind(lane)
-                .bind(None::<DateTime<Utc>>);
+                .bind(None::<DateTime<Utc>>)
+                .bind(aggregate);
             append.fetch_one(tx).await.context(BIND_HINT)?;
             return Ok(());
         }
@@ -103,14 +104,15 @@ impl Statements {
             .bind(events.ids)
             .bind(name.clone())
             .bind(name)
-            .bind(events.aggregates)
+            .bind(&events.aggregates)
             .bind(events.lanes)
             .bind(events.types)
             .bind(vec![1_i32; count])
             .bind(events.payloads)
             .bind(vec![json!({}); count])
             .bind(events.timestamps)
-            .bind(vec![0_i64; count]);
+            .bind(vec![0_i64; count])
+            .bind(&events.aggregates);
         append.fetch_all(tx).await.context(BIND_HINT)?;
         Ok(())
     }

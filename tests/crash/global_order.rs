@@ -1,0 +1,55 @@
+//! Checks the global order of a stream on every database and broker while relays and consumers are killed.
+
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt as _};
+
+use super::{
+    fault::Scenario,
+    report,
+    stack::{Backends, Stack},
+};
+use crate::{
+    drill::{child::Child, until},
+    end_to_end::stream::transfer_concurrently,
+};
+
+const APPLIED: &str = "SELECT count(*) FROM effects";
+const TIMEOUT: Duration = Duration::from_mins(3);
+
+async fn run(backends: Backends) {
+    let stack = Stack::start(backends, Scenario::Kills).await;
+    let settings = stack.settings();
+    let roles: &[_] = match backends {
+        Backends::SqliteLocal => &[("all", "0")],
+        _ => &[("relay", "0"), ("relay", "1"), ("consumer", "0"), ("consumer", "1")],
+    };
+    let start = |(role, instance): &(&str, &str)| {
+        let mut settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
+        settings.extend([("ROLE", *role), ("INSTANCE", *instance)]);
+        Child::start_program("crash::program::program", &settings, &[])
+    };
+    let mut children: Vec<Child> = roles.iter().map(start).collect();
+    let kill_all = async {
+        // Only one relay and one consumer work on the stream, so kill every process.
+        for applied in [50, 150] {
+            until(&stack.consumer, TIMEOUT, APPLIED, |count| count >= applied).await;
+            for (child, role) in children.iter_mut().zip(roles) {
+                child.kill().await;
+                *child = start(role);
+            }
+        }
+    };
+    let (committed, ()) = tokio::join!(transfer_concurrently(&stack.producer, 8), kill_all);
+    until(&stack.consumer, TIMEOUT, APPLIED, |count| count >= committed.len().try_into().unwrap()).await;
+    drop(children);
+    assert_eq!(stack.consumer.texts("SELECT aggregate_id FROM effects ORDER BY nth").await, committed, "{backends}");
+    report(&format!("stream={backends} events={}", committed.len()));
+    stack.clean_up().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn commit_order_survives_kills() {
+    stream::iter(Backends::ALL).for_each_concurrent(3, |backends| Box::pin(run(backends))).await;
+}

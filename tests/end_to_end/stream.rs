@@ -1,0 +1,202 @@
+//! Global ordering of the aggregates in a stream.
+
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
+};
+
+use outbox_runtime::{
+    SaveError,
+    admin::{
+        self, Severity,
+        events::{self, EventFilter},
+        repair::{self, Audit, RepairFilter, Target},
+    },
+    prelude::*,
+    replay::{Replay, ReplayError, Selection},
+    testing::MockOutbox,
+};
+use rand::Rng as _;
+use sea_orm::{DbBackend, DbErr, MockDatabase, MockExecResult};
+
+use crate::{
+    consumer::fixture::{until, within},
+    fixtures::{
+        self,
+        ledger::{self, Booked, Fee, Wallet},
+        tally::Tally,
+    },
+    relay::fast_relay,
+    support::{
+        Kind, TestDb, each_database,
+        publisher::{Failing, Recorder},
+    },
+};
+
+const WRITERS: usize = 32;
+const WALLETS: i64 = 10;
+
+/// Runs concurrent transfers, of which one in five is rolled back, and returns the event IDs in commit order.
+///
+/// The transfers lock wallets in random order and are not retried, so a deadlock fails the test.
+pub async fn transfer_concurrently(db: &TestDb, transfers_per_writer: usize) -> Vec<String> {
+    db.create_table(ledger::Entity).await;
+    save_all(&mut (0..WALLETS).map(Wallet::open).collect::<Vec<_>>(), &db.conn).await.unwrap();
+    let pool = db.connect_with(if db.kind == Kind::Sqlite { 1 } else { WRITERS.try_into().unwrap() }).await;
+    let committed = Mutex::new(Vec::new());
+    let transfer = async |tx: &Tx| -> Result<(), DbErr> {
+        let from = rand::rng().random_range(0..WALLETS);
+        let to = (from + rand::rng().random_range(1..WALLETS)) % WALLETS;
+        let mut ids = Vec::new();
+        for (wallet, cents) in [(from, -1), (to, 1)] {
+            ids.push(Wallet::load(tx, wallet).await?.book(cents).save(tx).await?.events[0].event_id.to_string());
+        }
+        if rand::rng().random_ratio(1, 5) {
+            return Err(DbErr::RecordNotInserted);
+        }
+        // This is the last action before `COMMIT`, and is independent of the library's sequence numbers.
+        committed.lock().unwrap().extend(ids);
+        Ok(())
+    };
+    let writer = async || {
+        for _ in 0..transfers_per_writer {
+            let result = Box::pin(transact(&pool, TxPolicy::default().max_attempts(1), &transfer)).await;
+            assert!(matches!(result, Ok(()) | Err(DbErr::RecordNotInserted)), "{result:?}");
+        }
+    };
+    futures_util::future::join_all((0..WRITERS).map(|_| writer())).await;
+    pool.close().await.unwrap();
+    committed.into_inner().unwrap()
+}
+
+each_database! {
+    async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
+        let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
+        let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
+        let consumer = Consumer::builder(inbox.conn.clone(), "audit").on(async move |_: Booked, event: Delivery, _: &Tx| {
+            assert!(event.aggregate_type() == "wallet" && event.aggregate_id().parse::<i64>().is_ok());
+            journal.lock().unwrap().push((event.aggregate_sequence(), event.event_id().to_string()));
+            Ok(())
+        });
+        let mut status = consumer.status();
+        tokio::spawn(consumer.run(bus.source("audit").unwrap()));
+        let relay = fast_relay(&db.conn, bus).start().await.unwrap();
+        let committed = transfer_concurrently(&db, 4).await;
+        let status = until(&mut status, |status| status.applied == committed.len() as u64).await;
+        assert_eq!(*applied.lock().unwrap(), (1..).zip(committed).collect::<Vec<_>>());
+        assert_eq!(status.parked, 0);
+        relay.stop().await.unwrap();
+    }
+}
+
+/// Stores the events `wallet 1`, `wallet 2`, `fee 1` and `wallet 1` in the stream, and one event outside it.
+async fn fill(db: &TestDb) {
+    fixtures::create_tables(db).await;
+    db.create_table(ledger::Entity).await;
+    let mut wallets = [Wallet::open(1), Wallet::open(2)];
+    for wallet in &mut wallets {
+        wallet.book(5);
+    }
+    save_all(&mut wallets, &db.conn).await.unwrap();
+    let tx = db.begin().await;
+    Fee::append(&tx, 1, Booked { cents: -1 }).await.unwrap();
+    tx.commit().await.unwrap();
+    wallets[0].book(-5).delete(&db.conn).await.unwrap();
+    Tally::open(1, 0).save(&db.conn).await.unwrap();
+}
+
+each_database! {
+    async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
+        fill(&db).await;
+        let search = async |aggregate_type, aggregate_id| {
+            let filter = EventFilter { aggregate_type, aggregate_id, ..EventFilter::default() };
+            let found = events::list(&db.conn, &filter, 10).await.unwrap().into_iter().rev();
+            let found = found.map(|event| format!("{} {} #{}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence));
+            found.collect::<Vec<_>>()
+        };
+        assert_eq!(search(Some("wallet"), None).await, ["wallet 1 #1", "wallet 2 #2", "wallet 1 #4"]);
+        assert_eq!(search(Some("wallet"), Some("2")).await, ["wallet 2 #2"]);
+        assert_eq!(search(None, Some("1")).await, ["wallet 1 #1", "fee 1 #3", "wallet 1 #4", "tally 1 #1"]);
+        let lanes = "SELECT count(DISTINCT p.lane) FROM outbox_pending p JOIN outbox_events e ON e.event_id = p.event_id
+                     WHERE e.aggregate_type <> 'tally'";
+        assert_eq!(db.count(lanes).await, 1);
+        let findings = admin::examine(&db.conn).await.unwrap();
+        assert!(findings.iter().all(|finding| finding.subject != "sequences" || finding.severity == Severity::Good));
+
+        let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_pending", 0).await;
+        relay.stop().await.unwrap();
+        let replay = |selection| Replay::to_publisher(db.conn.clone(), selection, Recorder::new()).run();
+        assert_eq!(within(replay(Selection::of("fee"))).await.unwrap().sent, 4);
+        let partial = within(replay(Selection::of("wallet").aggregate("1"))).await;
+        assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");
+    }
+}
+
+each_database! {
+    async fn poison_event_stops_only_the_stream_until_it_is_repaired(db: TestDb) {
+        fill(&db).await;
+        let (recorder, is_broken) = (Recorder::new(), Arc::new(AtomicBool::new(true)));
+        let broken = Arc::clone(&is_broken);
+        let decide = move |event: &Envelope| match event.context.aggregate_id.as_str() {
+            "2" if broken.load(Ordering::SeqCst) => Err(PublishError::rejected("poison")),
+            _ => Ok(()),
+        };
+        let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
+        db.until("SELECT count(*) FROM outbox_holds WHERE state = 'quarantined'", 1).await;
+        db.until("SELECT count(*) FROM outbox_pending", 3).await;
+        let stuck = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
+        assert_eq!((&*stuck[0].aggregate_type, &*stuck[0].aggregate_id), ("wallet", "2"));
+        let filter = RepairFilter { aggregate_type: Some("wallet"), event_type: None };
+        assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), 1);
+        assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
+
+        is_broken.store(false, Ordering::SeqCst);
+        repair::skip(&db.conn, Target::Outbox, stuck[0].event_id, Audit { actor: "ada", reason: "poison" }).await.unwrap();
+        within(recorder.wait_for(5)).await;
+        let published = recorder.log();
+        let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.stream.ledger");
+        assert_eq!(stream.map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [1, 2, 3, 4]);
+        relay.stop().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn scheduled_event_is_refused() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    db.create_table(ledger::Entity).await;
+    let mut wallet = Wallet::open(1);
+    wallet.emit_at(chrono::Utc::now(), Booked { cents: 1 });
+    let Err(SaveError::ScheduledInStream { event_id, .. }) = wallet.save(&db.conn).await else {
+        panic!("it was saved")
+    };
+    assert_eq!(db.stored("wallets").await, [0; 4]);
+    wallet.retract(event_id);
+    wallet.save(&db.conn).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn sql_function_appends_to_the_stream() {
+    let db = TestDb::new(Kind::Postgres).await;
+    fill(&db).await;
+    db.run(r#"SELECT outbox_append('fee', '9', 'wallet.booked', 1, '{"cents": 1}')"#).await;
+    let sql = "SELECT concat_ws(' ', p.lane, e.sequence_id, max(e.aggregate_sequence))
+               FROM outbox_events e JOIN outbox_pending p USING (event_id)
+               WHERE e.sequence_name = 'outbox.stream.ledger' GROUP BY p.lane, e.sequence_id";
+    let groups = db.texts(sql).await;
+    assert!(groups.len() == 1 && groups[0].ends_with(" all 5"), "{groups:?}");
+}
+
+#[tokio::test]
+async fn mock_numbers_a_stream() {
+    for backend in [DbBackend::Postgres, DbBackend::MySql, DbBackend::Sqlite] {
+        let mock = MockDatabase::new(backend).append_query_results([[ledger::Model { id: 1, cents: 5 }]]);
+        let (db, outbox) =
+            MockOutbox::connect(mock.append_exec_results([MockExecResult { last_insert_id: 1, rows_affected: 1 }]));
+        Wallet::open(1).book(5).save(&db).await.unwrap();
+        let append = async |tx: &Tx| Fee::append(tx, 2, Booked { cents: 1 }).await.map_err(DbErr::from);
+        assert_eq!(transact(&db, TxPolicy::default(), append).await.unwrap().aggregate_sequence, 2);
+        assert_eq!(outbox.events()[1].context.aggregate_sequence, 2);
+    }
+}
