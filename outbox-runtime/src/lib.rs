@@ -13,6 +13,7 @@
 //! | `sqlite` (default) | SQLite support |
 //! | `postgres` | PostgreSQL support |
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
+//! | `cdc` | Waking relays through PostgreSQL's logical replication |
 //! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker |
 //! | `http` | A webhook publisher |
 //! | `kafka-tls`, `redis-tls` | That broker with TLS (`TlsConfig`), which `nats`, `rabbitmq` and `http` include |
@@ -138,8 +139,10 @@ pub use event::{
     MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError,
     REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, UpcasterError, redacted,
 };
+#[cfg(feature = "cdc")]
+pub use notify::CdcError;
 #[cfg(feature = "_database")]
-pub use notify::Notifications;
+pub use notify::{CdcStatus, Notifications};
 #[cfg(feature = "postgres")]
 pub use notify::{Notifier, NotifierError, NotifierStatus};
 /// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.

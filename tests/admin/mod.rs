@@ -1,5 +1,6 @@
 //! The `admin` API and database roles.
 
+mod debezium;
 mod producer_id;
 pub mod publication;
 pub mod repair_inbox;

@@ -94,3 +94,10 @@ async fn sampling_unmigrated_database_fails() {
     let db = TestDb::empty(Kind::Sqlite).await;
     assert!(matches!(Sampler::new(db.conn.clone()).sample().await, Err(StoreError::NotMigrated)));
 }
+
+/// Samples `db` once and returns the gauges.
+pub async fn sampled_gauges(db: &TestDb) -> BTreeMap<String, f64> {
+    let recorder = DebuggingRecorder::new();
+    sample(&Sampler::new(db.conn.clone()), &recorder).await;
+    gauges(&recorder.snapshotter())
+}

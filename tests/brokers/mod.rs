@@ -5,6 +5,7 @@ mod cloudevents_sdk;
 mod compression;
 mod conformance;
 mod cross_language;
+mod debezium;
 mod foreign_events;
 mod foreign_messages;
 mod handover;

@@ -1,4 +1,5 @@
 //! Commit notifications.
 
+pub mod cdc;
 pub mod listener;
 pub mod signal;

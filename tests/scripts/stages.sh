@@ -2,7 +2,7 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions quickstart kafka crash-matrix crash-mutations drills randomized simulation model
+FULL_STAGES=(versions quickstart kafka debezium crash-matrix crash-mutations drills randomized simulation model
   features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
@@ -17,7 +17,8 @@ LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)
 LOAD+=' | test(/^(end_to_end::invariants|aggregate::model)::.*::mariadb$/)'
 LOAD+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
 BROKERS='test(/^brokers::/)'
-SEPARATE="($UI | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
+DEBEZIUM='test(/^brokers::debezium::/)'
+SEPARATE="($UI | $DEBEZIUM | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
 
 # Every build selects the same packages and features, so that Cargo compiles each dependency once.
 EVERYTHING=(--workspace --all-features --locked)
@@ -126,7 +127,7 @@ stage_versions() {
   select_recent_versions
   stage_build
   require_services
-  nextest "all() - $CRASH_MATRIX - $CRASH_MUTATIONS - ($BROKERS & test(/kafka|nats|redis/))" --run-ignored only
+  nextest "all() - $DEBEZIUM - $CRASH_MATRIX - $CRASH_MUTATIONS - ($BROKERS & test(/kafka|nats|redis/))" --run-ignored only
 }
 
 stage_quickstart() {
@@ -140,6 +141,12 @@ stage_kafka() {
   require_tansu
   require_services
   nextest "$BROKERS & test(kafka)"
+}
+
+stage_debezium() {
+  require_debezium
+  require_services
+  nextest "$DEBEZIUM" --profile full
 }
 
 stage_crash_matrix() {
@@ -184,7 +191,7 @@ stage_features() {
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
-  for features in sqlite postgres mysql sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http} \
+  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http} \
     sqlite,{kafka-tls,redis-tls} sqlite,cli,kafka,redis; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
@@ -222,7 +229,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency growth consumer saga stream upcast brokers sample overhead memory; do
+  for suite in producer relay latency cdc growth consumer saga stream upcast brokers sample overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done
@@ -245,7 +252,7 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) - $UI - $MODEL - $CRASH_MATRIX - $CHILD_PROGRAMS"
+    -E "(${filter:-all()}) - $UI - $MODEL - $DEBEZIUM - $CRASH_MATRIX - $CHILD_PROGRAMS"
   # A killed process can leave a corrupt profile.
   cargo llvm-cov report --summary-only --failure-mode all
 }

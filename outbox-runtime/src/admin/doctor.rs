@@ -20,6 +20,7 @@ use crate::{
         stats::{
             doctor,
             overview::{self, RebuildInfo},
+            slots::{SlotInfo, SlotState},
         },
     },
     telemetry,
@@ -31,6 +32,9 @@ const MAX_TRANSACTION_AGE: Duration = Duration::from_mins(10);
 const SLOW_THRESHOLD: Duration = Duration::from_secs(30);
 /// The delay after which publishing, or a rebuild in an unknown state, is considered stuck.
 const STUCK_THRESHOLD: Duration = Duration::from_mins(5);
+/// A replication slot is reported once it uses this fraction of its retention limit.
+const MAX_SLOT_RETENTION_USAGE: f64 = 0.75;
+const MAX_SLOT_LAG_BYTES: u64 = 1 << 30;
 /// A larger skew makes scheduled times and reported ages misleading.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::seconds(5);
 
@@ -62,7 +66,7 @@ pub struct Finding {
     pub remedy: String,
 }
 
-/// Checks the schema, server settings, clock skew, relays, consumers and the role's privileges. Changes no data.
+/// Checks the schema, server settings, clock skew, relays, slots, consumers and the role's privileges. Changes no data.
 ///
 /// It also looks for events that were inserted directly into the log, which takes time proportional to the log's size.
 ///
@@ -108,9 +112,11 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
     let has_outbox = tables.contains("outbox_pending");
     match status(db).await {
         Ok(status) => {
-            if has_outbox {
+            if has_outbox && (status.debezium_slot.is_none() || status.backlog.pending > 0) {
                 findings.extend(check_relays(&status));
             }
+            let is_debezium = |slot: &SlotInfo| status.debezium_slot.as_ref() == Some(&slot.name);
+            findings.extend(status.slots.iter().map(|slot| check_slot(slot, is_debezium(slot))));
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.rebuilds.iter().map(check_rebuild));
             findings.extend(status.sagas.iter().flat_map(check_saga));
@@ -344,6 +350,45 @@ fn check_relay_error(relay: &RelayInfo) -> Option<Finding> {
             `outbox events list --state retrying`";
         finding("relays", Severity::Problem, format!("relay {id} cannot publish: {error}"), remedy)
     })
+}
+
+/// Only Debezium's slot affects publishing, but any slot can fill the server's disk.
+fn check_slot(slot: &SlotInfo, is_debezium: bool) -> Finding {
+    let SlotInfo { name, state, lag_bytes, retained_bytes, .. } = slot;
+    let (lag, retained) = (lag_bytes >> 20, retained_bytes >> 20);
+    let found = format!("slot `{name}` is {state}, is {lag} MiB behind and retains {retained} MiB");
+    let severity = if is_debezium { Severity::Problem } else { Severity::Warning };
+    let catch_up = "check the slot's reader, and end long write transactions";
+    match state {
+        SlotState::Lost | SlotState::Missing => {
+            let remedy = if is_debezium {
+                "drop the slot if it exists, and start the connector so that it takes a new snapshot. Cleanup is paused \
+                 until then"
+            } else {
+                "drop the slot with pg_drop_replication_slot and reinitialize its reader"
+            };
+            finding("slots", severity, format!("slot `{name}` is {state}"), remedy)
+        }
+        _ if slot.retention_usage() > MAX_SLOT_RETENTION_USAGE => {
+            let found = format!("{found}, which is {:.0}% of its limit", slot.retention_usage() * 100.0);
+            finding("slots", severity, found, &format!("{catch_up}, or raise max_slot_wal_keep_size"))
+        }
+        SlotState::Inactive if is_debezium => finding(
+            "slots",
+            severity,
+            found,
+            "start the connector, or wait for its snapshot. Cleanup is paused until then",
+        ),
+        SlotState::Inactive => {
+            finding("slots", severity, found, "start the slot's reader, or drop the slot if it is unused")
+        }
+        SlotState::Active if *lag_bytes > MAX_SLOT_LAG_BYTES => finding("slots", Severity::Warning, found, catch_up),
+        SlotState::Active if is_debezium && slot.headroom_bytes.is_none() => {
+            let remedy = "set max_slot_wal_keep_size, so that a connector outage cannot fill the disk";
+            finding("slots", Severity::Note, format!("{found}, without a limit"), remedy)
+        }
+        SlotState::Active => passed("slots", found),
+    }
 }
 
 /// Returns `None` for events that are only blocked by another parked event or by a rebuild.

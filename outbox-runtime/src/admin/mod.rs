@@ -3,6 +3,7 @@
 //! These operations need only a database connection, so they can run in a different process than relays and consumers.
 
 mod cleanup;
+pub mod debezium;
 mod doctor;
 pub mod events;
 mod idempotency;
@@ -33,6 +34,10 @@ pub use crate::{
     store::{
         migrations::Schema,
         outbox::log::Publication,
-        stats::{backlog::Backlog, overview::RebuildInfo},
+        stats::{
+            backlog::Backlog,
+            overview::RebuildInfo,
+            slots::{SlotInfo, SlotState},
+        },
     },
 };

@@ -19,9 +19,10 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits up to `timeout` for an event to be published. A zero timeout checks once.
 ///
 /// Returns [`Publication::Pending`] on timeout; the event remains queued. Call this after the event's transaction has
-/// committed, because it returns [`Publication::Unknown`] immediately if the event is not found.
+/// committed, because it returns [`Publication::Unknown`] immediately if the event is not found. If Debezium publishes
+/// the outbox, it returns [`Publication::Delegated`] immediately.
 ///
-/// A relay in the same process ends the wait immediately. Other relays are detected by polling, with two primary key
+/// A relay in the same process ends the wait immediately. Other relays are detected by polling, with a few primary key
 /// lookups at an interval that grows from 5 ms to 500 ms. Dropping the future does not affect the event.
 ///
 /// # Errors

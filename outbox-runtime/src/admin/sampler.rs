@@ -11,11 +11,18 @@ use sea_orm::DatabaseConnection;
 use super::status::backlog;
 use crate::{
     db::StoreError,
-    store::{inbox::sagas, stats::overview},
+    store::{
+        inbox::sagas,
+        outbox::debezium,
+        stats::{
+            overview,
+            slots::{self, SlotState},
+        },
+    },
     telemetry::{metrics as names, quiet},
 };
 
-/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events, sagas and table sizes.
+/// Updates the [gauges](crate::metrics) for the backlog, holds, parked events, sagas, slots and table sizes.
 ///
 /// Call [`sample`](Self::sample) before each scrape or on a timer; there is no background task. One sampler per
 /// database is enough. Tables that are missing or that the role cannot read are omitted.
@@ -103,7 +110,12 @@ impl Sampler {
     /// Returns the outbox gauges and the number of pending events.
     async fn sample_outbox(&self) -> Result<(Vec<(GaugeKey, f64)>, u64), StoreError> {
         let backlog = backlog(&self.db).await?;
-        let (live, free) = overview::live_relays_and_free_lanes(&self.db).await?;
+        let (live, mut free) = overview::live_relays_and_free_lanes(&self.db).await?;
+        let debezium_slot = debezium::slot(&self.db).await?;
+        // Lanes need no relay while Debezium publishes every event.
+        if debezium_slot.is_some() && backlog.pending == 0 {
+            free = 0;
+        }
         let mut values = vec![
             ((names::PENDING, Vec::new()), to_f64(backlog.pending)),
             ((names::PENDING_IS_ESTIMATED, Vec::new()), f64::from(u8::from(backlog.is_estimated))),
@@ -124,6 +136,16 @@ impl Sampler {
         }
         if let Some(usage) = overview::notification_queue_usage(&self.db).await? {
             values.push(((names::NOTIFY_QUEUE_USAGE, Vec::new()), usage));
+        }
+        for slot in slots::list(&self.db, debezium_slot.as_deref()).await? {
+            let gauges = [
+                (names::SLOT_LAG_BYTES, to_f64(slot.lag_bytes)),
+                (names::SLOT_RETAINED_BYTES, to_f64(slot.retained_bytes)),
+                (names::SLOT_RETENTION_USAGE, slot.retention_usage()),
+                (names::SLOT_INACTIVE, f64::from(u8::from(slot.state == SlotState::Inactive))),
+                (names::SLOT_LOST, f64::from(u8::from(matches!(slot.state, SlotState::Lost | SlotState::Missing)))),
+            ];
+            values.extend(gauges.map(|(name, value)| ((name, vec![("slot", slot.name.clone())]), value)));
         }
         Ok((values, backlog.pending))
     }

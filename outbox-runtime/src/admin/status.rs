@@ -12,10 +12,11 @@ use crate::{
             ParkReason,
             sagas::{self, SagaProblems},
         },
-        outbox::{log, producer},
+        outbox::{debezium, log, producer},
         stats::{
             backlog::{Backlog, measure},
             overview::{self, Heartbeat, LaneLease, ParkedGroup, RebuildInfo},
+            slots::{self, SlotInfo},
         },
     },
 };
@@ -26,6 +27,10 @@ use crate::{
 pub struct Status {
     /// The [producer ID](crate::admin::producer_id), or `None` if the database has only the inbox tables.
     pub producer_id: Option<String>,
+    /// The connector's slot, if [Debezium](super::debezium) publishes the outbox. The backlog then excludes new events.
+    pub debezium_slot: Option<String>,
+    /// The database's logical replication slots. Empty unless it has an outbox and is PostgreSQL.
+    pub slots: Vec<SlotInfo>,
     /// The size and age of the backlog.
     pub backlog: Backlog,
     /// The number of events recorded in the last minute by the database clock, up to [`Self::RECENT_LIMIT`]. Excludes
@@ -149,6 +154,8 @@ pub async fn status(db: &DatabaseConnection) -> Result<Status, StoreError> {
 async fn outbox_status(db: &DatabaseConnection) -> Result<Status, StoreError> {
     let mut status = Status { backlog: backlog(db).await?, ..Status::default() };
     status.producer_id = Some(producer::id(db).await?);
+    status.debezium_slot = debezium::slot(db).await?;
+    status.slots = slots::list(db, status.debezium_slot.as_deref()).await?;
     (status.recorded_last_minute, status.pending_last_minute) = log::count_recent(db, Status::RECENT_LIMIT).await?;
     let to_owner = |lease: LaneLease| LaneOwner {
         lane: u16::try_from(lease.lane).unwrap_or(0),

@@ -147,6 +147,12 @@ pub enum SaveError {
         /// The event's ID.
         event_id: Uuid,
     },
+    /// An aggregate used `emit_at`, but [Debezium](crate::admin::debezium) publishes this outbox.
+    #[error("cannot schedule an event of aggregate `{aggregate}`: Debezium would publish it immediately; use `emit`")]
+    ScheduledWithDebezium {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
     /// The primary key cannot be encoded as an aggregate ID.
     #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
     Key {

@@ -14,7 +14,7 @@ use crate::{
     db::{AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only},
     fault::{FaultPoint, reach},
     notify::signal,
-    store::outbox::{append::NewEvent, log::event_exists},
+    store::outbox::{append::NewEvent, debezium::is_scheduling_error, log::event_exists},
 };
 
 /// The IDs of the events that a save appends.
@@ -64,6 +64,9 @@ impl SaveFailure {
     }
 
     pub(super) fn from_append(aggregate: &'static str, source: DbErr, duplicate: Option<Uuid>) -> Self {
+        if is_scheduling_error(&source) {
+            return Self::from(SaveError::ScheduledWithDebezium { aggregate });
+        }
         Self { duplicate, ..Self::from(SaveError::Db { aggregate, source }) }
     }
 

@@ -144,6 +144,9 @@ pub(super) enum DatabaseCommand {
     },
     /// Publish events to a broker until SIGTERM or Ctrl-C
     Relay(Box<RelayArgs>),
+    /// Publish events with Debezium instead of a relay
+    #[command(subcommand)]
+    Debezium(DebeziumCommand),
     /// Show the backlog, relays and parked events
     Status,
     /// Refresh the status periodically and show how fast the backlog changes
@@ -204,6 +207,28 @@ pub(super) struct ModeArgs {
     /// Show the planned changes without making them
     #[arg(long)]
     pub(super) dry_run: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DebeziumCommand {
+    /// Stop queueing events for relays, and create the connector's publication
+    Enable {
+        /// Name of the connector's replication slot and publication; must be unique on the server
+        #[arg(long, value_name = "NAME", default_value = "outbox_debezium")]
+        slot: String,
+    },
+    /// Print the connector's configuration as JSON, without the host and credentials
+    Config {
+        /// Kafka topic for the events
+        #[arg(long, value_name = "NAME", default_value = "outbox", value_parser = parse_destination)]
+        topic: String,
+    },
+    /// Return publishing to relays, which publish every event in the log again
+    Disable {
+        /// Do not prompt for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -493,7 +518,7 @@ fn parse_destination(name: &str) -> Result<String, &'static str> {
     Ok(name.to_owned())
 }
 
-#[derive(Debug, Args)]
+#[derive(derive_more::Debug, Args)]
 pub(super) struct RelayArgs {
     #[command(flatten)]
     pub(super) broker: BrokerArgs,
@@ -514,6 +539,15 @@ pub(super) struct RelayArgs {
     #[cfg(feature = "postgres")]
     #[arg(long, env = "OUTBOX_LISTEN")]
     pub(super) listen: bool,
+    /// Wake up on commits in PostgreSQL's logical replication stream, and poll less often; implies --listen
+    #[cfg(feature = "cdc")]
+    #[arg(long, env = "OUTBOX_CDC")]
+    pub(super) cdc: bool,
+    /// Database URL for notifications and CDC, to use another role or bypass a pooler; implies --listen
+    #[cfg(feature = "postgres")]
+    #[arg(long, value_name = "URL", env = "OUTBOX_LISTEN_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) listen_url: Option<String>,
     /// Maximum interval between polls of an empty outbox
     #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
     pub(super) poll_interval: humantime::Duration,

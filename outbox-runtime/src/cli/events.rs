@@ -114,7 +114,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
         if let Some(at) = stored.published_at {
             line("published", &format_time(at));
         }
-    } else {
+    } else if event.state != EventState::Delegated {
         line("attempts", &event.attempts);
         line("relay", &event.relay.as_deref().unwrap_or("none (no live relay owns its lane)"));
     }

@@ -18,6 +18,7 @@ mod args;
 mod asyncapi;
 mod broker;
 mod cleanup;
+mod debezium;
 mod doctor;
 mod error;
 mod events;

@@ -64,7 +64,18 @@ async fn start(
         relay = relay.retention(retention);
     }
     #[cfg(feature = "postgres")]
-    let relay = relay.listen(args.listen);
+    let relay = match &args.listen_url {
+        Some(url) => {
+            let mut options = sea_orm::ConnectOptions::new(url);
+            options.connect_lazy(true).sqlx_logging(false);
+            // The driver's error would quote the password.
+            let invalid = |_| CliError::Usage("--listen-url is not a valid database URL".into());
+            relay.listen_on(sea_orm::Database::connect(options).await.map_err(invalid)?)
+        }
+        None => relay.listen(args.listen),
+    };
+    #[cfg(feature = "cdc")]
+    let relay = relay.cdc(args.cdc);
     Service::builder().relay(relay).start().await.map_err(|error| match error {
         ServiceError::Relay(error @ RelayError::InvalidConfig(_)) => CliError::Usage(error.to_string()),
         error => CliError::from(error),

@@ -11,7 +11,7 @@ use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::{
     args::{Cli, Command, DatabaseCommand, SchemaCommand},
-    asyncapi, cleanup, doctor,
+    asyncapi, cleanup, debezium, doctor,
     error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
     events, migrate, names,
     output::{Output, sanitize},
@@ -143,6 +143,7 @@ async fn execute_on(
             Box::pin(relay::run(db, args, &cli.publishers)).await?;
             return Ok(None);
         }
+        DatabaseCommand::Debezium(command) => debezium::run(db, command).await?,
         DatabaseCommand::Status => status::run(db).await?,
         DatabaseCommand::Top { interval, count } => {
             top::run(db, *interval, *count, cli.json, out).await?;
@@ -159,12 +160,16 @@ async fn execute_on(
 
 /// Returns the schemas whose version must match before `command` can run.
 async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
-    use DatabaseCommand::{Cleanup, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Top};
+    use DatabaseCommand::{
+        Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Top,
+    };
 
     Ok(match command {
         Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
         Saga(_) => vec![Schema::Inbox],
-        Quarantine(_) | Events(_) | Relay(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => vec![Schema::Outbox],
+        Quarantine(_) | Events(_) | Relay(_) | Debezium(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => {
+            vec![Schema::Outbox]
+        }
         Status | Top { .. } => admin::installed_schemas(db).await?,
         // These commands handle a mismatch themselves.
         Migrate { .. } | Doctor => Vec::new(),

@@ -25,6 +25,20 @@ pub(super) fn to_text(status: &Status) -> String {
     if !status.lanes.is_empty() {
         text = outbox_text(status);
     }
+    if !status.slots.is_empty() {
+        let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
+        let rows = status.slots.iter().map(|slot| {
+            let headroom = slot.headroom_bytes.map_or_else(|| "-".to_owned(), mebibytes);
+            vec![
+                slot.name.clone(),
+                slot.state.to_string(),
+                mebibytes(slot.lag_bytes),
+                mebibytes(slot.retained_bytes),
+                headroom,
+            ]
+        });
+        let _ = write!(text, "\n\n{}", table(&["SLOT", "STATE", "LAG", "RETAINED", "HEADROOM"], rows));
+    }
     if !status.parked.is_empty() {
         let rows = status.parked.iter().map(|parked| {
             let is_rebuilding = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
@@ -62,6 +76,13 @@ fn outbox_text(status: &Status) -> String {
     let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
     let more = if status.recorded_last_minute >= Status::RECENT_LIMIT { "more than " } else { "" };
     let stored = plural(status.recorded_last_minute, "event", "events");
+    if let Some(slot) = &status.debezium_slot {
+        let publisher = format!("publisher  Debezium, through slot `{slot}`; only the slot's lag shows its progress");
+        if backlog.pending == 0 {
+            return format!("{publisher}\nrecorded   {more}{stored} in the last minute");
+        }
+        let _ = writeln!(text, "{publisher}");
+    }
     let _ =
         writeln!(text, "recorded   {more}{stored} in the last minute, {} still pending", status.pending_last_minute);
     let retrying = backlog.retrying();
@@ -118,6 +139,11 @@ pub(super) fn to_json(status: &Status) -> Value {
         backlog.oldest_by_type.iter().map(|(name, age)| (name.clone(), seconds(*age).into())).collect();
     json!({
         "producer_id": status.producer_id,
+        "debezium_slot": status.debezium_slot,
+        "slots": status.slots.iter().map(|slot| json!({
+            "slot": slot.name, "state": slot.state.to_string(), "lag_bytes": slot.lag_bytes,
+            "retained_bytes": slot.retained_bytes, "headroom_bytes": slot.headroom_bytes,
+        })).collect::<Vec<_>>(),
         "pending": backlog.pending,
         "pending_is_estimated": backlog.is_estimated,
         "oldest_seconds": backlog.oldest.map(seconds),

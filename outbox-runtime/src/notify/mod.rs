@@ -1,5 +1,7 @@
 //! Wakes relays and consumers after a commit or repair. Notifications may be lost; polling is the fallback.
 
+#[cfg(feature = "cdc")]
+pub(crate) mod cdc;
 #[cfg(feature = "postgres")]
 mod channel;
 #[cfg(feature = "postgres")]
@@ -9,7 +11,9 @@ mod notifier;
 pub(crate) mod signal;
 mod status;
 
+#[cfg(feature = "cdc")]
+pub use cdc::CdcError;
 #[cfg(feature = "postgres")]
 pub use notifier::{Notifier, NotifierError, NotifierStatus};
 pub(crate) use status::ListenerState;
-pub use status::Notifications;
+pub use status::{CdcStatus, Notifications};

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    channel::{Channel, Notification, TIMEOUT, dedicated_pool},
+    channel::{Channel, DEBOUNCE, Notification, TIMEOUT, dedicated_pool},
     signal::{self, SignalCounters},
 };
 use crate::{
@@ -21,8 +21,6 @@ use crate::{
     telemetry::{chain, quiet},
 };
 
-/// Minimum time between sends. Commits within this time share one notification.
-const DEBOUNCE: Duration = Duration::from_millis(10);
 const APPLICATION_NAME: &str = "outbox notifier";
 
 /// An error from starting or stopping a [`Notifier`].

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     db::StoreError,
     notify::{
-        ListenerState,
+        CdcStatus, ListenerState,
         signal::{self, SignalCounters},
     },
     store::outbox::lanes::Lease,
@@ -152,7 +152,9 @@ impl Driver {
     fn report_status(&self, signals: &Signals, now: Instant) {
         self.status.send_if_modified(|status| {
             let (cleanup, notifications) = (status.cleanup.clone(), signals.seen_remote.status.clone());
-            let previous = std::mem::replace(status, RelayStatus { notifications, cleanup, ..self.state.status(now) });
+            let cdc = signals.seen_remote.cdc.clone();
+            let previous =
+                std::mem::replace(status, RelayStatus { notifications, cdc, cleanup, ..self.state.status(now) });
             previous != *status
         });
     }
@@ -189,10 +191,9 @@ pub(super) struct Signals {
 }
 
 impl Signals {
-    pub(super) fn new(shutdown: CancellationToken, remote: Option<watch::Receiver<ListenerState>>) -> Self {
+    pub(super) fn new(shutdown: CancellationToken, remote: watch::Receiver<ListenerState>) -> Self {
         let local = signal::subscribe();
         let seen_local = *local.borrow();
-        let remote = remote.unwrap_or_else(|| watch::channel(ListenerState::default()).1);
         let seen_remote = ListenerState { status: remote.borrow().status.clone(), ..ListenerState::default() };
         Self { shutdown, seen_shutdown: false, local, seen_local, remote, seen_remote }
     }
@@ -209,7 +210,13 @@ impl Signals {
             }
             Ok(remote) = self.remote.wait_for(|remote| *remote != self.seen_remote) => {
                 self.seen_remote.status.clone_from(&remote.status);
-                take_signal(&mut self.seen_remote.signals, remote.signals)
+                let previous = std::mem::replace(&mut self.seen_remote.cdc, remote.cdc.clone());
+                let is_streaming = remote.cdc == CdcStatus::Streaming;
+                if is_streaming == (previous == CdcStatus::Streaming) {
+                    take_signal(&mut self.seen_remote.signals, remote.signals)
+                } else {
+                    Some(Input::Streaming(is_streaming))
+                }
             }
         }
     }

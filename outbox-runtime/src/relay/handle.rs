@@ -24,6 +24,7 @@ use crate::{
     backoff::RetryPolicy,
     db::{Dialect, StoreError, pool::RelayPool},
     event::{Envelope, check_emitted_events},
+    notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     store::migrations::check_outbox,
     telemetry::Health,
@@ -76,6 +77,8 @@ impl Relay {
             config: RelayConfig::default(),
             #[cfg(feature = "postgres")]
             listen: None,
+            #[cfg(feature = "cdc")]
+            cdc: false,
         }
     }
 
@@ -150,6 +153,8 @@ pub struct RelayBuilder<P> {
     config: RelayConfig,
     #[cfg(feature = "postgres")]
     listen: Option<DatabaseConnection>,
+    #[cfg(feature = "cdc")]
+    cdc: bool,
 }
 
 impl<P: Publisher> RelayBuilder<P> {
@@ -348,6 +353,24 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
+    /// Sets whether to learn of commits through change data capture (CDC), which follows PostgreSQL's logical
+    /// replication stream. Defaults to `false`.
+    ///
+    /// CDC sees the commits of every producer, including plain SQL. While the stream is healthy, the
+    /// [poll interval](Self::poll) of an idle relay grows to 30 seconds. After a failure, the relay polls as usual and
+    /// reconnects. Payloads are still read from the tables, so throughput does not change.
+    ///
+    /// It requires `wal_level = logical` and a role with `REPLICATION`, and creates a publication unless one exists.
+    /// Use [`listen_on`](Self::listen_on) to connect as another role, or to bypass a pooler.
+    ///
+    /// Every relay with CDC also [listens](Self::listen). One relay per outbox reads the stream, using a temporary slot
+    /// and two more connections, and notifies the others. See [`RelayStatus::cdc`].
+    #[cfg(feature = "cdc")]
+    pub fn cdc(mut self, enabled: bool) -> Self {
+        self.cdc = enabled;
+        self
+    }
+
     /// Checks the schema, claims the first lanes and spawns the relay's task on the current Tokio runtime.
     ///
     /// If the future is dropped, any lanes that it claimed become free when their leases expire.
@@ -355,7 +378,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// # Errors
     ///
     /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
-    /// is unreachable or its schema is missing or has another version. Once started, the relay retries database errors.
+    /// is unreachable or its schema is missing or has another version. With CDC, returns `RelayError::Cdc` if the
+    /// server or role does not allow it. Once started, the relay retries database errors.
     pub async fn start(self) -> Result<Relay, RelayError> {
         Box::pin(self.start_after(None)).await
     }
@@ -377,16 +401,21 @@ impl<P: Publisher> RelayBuilder<P> {
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
         }
+        let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
-        let listener = self
-            .listen
-            .map(|direct| {
-                crate::notify::listener::spawn(db.clone(), direct, id.clone(), lease)
-                    .ok_or_else(|| RelayError::InvalidConfig("listening requires a PostgreSQL connection pool".into()))
-            })
-            .transpose()?;
-        #[cfg(not(feature = "postgres"))]
-        let listener = None;
+        let direct = self.listen;
+        #[cfg(feature = "cdc")]
+        let direct = direct.or_else(|| self.cdc.then(|| self.db.clone()));
+        #[cfg(feature = "cdc")]
+        if let Some(direct) = direct.clone().filter(|_| self.cdc) {
+            Box::pin(crate::notify::cdc::Reader::new(db.clone(), direct, id.clone())).await?.spawn(listener.clone());
+        }
+        #[cfg(feature = "postgres")]
+        if let Some(direct) = direct {
+            crate::notify::listener::spawn(db.clone(), direct, id.clone(), lease, listener.clone())
+                .ok_or_else(|| RelayError::InvalidConfig("listening requires a PostgreSQL connection pool".into()))?;
+        }
+        drop(listener);
 
         let (routes, max_batch_size) = (publisher.routes().max(1), publisher.max_batch_size());
         let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes, max_batch_size };
@@ -399,7 +428,7 @@ impl<P: Publisher> RelayBuilder<P> {
 
         let shutdown = CancellationToken::new();
         let cleanup = spawn_cleanup(&db, in_use.clone(), &id, config, sender, shutdown.clone())?;
-        let signals = Signals::new(shutdown.clone(), listener);
+        let signals = Signals::new(shutdown.clone(), notifications);
         let task = tokio::spawn(async move {
             let _in_use = in_use;
             driver.run(&*publisher, publish_timeout, gate, signals).await

@@ -12,6 +12,14 @@ pub enum CleanupError {
     /// A live relay is configured with [`Retention::Forever`](crate::Retention::Forever).
     #[error("cleanup is disabled by a running relay with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
+    /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.
+    #[error("cleanup is paused because Debezium's slot `{slot}` {problem}")]
+    Paused {
+        /// The name of the connector's replication slot.
+        slot: String,
+        /// The state of the slot, and the remedy.
+        problem: &'static str,
+    },
     /// The cleanup lease expired and another process claimed it.
     #[error("cleanup lease expired and was claimed by another process")]
     LeaseLost,

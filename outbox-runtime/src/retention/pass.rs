@@ -1,6 +1,6 @@
 //! A single cleanup pass: scans, archives and deletes expired rows in batches while renewing the lease.
 
-use std::pin::pin;
+use std::{pin::pin, time::Duration};
 
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -9,15 +9,22 @@ use super::{archive::SharedSink, config::CleanupConfig, error::CleanupError, sta
 use crate::{
     db::{PoolQuota, StoreError},
     fault::{FaultPoint, reach},
-    store::cleanup::{
-        archive::{self, ArchivedEvent},
-        inbox,
-        lease::CleanupLease,
-        log,
-        scan::Cursor,
+    store::{
+        cleanup::{
+            archive::{self, ArchivedEvent},
+            inbox,
+            lease::CleanupLease,
+            log,
+            scan::Cursor,
+        },
+        outbox::debezium,
     },
     telemetry::quiet,
 };
+
+/// Three times Kafka Connect's default `offset.flush.interval.ms`.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_mins(3);
+const CONFIRMATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The table to clean.
 #[derive(Debug)]
@@ -54,6 +61,10 @@ pub(super) async fn run(
     let mut progress = Progress::default();
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
+    let horizon = match target {
+        Target::Log { .. } => await_connector(lease, shutdown).await?,
+        Target::Inbox => None,
+    };
     let quota = matches!(target, Target::Inbox).then(|| PoolQuota::of(lease.db()));
     while !shutdown.is_cancelled() {
         let connection = match &quota {
@@ -69,7 +80,7 @@ pub(super) async fn run(
         }
         let started_at = Instant::now();
         let batch = match target {
-            Target::Log { .. } => quiet(log::scan(lease, retention_ms, &cursor, config.batch)).await?,
+            Target::Log { .. } => quiet(log::scan(lease, retention_ms, horizon, &cursor, config.batch)).await?,
             Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.batch)).await?,
         };
         let mut ids = batch.deletable;
@@ -107,6 +118,39 @@ pub(super) async fn run(
         let _ = timeout(pause, shutdown.cancelled()).await;
     }
     Ok(Outcome::Cancelled)
+}
+
+/// Waits until Debezium has confirmed the transactions that have finished so far, and returns the first ID after them.
+/// Returns `None` if relays publish the outbox, or on shutdown.
+///
+/// A new slot starts at the end of the log, although its snapshot has not been published. A position therefore only
+/// counts if one replication connection advanced to it. Kafka Connect confirms records in order, so that also confirms
+/// the snapshot.
+async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken) -> Result<Option<i64>, CleanupError> {
+    let (deadline, mut start) = (Instant::now() + CONFIRMATION_TIMEOUT, None);
+    while let Some(state) = quiet(debezium::connector_state(lease.db())).await? {
+        let (sender, position, horizon) = *start.get_or_insert((state.sender, state.position, state.horizon));
+        let problem = if !state.has_publication {
+            "has no publication; run `outbox debezium enable` again"
+        } else if !state.has_slot {
+            "is missing or lost; start the connector so that it takes a new snapshot"
+        } else if state.sender.is_none() || state.sender != sender || state.confirmed.is_none() {
+            "is not streaming; the connector is stopped, restarting or taking a snapshot"
+        } else if state.confirmed > Some(position) {
+            return Ok(Some(horizon));
+        } else if Instant::now() > deadline {
+            "has not confirmed recent commits; check the connector's lag and its heartbeat settings"
+        } else {
+            let delay = CONFIRMATION_POLL_INTERVAL.min(lease.renewal_interval());
+            if timeout(delay, shutdown.cancelled()).await.is_ok() {
+                break;
+            }
+            renew(lease).await?;
+            continue;
+        };
+        return Err(CleanupError::Paused { slot: state.slot, problem });
+    }
+    Ok(None)
 }
 
 /// Passes `events` to the sink and keeps the lease alive until the sink returns.

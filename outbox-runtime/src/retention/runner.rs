@@ -199,6 +199,9 @@ impl CleanupRunner {
                 self.report_failure(reporter, context, &error);
             }
         }
+        if let Err(error @ CleanupError::Paused { .. }) = &result {
+            self.report_failure(reporter, "failed to clean up the event log", error);
+        }
         // A lost lease has no source. It is not a failure, because the new owner continues the work.
         if let Err(error) = &result
             && let Some(source) = error.source()

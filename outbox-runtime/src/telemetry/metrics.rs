@@ -72,6 +72,9 @@ define_metrics! {
     LOST_LANES: Counter("outbox_lost_lanes_total", []),
         "Lanes lost to another relay.";
 
+    CDC_FAILURES: Counter("outbox_cdc_failures_total", []),
+        "Failures of the CDC reader, including failed attempts to connect.";
+
     /// Excludes events that are deleted as soon as they are acknowledged.
     CLEANED: Counter("outbox_cleaned_events_total", []),
         "Published events deleted from the log by cleanup.";
@@ -187,6 +190,23 @@ define_metrics! {
     /// When the queue is full, transactions that send notifications fail to commit.
     NOTIFY_QUEUE_USAGE: Gauge("outbox_notify_queue_usage_ratio", []),
         "Fraction of the notification queue in use (PostgreSQL only).";
+
+    /// This and the other slot metrics cover every logical replication slot of a PostgreSQL database.
+    SLOT_LAG_BYTES: Gauge("outbox_slot_lag_bytes", ["slot"]),
+        "Write-ahead log that the slot's reader has not confirmed.";
+
+    SLOT_RETAINED_BYTES: Gauge("outbox_slot_retained_bytes", ["slot"]),
+        "Write-ahead log that the server keeps for the slot.";
+
+    /// The slot is lost at the first checkpoint after this reaches 1. It is 0 if the limit is not set.
+    SLOT_RETENTION_USAGE: Gauge("outbox_slot_retention_usage_ratio", ["slot"]),
+        "Fraction of max_slot_wal_keep_size that the slot uses.";
+
+    SLOT_INACTIVE: Gauge("outbox_slot_inactive", ["slot"]),
+        "1 if no reader is connected to the slot, otherwise 0.";
+
+    SLOT_LOST: Gauge("outbox_slot_lost", ["slot"]),
+        "1 if the slot is invalid, or is Debezium's slot and does not exist, otherwise 0.";
 }
 
 /// Suggested bucket bounds for the histograms, in seconds, from one millisecond to ten minutes.

@@ -5,6 +5,7 @@
 
 #[cfg(feature = "brokers")]
 mod brokers;
+mod cdc;
 mod cleanup;
 mod consumer;
 mod cost;
@@ -47,6 +48,8 @@ enum Suite {
     Relay(relay::RelayArguments),
     /// Measures the latency from commit to publish.
     Latency(latency::LatencyArguments),
+    /// Compares CDC with polling, by idle reads and by latency. Requires `wal_level = logical`.
+    Cdc(cdc::CdcArguments),
     /// Measures consumer throughput with and without batching.
     Consumer(consumer::ConsumerArguments),
     /// Measures the rate of saga transitions, also with many waiting sagas.
@@ -102,6 +105,7 @@ impl Suite {
             Self::Producer(arguments) => (postgres, arguments.options.json),
             Self::Relay(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
+            Self::Cdc(arguments) => (postgres, arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
@@ -137,6 +141,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
+        Suite::Cdc(arguments) => cdc::run(&arguments).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,

@@ -76,18 +76,21 @@ fn deletable_condition(dialect: Dialect) -> String {
 }
 
 /// Reads up to `limit` expired events after `cursor`.
+///
+/// If Debezium publishes the outbox, only the events of transactions with an ID below `horizon` are deletable.
 pub(crate) async fn scan(
     lease: &CleanupLease<'_>,
     retention_ms: i64,
+    horizon: Option<i64>,
     cursor: &Cursor,
     limit: u32,
 ) -> Result<ExpiredBatch, StoreError> {
     let dialect = lease.dialect();
-    let (now, cte, deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
+    let (now, cte, mut deletable) = (dialect.now(), retention_cte(dialect), deletable_condition(dialect));
     let expired = match dialect {
         // The clock is volatile, so it only bounds the index scan from inside a subquery.
         Dialect::Postgres => format!(
-            "SELECT event_id, recorded_at FROM outbox_events
+            "SELECT event_id, recorded_at, age(xmin) AS age FROM outbox_events
              WHERE recorded_at < (SELECT {now} - retention FROM k) AND (recorded_at, event_id) > ($2, $3)
              ORDER BY recorded_at, event_id LIMIT $4"
         ),
@@ -103,13 +106,22 @@ pub(crate) async fn scan(
              ORDER BY recorded_at, rowid LIMIT $4"
         ),
     };
+    let [after_time, after_id] = cursor.values(dialect);
+    let mut values = vec![retention_ms.into(), after_time, after_id, i64::from(limit).into()];
+    if dialect == Dialect::Postgres {
+        // The age of a row is negative once its transaction ID has wrapped around.
+        deletable.push_str(
+            " AND ((SELECT debezium_slot IS NULL FROM outbox_meta)
+                   OR $5::bigint IS NOT NULL AND e.age NOT BETWEEN 0 AND age($5::bigint::text::xid8::xid)) IS TRUE",
+        );
+        values.push(horizon.into());
+    }
     let tiebreaker = if dialect == Dialect::Sqlite { "e.row_id" } else { "e.event_id" };
     let sql = format!(
-        "{cte} SELECT e.event_id, e.recorded_at AS stored_at, {tiebreaker} AS tiebreaker, {deletable} AS deletable
+        "{cte} SELECT e.event_id, e.recorded_at AS stored_at, {tiebreaker} AS tiebreaker, ({deletable}) AS deletable
          FROM ({expired}) e ORDER BY e.recorded_at, {tiebreaker}"
     );
-    let [after_time, after_id] = cursor.values(dialect);
-    let statement = dialect.statement(sql, [retention_ms.into(), after_time, after_id, i64::from(limit).into()]);
+    let statement = dialect.statement(sql, values);
     let rows = autocommit::query_all(Plan::Custom(lease.db()), || statement.clone()).await?;
     Ok(ExpiredBatch::decode(dialect, &rows, limit)?)
 }

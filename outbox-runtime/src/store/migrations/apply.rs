@@ -201,7 +201,7 @@ impl Session {
                  SELECT CAST(typname AS text), 0 FROM pg_type WHERE typrelid = 0 AND pg_type_is_visible(oid)
                  UNION ALL
                  SELECT format('%s(%s)', proname, oidvectortypes(proargtypes)),
-                        CAST(prosrc LIKE '%outbox_aggregates%' AS integer)
+                        CAST(prosrc ~ 'outbox_aggregates|OB001' AS integer)
                  FROM pg_proc WHERE proname LIKE 'outbox%' AND pg_function_is_visible(oid)"
             }
             // A view cannot have a comment, so it is recognized by its definition, which outlives its tables.
@@ -224,7 +224,8 @@ impl Session {
         for row in self.tx.query_all_raw(self.dialect.statement(sql, [])).await? {
             marks.insert(row.try_get::<String>("", "name")?, row.try_get::<i32>("", "marked")? == 1);
         }
-        let names = schema.functions().iter().chain(schema.views()).chain(schema.tables());
+        // Objects are dropped in this order. A trigger may depend on a function.
+        let names = schema.views().iter().chain(schema.tables()).chain(schema.functions());
         Ok(names.filter_map(|&name| Some(Object { name, is_marked: *marks.get(name)? })).collect())
     }
 

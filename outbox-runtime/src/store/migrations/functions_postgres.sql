@@ -145,6 +145,15 @@ BEGIN
   RETURN new_id;
 END $$;
 
+-- Keeps events out of the queue. A trigger calls this function only while Debezium publishes the log.
+CREATE OR REPLACE FUNCTION outbox_skip_queue() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+  IF NEW.available_at IS NOT NULL THEN
+    RAISE EXCEPTION USING ERRCODE = 'OB001', MESSAGE = 'cannot schedule an event: Debezium would publish it immediately';
+  END IF;
+  RETURN NULL;
+END $$;
+
 -- Binds the functions to this outbox, regardless of the caller's search path and temporary tables.
 DO $$ BEGIN
 EXECUTE format('ALTER FUNCTION outbox_declare_aggregate(text, text) SET search_path = %I, pg_temp', current_schema());

@@ -89,9 +89,11 @@ impl Schema {
     /// Returns the signatures of the schema's functions, which exist only on PostgreSQL.
     fn functions(self) -> &'static [&'static str] {
         match self {
-            Self::Outbox => {
-                &["outbox_append(text, text, text, integer, jsonb, jsonb)", "outbox_declare_aggregate(text, text)"]
-            }
+            Self::Outbox => &[
+                "outbox_append(text, text, text, integer, jsonb, jsonb)",
+                "outbox_declare_aggregate(text, text)",
+                "outbox_skip_queue()",
+            ],
             Self::Inbox => &[],
         }
     }

@@ -6,6 +6,8 @@ CREATE TABLE outbox_meta (
   lanes integer NOT NULL CHECK (lanes BETWEEN 1 AND 1024),
   -- Identifies this outbox to consumers. Must not change once a sequence exists.
   producer_id text NOT NULL,
+  -- The connector's replication slot, if Debezium publishes the log instead of a relay.
+  debezium_slot text,
   schema_version integer NOT NULL
 );
 
@@ -181,7 +183,8 @@ CREATE INDEX outbox_audit_event ON outbox_audit (event_id);
 CREATE VIEW outbox_status AS
 SELECT e.event_id, e.aggregate_type, e.aggregate_id, e.aggregate_sequence, e.event_type, e.schema_version,
        e.producer_id, e.sequence_name, e.sequence_id, e.occurred_at, e.recorded_at,
-       CASE WHEN p.event_id IS NULL THEN 'published'
+       CASE WHEN p.event_id IS NULL THEN (SELECT CASE WHEN debezium_slot IS NULL THEN 'published' ELSE 'delegated' END
+                                          FROM outbox_meta)
             WHEN h.event_id = e.event_id AND h.state <> 'releasing' THEN h.state
             WHEN p.held THEN 'waiting'
             ELSE 'pending' END AS state,

@@ -9,7 +9,7 @@ use sea_orm::{
 };
 use uuid::Uuid;
 
-use super::names;
+use super::{debezium, names};
 use crate::{
     db::{Dialect, StoreError, autocommit},
     event::is_stream,
@@ -30,6 +30,8 @@ pub enum Publication {
     Published,
     /// The event is committed and is waiting for a relay or a [repair](crate::admin::repair).
     Pending,
+    /// The event is committed and is left to [Debezium](crate::admin::debezium), which may or may not have published it.
+    Delegated,
     /// The event has not been committed, or was published and then deleted from the log.
     Unknown,
 }
@@ -37,12 +39,15 @@ pub enum Publication {
 /// Returns the event's state. An event is published if it is in the log and has no pending row.
 pub(crate) async fn publication_state(db: &DatabaseConnection, event_id: Uuid) -> Result<Publication, StoreError> {
     let dialect = Dialect::of(db)?;
+    // Leaving Debezium's mode queues the whole log, so read the mode before the queue.
+    let was_delegated = debezium::slot(db).await?.is_some();
     // In the opposite order, an event that commits between the two queries would appear published.
     let is_logged = event_exists(db, event_id).await?;
     let statement = dialect.statement("SELECT 1 FROM outbox_pending WHERE event_id = $1", [dialect.uuid(event_id)]);
     let is_pending = autocommit::query_one(db, &statement).await?.is_some();
     Ok(match (is_pending, is_logged) {
         (true, _) => Publication::Pending,
+        (false, true) if was_delegated || debezium::slot(db).await?.is_some() => Publication::Delegated,
         (false, true) => Publication::Published,
         (false, false) => Publication::Unknown,
     })
@@ -64,6 +69,8 @@ pub enum EventState {
     Quarantined,
     /// The broker has acknowledged the event.
     Published,
+    /// The event is left to [Debezium](crate::admin::debezium), which may or may not have published it.
+    Delegated,
     /// A state introduced by a newer version of this library.
     Other(String),
 }
@@ -78,12 +85,21 @@ impl EventState {
             Self::Scheduled => "scheduled",
             Self::Quarantined => "quarantined",
             Self::Published => "published",
+            Self::Delegated => "delegated",
             Self::Other(state) => state,
         }
     }
 
     fn parse(text: String) -> Self {
-        let known = [Self::Pending, Self::Waiting, Self::Retrying, Self::Scheduled, Self::Quarantined, Self::Published];
+        let known = [
+            Self::Pending,
+            Self::Waiting,
+            Self::Retrying,
+            Self::Scheduled,
+            Self::Quarantined,
+            Self::Published,
+            Self::Delegated,
+        ];
         let state = known.into_iter().find(|state| state.as_str() == text);
         state.unwrap_or(Self::Other(text))
     }
@@ -107,7 +123,7 @@ pub struct EventFilter<'a> {
     pub event_type: Option<&'a str>,
     /// Lists only unpublished events, oldest first. Otherwise the newest events come first.
     pub only_unpublished: bool,
-    /// Matches [`LoggedEvent::state`]. Any state but [`EventState::Published`] implies `only_unpublished`.
+    /// Matches [`LoggedEvent::state`]. Any state but `Published` and `Delegated` implies `only_unpublished`.
     pub state: Option<&'a EventState>,
     /// The last event of the previous page.
     pub after: Option<Uuid>,
@@ -194,7 +210,9 @@ pub(crate) async fn list(
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
     let after = filter.after.map(|id| dialect.uuid(id));
-    if filter.only_unpublished || filter.state.is_some_and(|state| *state != EventState::Published) {
+    if filter.only_unpublished
+        || filter.state.is_some_and(|state| !matches!(state, EventState::Published | EventState::Delegated))
+    {
         // Drive the query from the pending table to avoid scanning the whole log for a few events.
         query
             .join_as(JoinType::InnerJoin, "outbox_pending", "p", Expr::col(("p", "event_id")).equals(("s", "event_id")))

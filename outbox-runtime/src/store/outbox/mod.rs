@@ -2,6 +2,7 @@
 
 pub(crate) mod append;
 pub(crate) mod completion;
+pub(crate) mod debezium;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;
@@ -12,3 +13,5 @@ pub(crate) mod pending;
 pub(crate) mod producer;
 pub(crate) mod repair;
 pub(crate) mod replays;
+#[cfg(feature = "cdc")]
+pub(crate) mod replication;

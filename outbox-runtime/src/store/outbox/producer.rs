@@ -44,16 +44,18 @@ pub(crate) async fn set_if_unused(db: &DatabaseConnection, id: &str) -> Result<(
         tx.execute_unprepared(lock).await?;
     }
     let is_used = tx.query_one_raw(dialect.statement(any_sequence, [])).await?.is_some();
-    let select = "SELECT lanes, schema_version FROM outbox_meta WHERE producer_id <> $1";
+    let select = "SELECT * FROM outbox_meta WHERE producer_id <> $1";
     let meta = tx.query_one_raw(dialect.statement(select, [id.into()])).await?;
     let Some(meta) = meta.filter(|_| !is_used) else { return Ok(tx.rollback().await?) };
     let write = if dialect == Dialect::Postgres {
         // After an update, a transaction with an older snapshot would still append with the old ID. After `TRUNCATE`,
         // it finds no row and fails.
         let (lanes, version): (i32, i32) = (meta.try_get("", "lanes")?, meta.try_get("", "schema_version")?);
+        let slot: Option<String> = meta.try_get("", "debezium_slot")?;
         tx.execute_unprepared("TRUNCATE outbox_meta").await?;
-        let insert = "INSERT INTO outbox_meta (producer_id, lanes, schema_version) VALUES ($1, $2, $3)";
-        dialect.statement(insert, [id.into(), lanes.into(), version.into()])
+        let insert =
+            "INSERT INTO outbox_meta (producer_id, lanes, schema_version, debezium_slot) VALUES ($1, $2, $3, $4)";
+        dialect.statement(insert, [id.into(), lanes.into(), version.into(), slot.into()])
     } else {
         dialect.statement("UPDATE outbox_meta SET producer_id = $1", [id.into()])
     };

@@ -5,3 +5,4 @@ pub(crate) mod doctor;
 pub(crate) mod names;
 pub(crate) mod overview;
 mod query;
+pub(crate) mod slots;

@@ -1,0 +1,135 @@
+//! The mode in which Debezium publishes the log, and the progress of its connector.
+//!
+//! A trigger keeps events out of the queue, so appends are the same in both modes and cost nothing extra without
+//! Debezium. Unlike a flag in a table, a trigger also applies to transactions with an older snapshot.
+
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, FromQueryResult};
+
+use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, database_error, read_committed};
+
+/// Returns whether an append failed because it scheduled an event.
+pub(crate) fn is_scheduling_error(error: &DbErr) -> bool {
+    database_error(error).is_some_and(|details| details.code().is_some_and(|code| code == "OB001"))
+}
+
+/// Returns the connector's slot, or `None` if relays publish the outbox.
+pub(crate) async fn slot(db: &DatabaseConnection) -> Result<Option<String>, StoreError> {
+    if Dialect::of(db)? != Dialect::Postgres {
+        return Ok(None);
+    }
+    let select = Dialect::Postgres.statement("SELECT (SELECT debezium_slot FROM outbox_meta)", []);
+    Ok(autocommit::query_one(db, &select).await?.ok_or(StoreError::NotMigrated)?.try_get_by_index(0)?)
+}
+
+/// Returns the names of the database and of the schema that contains the outbox.
+pub(crate) async fn location(db: &DatabaseConnection) -> Result<(String, String), StoreError> {
+    let sql = "SELECT current_database()::text, n.nspname::text FROM pg_class c
+               JOIN pg_namespace n ON n.oid = c.relnamespace WHERE c.oid = to_regclass('outbox_events')";
+    let row = autocommit::query_one(db, &Dialect::Postgres.statement(sql, [])).await?;
+    Ok(row.ok_or(StoreError::NotMigrated)?.try_get_many_by_index()?)
+}
+
+/// Waits for open transactions that have appended events, and blocks further appends. Returns the current slot.
+async fn lock(db: &DatabaseConnection) -> Result<(TransactionGuard, Option<String>), StoreError> {
+    let tx = begin(db, read_committed(db)).await?;
+    let lock = "SET LOCAL lock_timeout = '10s'; SET LOCAL idle_in_transaction_session_timeout = '10s';
+                LOCK TABLE outbox_pending";
+    tx.execute_unprepared(lock).await?;
+    let meta = tx.query_one_raw(Dialect::Postgres.statement("SELECT debezium_slot FROM outbox_meta", [])).await?;
+    let slot = meta.ok_or(StoreError::NotMigrated)?.try_get_by_index(0)?;
+    Ok((tx, slot))
+}
+
+/// The reason why [`enable`] changed nothing.
+#[derive(Debug)]
+pub(crate) enum Obstacle {
+    OtherSlot(String),
+    HeldEvents,
+}
+
+/// Stops queueing events and creates a publication named `slot`, which must be a valid slot name.
+pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option<Obstacle>, StoreError> {
+    let (tx, current) = lock(db).await?;
+    let held = "SELECT FROM outbox_holds UNION ALL SELECT FROM outbox_pending WHERE available_at IS NOT NULL LIMIT 1";
+    let obstacle = match current {
+        Some(current) if current != slot => Some(Obstacle::OtherSlot(current)),
+        _ => tx.query_one_raw(Dialect::Postgres.statement(held, [])).await?.map(|_| Obstacle::HeldEvents),
+    };
+    if obstacle.is_some() {
+        tx.rollback().await?;
+        return Ok(obstacle);
+    }
+    let published = Dialect::Postgres.statement(format!("SELECT WHERE {}", is_published("$1")), [slot.into()]);
+    if tx.query_one_raw(published).await?.is_none() {
+        let create = format!("CREATE PUBLICATION \"{slot}\" FOR TABLE outbox_events WITH (publish = 'insert')");
+        tx.execute_unprepared(&create).await?;
+    }
+    let trigger = "CREATE OR REPLACE TRIGGER outbox_skip_queue BEFORE INSERT ON outbox_pending
+                   FOR EACH ROW EXECUTE FUNCTION outbox_skip_queue()";
+    tx.execute_unprepared(trigger).await?;
+    tx.execute_raw(Dialect::Postgres.statement("UPDATE outbox_meta SET debezium_slot = $1", [slot.into()])).await?;
+    tx.commit().await.map_err(TxError::Commit)?;
+    Ok(None)
+}
+
+/// Resumes queueing, and queues every event in the log. Returns the number of added events.
+pub(crate) async fn disable(db: &DatabaseConnection) -> Result<u64, StoreError> {
+    let (tx, current) = lock(db).await?;
+    let mut queued = 0;
+    if current.is_some() {
+        let reset = "DROP TRIGGER IF EXISTS outbox_skip_queue ON outbox_pending;
+                     UPDATE outbox_meta SET debezium_slot = NULL";
+        tx.execute_unprepared(reset).await?;
+        // The lane must match `lane_of`.
+        let requeue = "INSERT INTO outbox_pending (lane, event_id)
+            SELECT (get_byte(digest, 0) * 65536 + get_byte(digest, 1) * 256 + get_byte(digest, 2)) % m.lanes, e.event_id
+            FROM outbox_meta m, outbox_events e,
+              sha256(convert_to(e.sequence_name, 'UTF8') || decode('00', 'hex') || convert_to(e.sequence_id, 'UTF8')) digest
+            ORDER BY e.aggregate_sequence ON CONFLICT (event_id) DO NOTHING";
+        queued = tx.execute_unprepared(requeue).await?.rows_affected();
+    }
+    tx.commit().await.map_err(TxError::Commit)?;
+    Ok(queued)
+}
+
+/// Returns the condition that the publication `name` contains inserts into the log.
+fn is_published(name: &str) -> String {
+    format!(
+        "EXISTS (SELECT FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
+                 WHERE p.pubname = {name} AND p.pubinsert AND r.prrelid = to_regclass('outbox_events'))"
+    )
+}
+
+/// The connector's progress, together with the state of the server at that moment.
+#[derive(Debug, FromQueryResult)]
+pub(crate) struct ConnectorState {
+    pub(crate) slot: String,
+    pub(crate) has_publication: bool,
+    /// Whether the slot exists and has not been invalidated.
+    pub(crate) has_slot: bool,
+    /// The server process that is streaming to the connector.
+    pub(crate) sender: Option<i32>,
+    pub(crate) confirmed: Option<i64>,
+    /// Every transaction with a lower ID ended before `position`.
+    pub(crate) horizon: i64,
+    pub(crate) position: i64,
+}
+
+/// Returns `None` if relays publish the outbox.
+pub(crate) async fn connector_state(db: &DatabaseConnection) -> Result<Option<ConnectorState>, StoreError> {
+    if Dialect::of(db)? != Dialect::Postgres {
+        return Ok(None);
+    }
+    let sql = format!(
+        "SELECT m.debezium_slot AS slot, {} AS has_publication, (s.wal_status <> 'lost') IS TRUE AS has_slot,
+           s.active_pid AS sender, (s.confirmed_flush_lsn - '0/0')::bigint AS confirmed,
+           pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS horizon,
+           (pg_current_wal_insert_lsn() - '0/0')::bigint AS position
+         FROM outbox_meta m
+         LEFT JOIN pg_replication_slots s ON s.slot_name = m.debezium_slot AND s.database = current_database()
+         WHERE m.debezium_slot IS NOT NULL",
+        is_published("m.debezium_slot")
+    );
+    let row = autocommit::query_one(db, &Dialect::Postgres.statement(sql, [])).await?;
+    Ok(row.map(|row| ConnectorState::from_query_result(&row, "")).transpose()?)
+}

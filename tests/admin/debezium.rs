@@ -1,0 +1,109 @@
+//! The mode in which Debezium publishes the log. `brokers::debezium` runs the real connector.
+
+use std::time::Duration;
+
+use chrono::Utc;
+use outbox_runtime::{
+    SaveError,
+    admin::{
+        self, Cleanup, CleanupError, Publication, Schema, Severity, SlotState,
+        debezium::{self, DebeziumError},
+        events::{self, EventFilter, EventState},
+    },
+    lane_of,
+};
+use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
+
+use crate::{
+    cli::outbox::outbox_ok,
+    consumer::fixture::within,
+    fixtures::{
+        self,
+        tally::{Paid, Tally},
+    },
+    relay::{long_lease_relay, pending, save_orders},
+    support::{Kind, TestDb, publisher::Recorder},
+};
+
+async fn postgres() -> TestDb {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    db
+}
+
+fn scheduled(id: i64) -> Tally {
+    let mut tally = Tally::open(id, 0);
+    tally.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+    tally
+}
+
+#[tokio::test]
+async fn other_databases_are_rejected() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::NotPostgres)));
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn events_bypass_the_queue_and_are_not_reported_as_published() {
+    let db = postgres().await;
+    let old_snapshot = db.conn.begin_with_config(Some(IsolationLevel::RepeatableRead), None).await.unwrap();
+    old_snapshot.execute_unprepared("SELECT 1").await.unwrap();
+    for _ in 0..2 {
+        outbox_ok(&db, &["debezium", "enable", "--slot", "shop"]).await;
+    }
+    let event_id = Tally::open(1, 0).save(&old_snapshot).await.unwrap().events[0].event_id;
+    old_snapshot.commit().await.unwrap();
+    save_orders(&db, 2, 2).await;
+    db.run("SELECT outbox_append('tally', '1', 'tally.paid', 1, '{}')").await;
+    assert!(matches!(scheduled(2).save(&db.conn).await, Err(SaveError::ScheduledWithDebezium { aggregate: "tally" })));
+    assert_eq!((pending(&db).await, db.count("SELECT count(*) FROM tallies").await), (0, 1));
+
+    let listed = events::list(&db.conn, &EventFilter::default(), 10).await.unwrap();
+    assert_eq!(listed.into_iter().map(|event| event.state).collect::<Vec<_>>(), vec![EventState::Delegated; 6]);
+    assert_eq!(admin::wait_for_publication(&db.conn, event_id, Duration::MAX).await.unwrap(), Publication::Delegated);
+    assert_eq!(admin::status(&db.conn).await.unwrap().slots[0].state, SlotState::Missing);
+    let status = outbox_ok(&db, &["status"]).await.stdout;
+    assert!(status.contains("Debezium") && !status.contains("No relay"), "{status}");
+    let findings = admin::examine(&db.conn).await.unwrap();
+    let problems: Vec<_> = findings.iter().filter(|finding| finding.severity == Severity::Problem).collect();
+    assert!(matches!(problems[..], [finding] if finding.found == "slot `shop` is missing"), "{problems:?}");
+    assert!(matches!(Cleanup::older_than(Duration::ZERO).run(&db.conn).await, Err(CleanupError::Paused { .. })));
+
+    admin::drop_tables(&db.conn, Schema::Outbox).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
+    let db = postgres().await;
+    assert!(matches!(debezium::connector_config(&db.conn, "outbox").await, Err(DebeziumError::NotEnabled)));
+    assert!(matches!(debezium::enable(&db.conn, "a\"; --").await, Err(DebeziumError::InvalidSlot(_))));
+    scheduled(1).save(&db.conn).await.unwrap();
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::HeldEvents)));
+    db.run("TRUNCATE outbox_pending, outbox_events, outbox_sequences").await;
+    debezium::enable(&db.conn, "shop").await.unwrap();
+    admin::set_producer_id(&db.conn, "renamed").await.unwrap();
+    assert!(matches!(debezium::enable(&db.conn, "other").await, Err(DebeziumError::OtherSlot(slot)) if slot == "shop"));
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn disabling_queues_the_whole_log_in_its_lanes() {
+    let db = postgres().await;
+    save_orders(&db, 1, 2).await;
+    debezium::enable(&db.conn, "shop").await.unwrap();
+    let orders = save_orders(&db, 5, 3).await;
+    assert_eq!(debezium::disable(&db.conn).await.unwrap(), 15);
+    for id in &orders {
+        let expected = lane_of("order", &id.to_string(), outbox_runtime::DEFAULT_LANES).unwrap();
+        assert_eq!(crate::relay::lane_of(&db, *id).await, i64::from(expected));
+    }
+    save_orders(&db, 1, 1).await;
+    let recorder = Recorder::new();
+    let relay = long_lease_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    within(recorder.wait_for(18)).await;
+    relay.stop().await.unwrap();
+    assert!(orders.iter().all(|id| recorder.sequences(&id.to_string()) == [1, 2, 3]));
+    assert_eq!(debezium::disable(&db.conn).await.unwrap(), 0);
+}
