@@ -39,6 +39,7 @@ pub(super) struct Aggregate {
     /// The event enum. `None` if there are no events or an event has the enum's name.
     pub(super) set: Option<EventSet>,
     pub(super) row: RowKind,
+    pub(super) skips_hooks: bool,
     pub(super) krate: TokenStream,
 }
 
@@ -70,6 +71,7 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
     };
     check_names(&args, errors);
     let row = row_kind(&args, errors);
+    let skips_hooks = skips_hooks(&args, errors);
     let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
     let (module, root) = (module?, root?);
     let mut builder = EventSetBuilder::new(&root);
@@ -98,6 +100,7 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
             (None, None) => name.clone(),
         },
         name,
+        skips_hooks,
         events,
         set: builder.build(&krate),
         row,
@@ -202,6 +205,18 @@ fn check_names(args: &Args, errors: &Diagnostics) {
             "`formerly` must differ from `name`; set it to the aggregate's previous name or remove it",
         );
     }
+}
+
+fn skips_hooks(args: &Args, errors: &Diagnostics) -> bool {
+    let Some(span) = args.skip_hooks else { return false };
+    if args.nested {
+        let message =
+            "`skip_hooks` cannot be combined with `nested`, because SeaORM always runs the hooks of nested rows";
+        errors.push_at(span, message);
+    } else if args.key.is_some() {
+        errors.push_at(span, "`skip_hooks` requires an entity; remove it");
+    }
+    true
 }
 
 fn row_kind(args: &Args, errors: &Diagnostics) -> RowKind {

@@ -1,6 +1,6 @@
 //! Parsing of `#[aggregate]` arguments.
 
-use proc_macro2::{Ident, TokenStream};
+use proc_macro2::{Ident, Span, TokenStream};
 use syn::{
     LitStr, Path, Type,
     parse::{ParseStream, Parser as _},
@@ -12,8 +12,20 @@ use crate::{
     keys::{self, SingleValue},
 };
 
-const KEYS: [&str; 11] =
-    ["entity", "key", "root", "name", "events", "reads", "version", "formerly", "stream", "nested", "crate"];
+const KEYS: [&str; 12] = [
+    "entity",
+    "key",
+    "root",
+    "name",
+    "events",
+    "reads",
+    "version",
+    "formerly",
+    "stream",
+    "nested",
+    "skip_hooks",
+    "crate",
+];
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
@@ -30,6 +42,7 @@ pub(super) struct Args {
     pub(super) formerly: Option<LitStr>,
     pub(super) stream: Option<LitStr>,
     pub(super) nested: bool,
+    pub(super) skip_hooks: Option<Span>,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
     pub(super) seen_keys: Vec<&'static str>,
@@ -43,8 +56,8 @@ pub(super) enum ReadEntry {
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
-    let (mut entity, mut key_type, mut stream) =
-        (SingleValue::default(), SingleValue::default(), SingleValue::default());
+    let (mut entity, mut key_type, mut stream, mut skip_hooks) =
+        (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut version, mut formerly, mut nested, mut krate) =
@@ -62,6 +75,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "formerly" => formerly.set(key, key.string(input, r#"formerly = "old_name""#)?, errors),
                 "stream" => stream.set(key, key.string(input, r#"stream = "ledger""#)?, errors),
                 "nested" => nested.set(key, key.flag(input)?, errors),
+                "skip_hooks" => skip_hooks.set(key, key.flag(input).map(|()| key.span)?, errors),
                 _ => krate.set(key, key.path(input, "crate = path::to::outbox_runtime")?, errors),
             }
             Ok(())
@@ -79,6 +93,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         formerly: formerly.into_inner(),
         stream: stream.into_inner(),
         nested: nested.into_inner().is_some(),
+        skip_hooks: skip_hooks.into_inner(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.
         seen_keys: seen_keys.unwrap_or_else(|| KEYS.to_vec()),

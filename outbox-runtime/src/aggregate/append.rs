@@ -11,7 +11,7 @@ use super::{
     pending::PendingEvent,
     root::Aggregate,
     save::{StoredEvent, append_events, build_events},
-    save_transaction::{self, EventIds, SaveFailure},
+    save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::ConnectionRef,
@@ -126,7 +126,7 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
         let events = events?;
         append_events(aggregate, tx, &events).await
     };
-    let (stored, _) = save_transaction::run(aggregate, tx, ids, work).instrument(span).await?;
+    let (stored, _) = save_transaction::run(aggregate, tx, ids, Statements::Several, work).instrument(span).await?;
     Ok(stored)
 }
 

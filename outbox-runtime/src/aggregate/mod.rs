@@ -2,6 +2,7 @@
 
 mod append;
 mod connection;
+mod direct;
 mod error;
 mod hook_connection;
 mod idempotency;
@@ -29,8 +30,8 @@ pub(crate) mod generated {
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
         row::{
-            VersionNumber, Write, WriteError, current_version, delete_row, delete_versioned_row, lock_row,
-            next_version, write_row, write_versioned_row,
+            VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row, next_version,
+            write_row,
         },
         save::{delete, save},
     };

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::{
     pending::PendingEvent,
-    row::{Write, WriteError},
+    row::{VersionCheck, Write, WriteError},
 };
 use crate::{
     db::{ConnectionRef, Scope},
@@ -29,6 +29,8 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     const SEQUENCE_NAME: &'static str;
     #[doc(hidden)]
     const __ROOT_NAME: &'static str;
+    #[doc(hidden)]
+    const __SKIPS_HOOKS: bool = false;
     /// The SeaORM entity.
     type Entity: EntityTrait<Model = Self::Model>;
     /// The entity's model.
@@ -40,6 +42,10 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     fn __parts(&self) -> (&Self::Row, &RootState<Self::Model>);
     #[doc(hidden)]
     fn __parts_mut(&mut self) -> (&mut Self::Row, &mut RootState<Self::Model>);
+    #[doc(hidden)]
+    fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {
+        Ok(None)
+    }
     #[doc(hidden)]
     fn __write(
         row: Self::Row,

@@ -51,35 +51,18 @@ impl From<DbErr> for WriteError {
 
 type ModelOf<R> = <<R as ActiveModelTrait>::Entity as EntityTrait>::Model;
 
-/// Inserts the row or updates it by primary key, and runs the save hooks.
-pub async fn write_row<R>(row: R, write: Write, tx: ConnectionRef<'_>) -> Result<(R, ModelOf<R>), WriteError>
-where
-    R: ActiveModelTrait + ActiveModelBehavior + Send,
-    ModelOf<R>: IntoActiveModel<R> + Clone + Send,
-{
-    write_with_hooks(row, write, None, tx).await
-}
+/// The condition that a row still has the version with which its root was loaded, if it has a version column.
+pub type VersionCheck = Option<SimpleExpr>;
 
-/// Writes like [`write_row`], but updates the row only if it matches `version_check`.
-pub async fn write_versioned_row<R>(
-    row: R,
-    write: Write,
-    version_check: SimpleExpr,
-    tx: ConnectionRef<'_>,
-) -> Result<(R, ModelOf<R>), WriteError>
-where
-    R: ActiveModelTrait + ActiveModelBehavior + Send,
-    ModelOf<R>: IntoActiveModel<R> + Clone + Send,
-{
-    write_with_hooks(row, write, Some(version_check), tx).await
-}
-
+/// Inserts the row or updates it by primary key.
+///
 /// Mirrors `ActiveModelTrait::insert` and `update`, but adds the version check and distinguishes a missing row from a
 /// hook's error.
-async fn write_with_hooks<R>(
+pub async fn write_row<R>(
     row: R,
     write: Write,
-    version_check: Option<SimpleExpr>,
+    version_check: VersionCheck,
+    runs_hooks: bool,
     tx: ConnectionRef<'_>,
 ) -> Result<(R, ModelOf<R>), WriteError>
 where
@@ -88,9 +71,10 @@ where
 {
     let hooks = HookConnection::new(tx);
     let model = match write {
-        Write::Insert => row.insert(&hooks).await?,
+        Write::Insert if runs_hooks => row.insert(&hooks).await?,
+        Write::Insert => R::Entity::insert(row).exec_with_returning(&tx).await?,
         Write::Update => {
-            let row = ActiveModelBehavior::before_save(row, &hooks, false).await?;
+            let row = if runs_hooks { ActiveModelBehavior::before_save(row, &hooks, false).await? } else { row };
             hooks.check_usable().await?;
             let (key, is_changed) = (row.get_primary_key_value(), has_changes(&row));
             let mut update = R::Entity::update(row).validate()?;
@@ -113,44 +97,27 @@ where
                 Ok(Some(model)) => model,
                 Err(error) => return Err(error.into()),
             };
-            R::after_save(model, &hooks, false).await?
+            if runs_hooks { R::after_save(model, &hooks, false).await? } else { model }
         }
     };
     hooks.check_usable().await?;
     Ok((model.clone().into_active_model(), model))
 }
 
-/// Deletes the row by primary key and runs the delete hooks. Returns the number of deleted rows.
-pub async fn delete_row<R>(row: R, tx: ConnectionRef<'_>) -> Result<u64, WriteError>
-where
-    R: ActiveModelTrait + ActiveModelBehavior + Send,
-{
-    delete_with_hooks(row, None, tx).await
-}
-
-/// Deletes like [`delete_row`], but only if the row matches `version_check`.
-pub async fn delete_versioned_row<R>(
-    row: R,
-    version_check: SimpleExpr,
-    tx: ConnectionRef<'_>,
-) -> Result<u64, WriteError>
-where
-    R: ActiveModelTrait + ActiveModelBehavior + Send,
-{
-    delete_with_hooks(row, Some(version_check), tx).await
-}
-
+/// Deletes the row by primary key and returns the number of deleted rows.
+///
 /// Mirrors `ActiveModelTrait::delete`, but skips `after_delete` if no row was deleted.
-async fn delete_with_hooks<R>(
+pub async fn delete_row<R>(
     row: R,
-    version_check: Option<SimpleExpr>,
+    version_check: VersionCheck,
+    runs_hooks: bool,
     tx: ConnectionRef<'_>,
 ) -> Result<u64, WriteError>
 where
     R: ActiveModelTrait + ActiveModelBehavior + Send,
 {
     let hooks = HookConnection::new(tx);
-    let row = ActiveModelBehavior::before_delete(row, &hooks).await?;
+    let row = if runs_hooks { ActiveModelBehavior::before_delete(row, &hooks).await? } else { row };
     hooks.check_usable().await?;
     let deleted_row = row.clone();
     let mut delete = R::Entity::delete(row).validate()?;
@@ -162,7 +129,9 @@ where
     if deleted == 0 {
         return Err(no_match_error(versioned, hooks.was_used()));
     }
-    ActiveModelBehavior::after_delete(deleted_row, &hooks).await?;
+    if runs_hooks {
+        ActiveModelBehavior::after_delete(deleted_row, &hooks).await?;
+    }
     hooks.check_usable().await?;
     Ok(deleted)
 }
@@ -173,7 +142,7 @@ pub(super) fn has_unchanged_key<R: ActiveModelTrait>(row: &R) -> bool {
 }
 
 /// Returns whether a column outside the primary key is set. Otherwise SeaORM skips the `UPDATE`.
-fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
+pub(super) fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
     let is_key = |column| <R::Entity as EntityTrait>::PrimaryKey::from_column(column).is_some();
     <R::Entity as EntityTrait>::Column::iter().any(|column| row.get(column).is_set() && !is_key(column))
 }
@@ -203,7 +172,7 @@ pub async fn lock_row<R: ActiveModelTrait>(row: &R, tx: ConnectionRef<'_>) -> Re
 }
 
 /// Returns the error for an update or delete that matched no row.
-fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
+pub(super) fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {
     if versioned { WriteError::Conflict { hook_ran_sql } } else { WriteError::NotFound { hook_ran_sql } }
 }
 

@@ -2,23 +2,24 @@
 
 use std::ops::Deref;
 
-use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, ModelTrait as _};
+use sea_orm::{ActiveModelTrait as _, ConnectionTrait as _, DbErr, FromQueryResult as _, ModelTrait as _};
 use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
     connection::{OutboxConnection, sealed::ConnectionKind},
+    direct,
     error::SaveError,
     key,
     pending::PendingEvent,
     root::{Aggregate, RowStatus},
-    row::{Write, has_unchanged_key},
-    save_transaction::{self, EventIds, SaveFailure},
+    row::{Write, has_unchanged_key, no_match_error},
+    save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::ConnectionRef,
     event::is_stream,
-    store::outbox::append::{NewEvent, append, is_duplicate_event, lock_stream},
+    store::outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_stream},
     telemetry::span,
 };
 
@@ -81,7 +82,7 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 /// Saves several roots of the same type in one transaction and appends their events as one batch.
 ///
 /// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
-/// deadlock. The results are in the same order as `roots`.
+/// deadlock. With `skip_hooks` on PostgreSQL, new rows that set the same columns are inserted together. The results are in the same order as `roots`.
 ///
 /// # Errors
 ///
@@ -111,10 +112,21 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     let shared: &[A] = roots;
     let writes = &writes;
     let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
+    let single = match (shared, &**writes) {
+        ([root], &[write])
+            if direct::is_supported::<A>(db) && !db.is_mock_connection() && direct::fits_one_statement(root, write) =>
+        {
+            Some((root, write))
+        }
+        _ => None,
+    };
+    let work = async move |tx: ConnectionRef<'_>| match single {
+        Some((root, write)) if A::__SKIPS_HOOKS => Ok(vec![write_in_one_statement(root, write, tx).await?]),
+        _ => write_all(shared, writes, tx).await,
+    };
+    let statements = if single.is_some() { Statements::One } else { Statements::Several };
     let (written, commit_status) =
-        save_transaction::run(A::NAME, db, events, async move |tx| write_all(shared, writes, tx).await)
-            .instrument(span)
-            .await?;
+        save_transaction::run(A::NAME, db, events, statements, work).instrument(span).await?;
     let mut results = Vec::with_capacity(roots.len());
     for (root, (row, saved)) in roots.iter_mut().zip(written) {
         let (old, state) = root.__parts_mut();
@@ -150,7 +162,8 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     };
     let events = EventIds::of(std::slice::from_ref(root));
     let span = span::save(A::NAME, state.pending().len());
-    let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, work).instrument(span).await?;
+    let (deleted, commit_status) =
+        save_transaction::run(A::NAME, db, events, Statements::Several, work).instrument(span).await?;
     root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
     Ok(deleted)
 }
@@ -200,11 +213,18 @@ async fn write_all<A: Aggregate>(
         });
     }
     let mut written = Vec::with_capacity(roots.len());
+    let rows = || in_key_order.iter().map(|(_, (root, _))| root.__parts().0);
+    let mut inserted = Vec::new().into_iter();
+    if direct::is_supported::<A>(&tx) && !writes.contains(&Write::Update) && direct::have_same_columns(rows()) {
+        let models = direct::insert_all::<A>(rows().cloned().collect(), tx).await;
+        inserted = models.map_err(|error| SaveFailure::from_write::<A>(error, true))?.into_iter();
+    }
     for (index, (root, write)) in in_key_order {
-        let row = root.__parts().0.clone();
-        let (row, model) = A::__write(row, *write, tx)
-            .await
-            .map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
+        let result = match inserted.next() {
+            Some(model) => Ok((direct::to_row::<A>(&model), model)),
+            None => A::__write(root.__parts().0.clone(), *write, tx).await,
+        };
+        let (row, model) = result.map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
         let aggregate_id = key::encode(A::NAME, model.get_primary_key_value())?;
         written.push((index, row, Saved { model, aggregate_id, events: Vec::new() }));
     }
@@ -221,6 +241,29 @@ async fn write_all<A: Aggregate>(
         (row, saved)
     });
     Ok(results.collect())
+}
+
+/// Writes a root that [fits one statement](direct::fits_one_statement).
+async fn write_in_one_statement<A: Aggregate>(
+    root: &A,
+    write: Write,
+    tx: ConnectionRef<'_>,
+) -> Result<(A::Row, Saved<A::Model>), SaveFailure> {
+    let (row, state) = root.__parts();
+    let failure = |error| SaveFailure::from_write::<A>(error, false);
+    let key = row.get_primary_key_value().ok_or_else(|| failure(DbErr::UpdateGetPrimaryKey.into()))?;
+    let aggregate_id = key::encode(A::NAME, key)?;
+    let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
+    let (statement, is_versioned) = direct::write_statement(root, write).map_err(failure)?;
+    let result = append_after(&tx, statement, &new_events).await;
+    let Some((row, sequences)) = result.map_err(|source| append_failure(A::NAME, tx, &new_events, source))? else {
+        return Err(failure(match write {
+            Write::Insert => DbErr::RecordNotInserted.into(),
+            Write::Update => no_match_error(is_versioned, false),
+        }));
+    };
+    let model = A::Model::from_query_result(&row, "").map_err(|error| failure(error.into()))?;
+    Ok((direct::to_row::<A>(&model), Saved { model, aggregate_id, events: stored_events(&new_events, sequences) }))
 }
 
 pub(super) fn build_events<M>(
@@ -259,11 +302,17 @@ pub(super) async fn append_events(
     tx: ConnectionRef<'_>,
     new_events: &[NewEvent],
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
-    let sequences = append(&tx, new_events).await.map_err(|source| {
-        let is_duplicate = is_duplicate_event(tx.get_database_backend(), &source);
-        let duplicate = new_events.first().filter(|_| is_duplicate).map(|event| event.event_id);
-        SaveFailure::from_append(aggregate, source, duplicate)
-    })?;
-    let stored = new_events.iter().zip(sequences);
-    Ok(stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect())
+    let sequences =
+        append(&tx, new_events).await.map_err(|source| append_failure(aggregate, tx, new_events, source))?;
+    Ok(stored_events(new_events, sequences))
+}
+
+fn append_failure(aggregate: &'static str, tx: ConnectionRef<'_>, events: &[NewEvent], source: DbErr) -> SaveFailure {
+    let is_duplicate = is_duplicate_event(tx.get_database_backend(), &source);
+    SaveFailure::from_append(aggregate, source, events.first().filter(|_| is_duplicate).map(|event| event.event_id))
+}
+
+fn stored_events(events: &[NewEvent], sequences: impl IntoIterator<Item = i64>) -> Vec<StoredEvent> {
+    let stored = events.iter().zip(sequences);
+    stored.map(|(event, aggregate_sequence)| StoredEvent { event_id: event.event_id, aggregate_sequence }).collect()
 }

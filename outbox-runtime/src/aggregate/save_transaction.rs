@@ -11,7 +11,10 @@ use super::{
     row::WriteError,
 };
 use crate::{
-    db::{AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only},
+    db::{
+        AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only,
+        is_behind_pooler, is_connection_lost,
+    },
     fault::{FaultPoint, reach},
     notify::signal,
     store::outbox::{append::NewEvent, debezium::is_scheduling_error, log::event_exists},
@@ -86,11 +89,19 @@ impl From<SaveError> for SaveFailure {
     }
 }
 
+/// How many statements a save executes. One statement is atomic without a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Statements {
+    One,
+    Several,
+}
+
 /// Runs `work` atomically on `db` and arranges for relays to be woken if it appends events.
 pub(super) async fn run<C, T, F>(
     aggregate: &'static str,
     db: &C,
     events: EventIds,
+    statements: Statements,
     work: F,
 ) -> Result<(T, CommitStatus), SaveError>
 where
@@ -98,6 +109,28 @@ where
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
     match db.connection_kind() {
+        // A pooler can only keep a prepared statement on one server connection inside a transaction.
+        ConnectionKind::Pool(db) if statements == Statements::One && !is_behind_pooler(db) => {
+            reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;
+            let error = match work(ConnectionRef::pool(db)).await {
+                Ok(value) => {
+                    reach(FaultPoint::AfterCommit).await.map_err(TxError::Commit)?;
+                    signal::committed();
+                    return Ok((value, CommitStatus::Committed));
+                }
+                Err(failure) => failure.error,
+            };
+            if let SaveError::Db { source, .. } = &error {
+                reconnect_if_read_only(db, source);
+                match source {
+                    DbErr::ConnectionAcquire(_) => return Err(TxError::Begin(source.clone()).into()),
+                    // The statement may have committed.
+                    _ if is_connection_lost(source) => return Err(TxError::Commit(source.clone()).into()),
+                    _ => {}
+                }
+            }
+            Err(detect_earlier_commit(aggregate, error, &events, db).await)
+        }
         ConnectionKind::Pool(db) => {
             let tx = begin(db, default_options(db)).await?;
             match work(ConnectionRef::transaction(&tx)).await {

@@ -218,15 +218,38 @@ impl<H> Consumer<H> {
         self
     }
 
-    /// Sets the maximum number of deliveries per transaction. Defaults to 1 and is clamped to `1..=256`.
+    /// Sets the maximum number of deliveries per transaction. Defaults to 64 and is clamped to `1..=256`. Use
+    /// `batch(1)` to give each event its own transaction.
     ///
-    /// Batching increases throughput for cheap handlers. The consumer never waits for a batch to fill. Events that are
-    /// out of order, follow a parked event or have [`effects`](Self::effects) are processed individually.
+    /// The consumer only groups deliveries that are already waiting, and only as many as its handlers process in about
+    /// 50 milliseconds. It uses smaller batches after a failure, and none for a while after a lock conflict. By default
+    /// it first measures the handlers on a few events; after calling this method, it starts at the maximum.
     ///
-    /// If a handler fails, the batch is rolled back and its handlers run again in separate transactions. Row locks are
-    /// held until the batch commits, so handlers that share rows across aggregates may deadlock, which causes a retry.
+    /// **Batched handlers share a transaction**, including its row locks, PostgreSQL's `now()` and `SET LOCAL`
+    /// settings. See [`batch_key`](Self::batch_key) if a setting depends on the event.
+    ///
+    /// If a handler fails, the handlers take more than 2 seconds in total or, on PostgreSQL, a statement waits 25
+    /// milliseconds for a lock, the batch is rolled back. Its events then run again in separate transactions. This does
+    /// not count as an attempt for any of them.
+    ///
+    /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
     pub fn batch(mut self, deliveries: usize) -> Self {
-        self.config.batch_size = deliveries.clamp(1, 256);
+        self.config.batch_size = Some(deliveries.clamp(1, 256));
+        self
+    }
+
+    /// Lets events share a [batch](Self::batch) only if `key` returns the same value for them. `None` gives an event its
+    /// own transaction, as does a panic. By default, any events can share a batch.
+    ///
+    /// ```
+    /// # fn build(db: sea_orm::DatabaseConnection) {
+    /// let consumer =
+    ///     outbox_runtime::Consumer::builder(db, "billing").batch_key(|event| event.headers.get("tenant").cloned());
+    /// # drop(consumer);
+    /// # }
+    /// ```
+    pub fn batch_key(mut self, key: impl Fn(&EventContext) -> Option<String> + Send + Sync + 'static) -> Self {
+        self.config.batch_key = Some(Arc::new(key));
         self
     }
 

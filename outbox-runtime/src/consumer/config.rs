@@ -6,14 +6,16 @@ use super::{error::HandlerError, retention::InboxRetention};
 use crate::{
     backoff::RetryPolicy,
     db::Tx,
-    event::{FOREIGN_PRODUCER, LocalUpcasters},
+    event::{EventContext, FOREIGN_PRODUCER, LocalUpcasters},
     saga::Saga,
 };
 
 pub(super) const DEFAULT_CONCURRENCY: usize = 16;
 
+pub(super) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send + Sync>;
+
 /// The settings of a consumer, documented on its builder methods.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub(super) struct Config {
     pub(super) retries: RetryPolicy,
     pub(super) gap_alert_after: Duration,
@@ -28,7 +30,10 @@ pub(super) struct Config {
     pub(super) handler_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) max_buffer_bytes: usize,
-    pub(super) batch_size: usize,
+    /// `None` for the default.
+    pub(super) batch_size: Option<usize>,
+    #[debug(skip)]
+    pub(super) batch_key: Option<BatchKeyFn>,
     pub(super) retention: InboxRetention,
     pub(super) upcasters: LocalUpcasters,
     pub(super) sagas: Vec<Saga>,
@@ -60,7 +65,8 @@ impl Default for Config {
             handler_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(30),
             max_buffer_bytes: 64 * 1024 * 1024,
-            batch_size: 1,
+            batch_size: None,
+            batch_key: None,
             retention: InboxRetention::default(),
             upcasters: LocalUpcasters::default(),
             sagas: Vec::new(),

@@ -11,13 +11,14 @@
 //! | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
 //! | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
 //! | `retry`, `timeout` | Error classification, backoff and timeouts |
-//! | `ordering` | Whether to apply or park an event, without I/O |
+//! | `ordering`, `batching` | Whether to apply or park an event, and how many to batch, without I/O |
 //! | `effects`, `delivery`, `handler` | The interface to application code |
 //! | `inbox` | The statements before and after a handler call |
 //! | `processor` | Transactions and handler calls |
 //! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
 //! | `runner`, `rebuild`, `future`, `builder` | Entry points |
 
+mod batching;
 mod builder;
 mod config;
 mod delivery;

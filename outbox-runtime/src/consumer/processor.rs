@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
 use super::{
+    batching::{BATCH_TIMEOUT, BatchResult, BatchSizer},
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
@@ -54,23 +55,25 @@ struct Aborted {
     is_transient: bool,
 }
 
-/// Why a batch did not commit. Processing its deliveries individually reveals the details.
-enum BatchError {
-    Transient,
-    Other,
-}
-
 /// Applies events with the handlers `H`.
 #[derive(Debug)]
 pub(super) struct Processor<H> {
     instance: Arc<Instance>,
     handlers: H,
     decoder: Decoder,
+    sizer: BatchSizer,
 }
 
 impl<H> Processor<H> {
     pub(super) fn new(instance: Instance, handlers: H) -> Self {
-        Self { decoder: Decoder::new(&instance.config), instance: Arc::new(instance), handlers }
+        let config = &instance.config;
+        let sizer = BatchSizer::new(if config.is_ordered() { config.batch_size } else { Some(1) });
+        Self { decoder: Decoder::new(config), sizer, instance: Arc::new(instance), handlers }
+    }
+
+    /// Returns the current maximum number of deliveries per batch.
+    pub(super) fn batch_size(&self) -> usize {
+        self.sizer.size(Instant::now())
     }
 
     pub(super) fn instance(&self) -> &Instance {
@@ -233,8 +236,10 @@ impl<H: Dispatch> Processor<H> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
+        let started_at = Instant::now();
         let finished =
             timeout(limit, handler::dispatch(&self.handlers, &self.instance.sagas, &self.decoder, delivery, tx)).await;
+        self.sizer.on_handled(started_at.elapsed());
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -263,60 +268,59 @@ impl<H: Dispatch> Processor<H> {
     ///
     /// Each group holds one or more events of one aggregate. The groups must be sorted by aggregate to avoid deadlocks.
     pub(super) async fn process_batch(&self, groups: Vec<Vec<Arc<RawEvent>>>) -> Vec<Vec<Outcome>> {
-        let mut retry = Retry::new(&self.instance);
-        loop {
-            let delay = match self.run_batch_transaction(&groups).await {
-                Ok(outcomes) => return outcomes,
-                Err(BatchError::Transient) => retry.next_conflict_delay(),
-                Err(BatchError::Other) => None,
-            };
-            let Some(delay) = delay else { return Vec::new() };
-            if self.instance.sleep(delay).await.is_err() {
-                return Vec::new();
-            }
-        }
-    }
-
-    async fn run_batch_transaction(&self, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let db = &self.instance.db;
         let _connection = tokio::select! {
             biased;
             permit = self.instance.quota.acquire() => permit,
-            () = self.instance.shutdown.cancelled() => return Err(BatchError::Other),
+            () = self.instance.shutdown.cancelled() => return Vec::new(),
         };
-        let Ok(tx) = Tx::open(db, default_options(db)).await else { return Err(BatchError::Other) };
-        let outcomes = self.apply_batch(&tx, groups).await;
-        let mut is_transient = tx.saw_transient_failure();
-        if let Some(outcomes) = outcomes {
-            let Err(error) = tx.finish().await else { return Ok(outcomes) };
-            is_transient |= error.is_transient(db);
-        } else {
-            tx.abort().await;
-        }
-        Err(if is_transient { BatchError::Transient } else { BatchError::Other })
+        let Ok(tx) = Tx::open(db, default_options(db)).await else { return Vec::new() };
+        let result = match self.apply_batch(&tx, &groups).await {
+            Ok(outcomes) => tx.finish().await.map(|()| outcomes).map_err(|_| BatchResult::Failed),
+            Err(result) => {
+                let result = if tx.saw_transient_failure() { BatchResult::Stalled } else { result };
+                tx.abort().await;
+                Err(result)
+            }
+        };
+        let size = groups.iter().map(Vec::len).sum();
+        let summary = match &result {
+            Ok(outcomes) if outcomes.iter().map(Vec::len).sum::<usize>() * 2 >= size => BatchResult::Committed,
+            Ok(_) => BatchResult::Failed,
+            Err(result) => *result,
+        };
+        tracing::debug!(consumer = &*self.instance.name, size, result = ?summary, "batch finished");
+        self.sizer.on_finished(summary, size, Instant::now());
+        result.unwrap_or_default()
     }
 
-    /// Returns `None` if anything failed or no event can be batched.
-    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Option<Vec<Vec<Outcome>>> {
+    /// Fails without details, which processing the events individually will reveal.
+    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchResult> {
         let inbox = InboxTx::new(&self.instance, tx);
-        let progress = inbox.lock_batch(groups).await.ok().flatten()?;
+        let progress = inbox.lock_batch(groups).await.ok().flatten().ok_or(BatchResult::Failed)?;
         let prefixes: Vec<Vec<Arc<RawEvent>>> =
             groups.iter().zip(progress).map(|(events, progress)| self.batchable_prefix(events, progress)).collect();
         if prefixes.iter().all(Vec::is_empty) {
-            return None;
+            return Err(BatchResult::Failed);
         }
-        inbox.record_batch(&prefixes).await.ok()?;
-        let mut outcomes = Vec::with_capacity(prefixes.len());
-        for events in prefixes {
+        inbox.record_batch(&prefixes).await.map_err(|_| BatchResult::Failed)?;
+        timeout(BATCH_TIMEOUT, self.handle_batch(tx, prefixes)).await.unwrap_or(Err(BatchResult::Stalled))
+    }
+
+    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<RawEvent>>>) -> Result<Vec<Vec<Outcome>>, BatchResult> {
+        let mut outcomes = Vec::with_capacity(groups.len());
+        for events in groups {
             let mut group = Vec::with_capacity(events.len());
             for event in events {
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
                 let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
-                group.push(self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await.ok()?);
+                let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await;
+                // The handler may have ignored an error that only the batch's lock timeout caused.
+                group.push(outcome.ok().filter(|_| !tx.saw_transient_failure()).ok_or(BatchResult::Failed)?);
             }
             outcomes.push(group);
         }
-        Some(outcomes)
+        Ok(outcomes)
     }
 
     /// Returns the leading events that continue the aggregate's sequence and have no external effects.

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    config::DEFAULT_CONCURRENCY,
+    config::{DEFAULT_CONCURRENCY, OrderPolicy},
     error::ConsumeError,
     handler::Dispatch,
     inbox,
@@ -23,7 +23,6 @@ use super::{
     reader::Reader,
     retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
-    status::StatusReporter,
     types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
@@ -62,7 +61,7 @@ struct JobResult {
 /// leaves them unacknowledged.
 pub(super) async fn run<H: Dispatch, S: Source>(
     processor: Processor<H>,
-    source: S,
+    mut source: S,
     shutdown: impl Future,
 ) -> Result<(), ConsumeError> {
     let instance = processor.instance();
@@ -82,17 +81,20 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         return Err(error);
     }
     warn_if_pool_is_small(instance, H::HAS_EFFECTS);
+    if config.order == OrderPolicy::Ordered && !config.join_mid_stream {
+        source.allow_reordering();
+    }
     let reader = Reader::new(source, status.clone());
     let _running = status.running_guard();
 
-    let batch_size = if config.is_ordered() { config.batch_size } else { 1 };
+    let parallelism = parallelism(instance);
     // Stops the poller and maintenance. Unlike shutdown, it lets buffered deliveries finish after the source closes.
     let draining = CancellationToken::new();
     let permits = Permits::new(config.concurrency.unwrap_or(DEFAULT_CONCURRENCY));
     let poller = Poller::new(instance, draining.clone());
     // Rebound so that the source is dropped before the consumer is reported as stopped.
     let mut reader = reader;
-    let mut scheduler = Scheduler::default();
+    let mut scheduler = Scheduler::new(config.batch_key.clone());
     let mut jobs = FuturesUnordered::new();
     let mut due = Some(poller.next_due(false, 0));
     let mut maintenance = Some(maintenance(instance, draining.clone())?);
@@ -100,6 +102,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
     let mut fatal = None;
     let mut deadline = pin!(shutdown_deadline(instance));
     loop {
+        let batch_size = processor.batch_size();
         // Collect the deliveries that have already arrived, so that they can share a transaction.
         while batch_size > 1
             && is_source_open
@@ -120,7 +123,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         }
         while scheduler.has_ready()
             && let Some(permit) = permits.try_acquire()
-            && let Some(job) = scheduler.next_job(batch_size)
+            && let Some(job) = scheduler.next_job(batch_size, parallelism)
         {
             jobs.push(run_job(&processor, &poller, permit, job));
         }
@@ -178,6 +181,14 @@ async fn shutdown_deadline(instance: &Instance) {
     let (consumer, limit) = (&*instance.name, instance.config.shutdown_timeout);
     sleep(limit).await;
     tracing::warn!(consumer, ?limit, "shutdown timed out; rolling back unfinished deliveries");
+}
+
+/// Returns how many transactions can make progress at the same time.
+fn parallelism(instance: &Instance) -> usize {
+    if instance.db.get_database_backend() == DbBackend::Sqlite {
+        return 1;
+    }
+    instance.config.concurrency.unwrap_or(DEFAULT_CONCURRENCY).min(instance.quota.pool_size().saturating_sub(1))
 }
 
 fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
@@ -322,22 +333,16 @@ async fn run_batch<H: Dispatch>(processor: &Processor<H>, mut batches: Vec<Aggre
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();
     let mut outcomes = processor.process_batch(groups).await.into_iter();
-    let mut acknowledgements = Vec::with_capacity(batches.len());
-    for batch in batches {
+    let mut applied = Vec::new();
+    for batch in &mut batches {
         let committed = outcomes.next().unwrap_or_default();
         for outcome in &committed {
             status.record(outcome);
         }
-        acknowledgements.push(acknowledge_prefix(batch, committed.len(), status));
+        applied.extend(batch.deliveries.drain(..committed.len().min(batch.deliveries.len())));
     }
-    join_all(acknowledgements).await
-}
-
-/// Acknowledges the first `count` deliveries in order and returns the others.
-async fn acknowledge_prefix(batch: AggregateBatch, count: usize, status: &StatusReporter) -> AggregateBatch {
-    let mut deliveries = batch.deliveries.into_iter();
-    for delivery in deliveries.by_ref().take(count) {
-        delivery.acknowledge(status).await;
+    if !applied.is_empty() && reach(FaultPoint::AfterApply).await.is_ok() {
+        join_all(applied.into_iter().map(|delivery| delivery.acknowledge(status))).await;
     }
-    AggregateBatch { key: batch.key, deliveries: deliveries.collect() }
+    batches
 }

@@ -2,12 +2,14 @@
 
 use std::{
     collections::{HashMap, VecDeque},
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
 
 use serde_json::json;
 
 use super::{
+    config::BatchKeyFn,
     memory::Reservation,
     status::StatusReporter,
     types::{AggregateKey, Outcome},
@@ -23,8 +25,8 @@ pub(super) struct UnackedDelivery {
     event: Arc<RawEvent>,
     acknowledger: Box<dyn Acknowledge>,
     duplicates: Vec<Box<dyn Acknowledge>>,
-    /// Cleared when a batch fails to apply the delivery.
-    is_batchable: bool,
+    /// Deliveries with the same key can share a batch. Cleared when a batch fails to apply the delivery.
+    batch_key: Option<String>,
     _memory: Reservation,
 }
 
@@ -63,8 +65,8 @@ pub(super) enum Task {
 }
 
 impl Task {
-    fn is_batchable(&self) -> bool {
-        matches!(self, Self::Deliver(delivery) if delivery.is_batchable)
+    fn has_batch_key(&self, key: &str) -> bool {
+        matches!(self, Self::Deliver(delivery) if delivery.batch_key.as_deref() == Some(key))
     }
 
     fn is_retry(&self) -> bool {
@@ -86,9 +88,14 @@ pub(super) struct Scheduler {
     queues: HashMap<AggregateKey, VecDeque<Task>>,
     /// The number of tasks in `ready` and `queues`.
     queued: usize,
+    batch_key: Option<BatchKeyFn>,
 }
 
 impl Scheduler {
+    pub(super) fn new(batch_key: Option<BatchKeyFn>) -> Self {
+        Self { batch_key, ..Self::default() }
+    }
+
     /// Returns whether the aggregate is ready or running.
     pub(super) fn is_active(&self, key: &AggregateKey) -> bool {
         self.queues.contains_key(key)
@@ -125,9 +132,13 @@ impl Scheduler {
             }
         }
         let event = Arc::new(envelope.into_raw());
-        // A batch detects duplicates by their sequence.
-        let is_batchable = !event.context.is_foreign();
-        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), is_batchable, _memory: memory };
+        let batch_key = match &self.batch_key {
+            // A batch detects duplicates by their sequence.
+            _ if event.context.is_foreign() => None,
+            Some(key_of) => catch_unwind(AssertUnwindSafe(|| key_of(&event.context))).unwrap_or(None),
+            None => Some(String::new()),
+        };
+        let delivery = UnackedDelivery { event, acknowledger, duplicates: Vec::new(), batch_key, _memory: memory };
         self.push(key, Task::Deliver(delivery));
     }
 
@@ -164,34 +175,42 @@ impl Scheduler {
     }
 
     /// Takes the next job. Its aggregates count as running until they are passed to [`finish`](Self::finish).
-    pub(super) fn next_job(&mut self, batch_size: usize) -> Option<Job> {
-        let (mut batches, mut taken) = (Vec::new(), 0);
-        while batch_size > 1 && taken < batch_size && self.ready.front().is_some_and(|(_, task)| task.is_batchable()) {
-            let Some((key, Task::Deliver(first))) = self.ready.pop_front() else { break };
+    ///
+    /// A batch has at most `batch_size` deliveries, and leaves enough aggregates for `parallelism` concurrent jobs.
+    pub(super) fn next_job(&mut self, batch_size: usize, parallelism: usize) -> Option<Job> {
+        let (key, task) = self.ready.pop_front()?;
+        self.queued = self.queued.saturating_sub(1);
+        let (batch_key, first) = match task {
+            Task::Deliver(first) if batch_size > 1 && first.batch_key.is_some() => {
+                (first.batch_key.clone().unwrap_or_default(), first)
+            }
+            task => return Some(Job::Single(key, task)),
+        };
+        let max_aggregates = self.queues.len().div_ceil(parallelism.max(1));
+        let (mut batches, mut taken, mut skipped) = (Vec::new(), 0, 0);
+        let mut next = Some((key, Task::Deliver(first)));
+        while let Some((key, Task::Deliver(first))) = next.take() {
             let mut deliveries = vec![first];
-            if let Some(queue) = self.queues.get_mut(&key) {
-                while taken + deliveries.len() < batch_size && queue.front().is_some_and(Task::is_batchable) {
-                    let Some(Task::Deliver(next)) = queue.pop_front() else { break };
-                    deliveries.push(next);
-                }
+            while taken + deliveries.len() < batch_size
+                && let Some(queue) = self.queues.get_mut(&key)
+                && let Some(Task::Deliver(delivery)) = queue.pop_front_if(|task| task.has_batch_key(&batch_key))
+            {
+                deliveries.push(delivery);
             }
             taken += deliveries.len();
             batches.push(AggregateBatch { key, deliveries });
-        }
-        self.queued = self.queued.saturating_sub(taken);
-        match taken {
-            0 => {
-                let (key, task) = self.ready.pop_front()?;
-                self.queued = self.queued.saturating_sub(1);
-                Some(Job::Single(key, task))
+            if taken < batch_size && batches.len() < max_aggregates {
+                skipped += self.ready.range(skipped..).take_while(|(_, task)| !task.has_batch_key(&batch_key)).count();
+                next = self.ready.remove(skipped);
             }
-            // A single delivery needs fewer statements outside a batch.
-            1 => {
-                let AggregateBatch { key, mut deliveries } = batches.pop()?;
-                Some(Job::Single(key, Task::Deliver(deliveries.pop()?)))
-            }
-            _ => Some(Job::Batch(batches)),
         }
+        self.queued = self.queued.saturating_sub(taken - 1);
+        if taken > 1 {
+            return Some(Job::Batch(batches));
+        }
+        // A single delivery needs fewer statements outside a batch.
+        let AggregateBatch { key, mut deliveries } = batches.pop()?;
+        Some(Job::Single(key, Task::Deliver(deliveries.pop()?)))
     }
 
     /// Ends an aggregate's job. Unprocessed deliveries return to the front of its queue, to be processed individually.
@@ -200,7 +219,7 @@ impl Scheduler {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         self.queued += deliveries.len();
         for delivery in deliveries.into_iter().rev() {
-            queue.push_front(Task::Deliver(UnackedDelivery { is_batchable: false, ..delivery }));
+            queue.push_front(Task::Deliver(UnackedDelivery { batch_key: None, ..delivery }));
         }
         if let Some(task) = queue.pop_front() {
             self.ready.push_back((key, task));

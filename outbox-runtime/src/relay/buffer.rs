@@ -15,6 +15,9 @@ use crate::{
     store::outbox::{holds::SequenceKey, pending::PrefetchQuery},
 };
 
+/// Keeps a batch from exceeding a publish timeout that its events would meet individually.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+
 /// Limits the prefetches that [`Buffer::record_gap`] requests. With more aggregates than this, scans are faster.
 const MAX_GAPS: usize = 1_024;
 
@@ -228,8 +231,14 @@ impl Buffer {
                 return Some(Next::Scheduled(key));
             }
             let limit = if first.is_batchable() { self.max_batch_size } else { 1 };
-            let can_follow =
-                |event: &&BufferedEvent| event.is_batchable() && event.route() == route && event.available_at.is_none();
+            let mut bytes = if limit > 1 && queue.events.len() > 1 { first.envelope.memory_size() } else { 0 };
+            let can_follow = |event: &&BufferedEvent| {
+                bytes += event.envelope.memory_size();
+                event.is_batchable()
+                    && event.route() == route
+                    && event.available_at.is_none()
+                    && bytes <= MAX_BATCH_BYTES
+            };
             let count = 1 + queue.events.iter().take(limit).skip(1).take_while(can_follow).count();
             queue.is_in_flight = true;
             self.lanes.entry(key.lane).or_default().batches_in_flight += 1;

@@ -71,7 +71,7 @@ pub trait Publisher: Send + Sync + 'static {
 
     /// Returns the maximum number of events per call to [`publish_batch`](Self::publish_batch). Defaults to 1.
     ///
-    /// The relay's publish timeout applies to the whole batch.
+    /// The relay's publish timeout applies to the whole batch, which it therefore limits to about 1 MiB.
     fn max_batch_size(&self) -> usize {
         1
     }

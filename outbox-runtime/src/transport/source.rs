@@ -20,7 +20,7 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 /// - If several instances share a subscription, each aggregate must go to one instance at a time, for example by
 ///   partitioning on the [ordering key](crate::EventContext::ordering_key). An event that overtakes its predecessor is
 ///   parked until the predecessor arrives.
-/// - Acknowledgements are ordered only within an aggregate. If the broker tracks a single offset, it must not advance
+/// - Acknowledgements run concurrently, and start in order only within an aggregate. If the broker tracks a single offset, it must not advance
 ///   past an unacknowledged delivery.
 ///
 /// # Examples
@@ -44,6 +44,14 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
+    /// Permits the source to deliver an event ahead of its predecessor after a crash or a rebalance, if that makes it
+    /// faster. The default does nothing.
+    ///
+    /// A consumer calls this before [`connect`](Self::connect) if it parks every early event, which it does with
+    /// [`OrderPolicy::Ordered`](crate::OrderPolicy::Ordered) unless it joins mid-stream. A wrapper should forward the
+    /// call.
+    fn allow_reordering(&mut self) {}
+
     /// Connects and subscribes, so that the source receives every event published afterwards. Must be cancel safe.
     ///
     /// A consumer calls this before its first read. Until it succeeds, the consumer is not ready and the relays of its

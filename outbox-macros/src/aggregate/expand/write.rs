@@ -7,15 +7,32 @@ use super::super::check::{Aggregate, RowKind};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let krate = &aggregate.krate;
-    let (write, delete) = match &aggregate.row {
-        RowKind::Plain => (
-            quote!(#krate::__private::write_row(row, write, tx).await),
-            quote!(#krate::__private::delete_row(row, tx).await),
-        ),
-        RowKind::Versioned { field, column } => versioned_bodies(aggregate, field, column),
-        RowKind::Nested => nested_bodies(aggregate),
+    let runs_hooks = !aggregate.skips_hooks;
+    let plain_write = quote! {
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        #krate::__private::write_row(row, write, version_check, #runs_hooks, tx).await
     };
+    let (advance_version, (write, delete)) = match &aggregate.row {
+        RowKind::Plain => {
+            let delete =
+                quote!(#krate::__private::delete_row(row, ::core::option::Option::None, #runs_hooks, tx).await);
+            (None, (plain_write, delete))
+        }
+        RowKind::Versioned { field, column } => {
+            let (advance_version, delete) = versioned_items(aggregate, field, column);
+            (Some(advance_version), (plain_write, delete))
+        }
+        RowKind::Nested => (None, nested_bodies(aggregate)),
+    };
+    let skips_hooks = aggregate.skips_hooks.then(|| {
+        quote!(
+            const __SKIPS_HOOKS: bool = true;
+        )
+    });
     quote! {
+        #skips_hooks
+        #advance_version
         async fn __write(
             row: Self::Row,
             write: #krate::__private::Write,
@@ -32,7 +49,8 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     }
 }
 
-fn versioned_bodies(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
+/// Returns the method `__advance_version` and the body of `__delete`.
+fn versioned_items(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
     let Aggregate { module, krate, .. } = aggregate;
     // Use the span of the `version` argument, so that a non-integer column is reported there.
     let span = Span::call_site().located_at(field.span());
@@ -40,16 +58,21 @@ fn versioned_bodies(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (To
     let version_ref = quote_spanned!(span=> &row.#field);
     let version_matches =
         quote!(<#module Column as #krate::__private::ColumnTrait>::eq(&#module Column::#column, expected));
-    let write = quote! {
-        let mut row = row;
-        let expected = #krate::__private::next_version(#version_mut, write)?;
-        #krate::__private::write_versioned_row(row, write, #version_matches, tx).await
+    let advance_version = quote! {
+        fn __advance_version(
+            row: &mut Self::Row,
+            write: #krate::__private::Write,
+        ) -> ::core::result::Result<#krate::__private::VersionCheck, #krate::__private::WriteError> {
+            let expected = #krate::__private::next_version(#version_mut, write)?;
+            ::core::result::Result::Ok(::core::option::Option::Some(#version_matches))
+        }
     };
+    let runs_hooks = !aggregate.skips_hooks;
     let delete = quote! {
         let expected = #krate::__private::current_version(#version_ref)?;
-        #krate::__private::delete_versioned_row(row, #version_matches, tx).await
+        #krate::__private::delete_row(row, ::core::option::Option::Some(#version_matches), #runs_hooks, tx).await
     };
-    (write, delete)
+    (advance_version, delete)
 }
 
 fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {

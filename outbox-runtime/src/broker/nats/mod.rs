@@ -1,6 +1,7 @@
 //! The NATS JetStream adapter.
 
 mod connection;
+mod members;
 mod publisher;
 mod source;
 

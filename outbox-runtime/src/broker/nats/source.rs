@@ -17,10 +17,11 @@ use async_nats::{
 };
 use futures_util::{
     future::try_join_all,
-    stream::{SelectAll, StreamExt as _, select_all},
+    stream::{SelectAll, StreamExt as _},
 };
-use tokio::{runtime::Handle, time::Instant};
+use tokio::{runtime::Handle, sync::watch, time::Instant};
 
+use super::members::{self, Share};
 use crate::{
     broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, percent, resumable::ResumableFuture},
     event::{BoxError, Envelope},
@@ -29,9 +30,14 @@ use crate::{
 
 /// Receives events from a JetStream stream. Sources with the same group name share the events.
 ///
-/// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. Each
-/// allows one unacknowledged message, which preserves order across any number of instances and limits the group to 32
-/// concurrent events. If an instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
+/// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an
+/// instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
+///
+/// For a consumer with the default order policy that does not join mid-stream, each partition has up to 16
+/// unacknowledged messages. The instances divide the partitions among themselves, which requires permission to publish
+/// and subscribe to `_OUTBOX.members.STREAM.GROUP`. After a crash or a rebalance, an event can overtake a predecessor
+/// that awaits redelivery, and is parked until then. For all other consumers, each partition has one unacknowledged
+/// message, so events never overtake each other.
 ///
 /// A new group starts at the oldest event in the stream. Limits on the stream's age, length or size can delete unread
 /// events; interest and work-queue retention wait for acknowledgement.
@@ -48,8 +54,8 @@ use crate::{
 #[doc(alias = "JetStream")]
 pub struct NatsSource {
     config: SubscriptionConfig,
-    messages: Option<Messages>,
-    subscribing: ResumableFuture<Result<Messages, SourceError>>,
+    subscription: Option<Subscription>,
+    subscribing: ResumableFuture<Result<Subscription, SourceError>>,
     deferred_naks: DeferredNaks,
 }
 
@@ -60,15 +66,43 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 /// redeliver them to this source. `None` once the source is dropped.
 type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
 
+/// The maximum number of unacknowledged messages per partition, if the consumer allows reordering.
+const MAX_IN_FLIGHT: i64 = 16;
+
 type Messages = SelectAll<pull::Stream>;
 
-#[derive(Debug)]
+struct Subscription {
+    consumers: Vec<PullConsumer>,
+    messages: Messages,
+    /// Closed if this instance reads all consumers.
+    share: watch::Receiver<Share>,
+    max_bytes: usize,
+}
+
+impl Subscription {
+    /// Starts reading the partitions of the current share, after returning all prefetched messages.
+    async fn rebalance(mut self) -> Result<Self, SourceError> {
+        if !self.messages.is_empty() {
+            release(std::mem::take(&mut self.messages), Vec::new()).await;
+        }
+        let share = *self.share.borrow_and_update();
+        for (_, consumer) in self.consumers.iter().enumerate().filter(|(partition, _)| share.contains(*partition)) {
+            let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
+            let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
+            self.messages.push(messages.map_err(SourceError::unavailable)?);
+        }
+        Ok(self)
+    }
+}
+
+#[derive(Clone, Debug)]
 struct SubscriptionConfig {
     client: Client,
     group: String,
     stream: String,
     subject: String,
     is_partitioned: bool,
+    allows_reordering: bool,
     ack_wait: Duration,
 }
 
@@ -77,11 +111,18 @@ impl NatsSource {
     pub fn new(client: Client, group: impl Into<String>) -> Self {
         let (stream, subject, ack_wait) =
             (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
-        let config =
-            SubscriptionConfig { client, group: group.into(), stream, subject, is_partitioned: true, ack_wait };
+        let config = SubscriptionConfig {
+            client,
+            group: group.into(),
+            stream,
+            subject,
+            is_partitioned: true,
+            allows_reordering: false,
+            ack_wait,
+        };
         Self {
             config,
-            messages: None,
+            subscription: None,
             subscribing: ResumableFuture::default(),
             deferred_naks: Arc::new(Mutex::new(Some(Vec::new()))),
         }
@@ -117,8 +158,7 @@ impl NatsSource {
 }
 
 impl SubscriptionConfig {
-    fn subscribe(&self) -> impl Future<Output = Result<Messages, SourceError>> + Send + use<> {
-        let (context, stream) = (jetstream::new(self.client.clone()), self.stream.clone());
+    async fn subscribe(self) -> Result<Subscription, SourceError> {
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
             durable_name: Some(name),
             filter_subject,
@@ -127,22 +167,34 @@ impl SubscriptionConfig {
             max_ack_pending,
             ..Default::default()
         };
-        let Self { group, subject, .. } = self;
+        let Self { client, group, stream, subject, .. } = &self;
+        let is_divided = self.is_partitioned && self.allows_reordering;
         let configs: Vec<pull::Config> = if self.is_partitioned {
-            (0..PARTITIONS).map(|index| config(format!("{group}-{index}"), format!("{subject}.{index}"), 1)).collect()
+            let in_flight = if is_divided { MAX_IN_FLIGHT } else { 1 };
+            (0..PARTITIONS)
+                .map(|index| config(format!("{group}-{index}"), format!("{subject}.{index}"), in_flight))
+                .collect()
         } else {
             vec![config(group.clone(), subject.clone(), PARTITIONS.into())]
         };
-        async move {
-            let stream = &context.get_stream(stream).await.map_err(SourceError::unavailable)?;
-            Ok(select_all(try_join_all(configs.into_iter().map(|config| open_consumer(stream, config))).await?))
-        }
+        let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
+        let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, config))).await?;
+        let share = if is_divided {
+            let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"));
+            joining.await.map_err(SourceError::unavailable)?
+        } else {
+            watch::channel(Share::ALL).1
+        };
+        // Limits the prefetch buffer of each partition. The client asks for more once half of it is used, and the other
+        // half must fit any message.
+        let max_bytes = client.server_info().max_payload.saturating_add(64 << 10).saturating_mul(2);
+        Subscription { consumers, messages: SelectAll::new(), share, max_bytes }.rebalance().await
     }
 }
 
 /// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position
 /// and skip the new subject's earlier messages.
-async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config) -> Result<pull::Stream, SourceError> {
+async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config) -> Result<PullConsumer, SourceError> {
     let name = config.durable_name.clone().unwrap_or_default();
     stream.get_or_create_consumer(&name, config.clone()).await.map_err(SourceError::unavailable)?;
     // Read the filter back, in case another source created the consumer at the same time.
@@ -154,34 +206,52 @@ async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config)
             config.filter_subject
         )));
     }
-    let consumer: PullConsumer = stream.create_consumer(config).await.map_err(SourceError::unavailable)?;
-    consumer.messages().await.map_err(SourceError::unavailable)
+    stream.create_consumer(config).await.map_err(SourceError::unavailable)
 }
 
 impl Source for NatsSource {
+    fn allow_reordering(&mut self) {
+        self.config.allows_reordering = true;
+    }
+
     async fn connect(&mut self) -> Result<(), SourceError> {
-        if self.messages.is_none() {
-            let messages = self.subscribing.resume_or_start(|| self.config.subscribe()).await;
-            self.messages = Some(messages?);
+        if self.subscription.is_none() {
+            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
+            self.subscription = Some(subscription?);
         }
         Ok(())
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        self.connect().await?;
-        let messages = self.messages.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
-        let error: BoxError = match messages.next().await {
-            Some(Ok(message)) => {
-                let envelope = decode_message(&message);
-                let handle =
-                    AckHandle { acker: Some(message.split().1), deferred_naks: Arc::clone(&self.deferred_naks) };
-                return Ok(Some(Incoming::new(envelope, handle)));
-            }
-            Some(Err(error)) => error.into(),
-            None => "NATS subscription ended".into(),
-        };
-        self.messages = None;
-        Err(SourceError::unavailable(error))
+        loop {
+            self.connect().await?;
+            let Some(Subscription { messages, share, .. }) = &mut self.subscription else { continue };
+            // With more instances than partitions, some have nothing to read.
+            let is_idle = messages.is_empty();
+            let received = tokio::select! {
+                biased;
+                Ok(()) = share.changed() => {
+                    if let Some(subscription) = self.subscription.take() {
+                        self.subscription = Some(self.subscribing.resume_or_start(|| subscription.rebalance()).await?);
+                    }
+                    continue;
+                }
+                received = messages.next(), if !is_idle => received,
+                else => None,
+            };
+            let error: BoxError = match received {
+                Some(Ok(message)) => {
+                    let envelope = decode_message(&message);
+                    let handle =
+                        AckHandle { acker: Some(message.split().1), deferred_naks: Arc::clone(&self.deferred_naks) };
+                    return Ok(Some(Incoming::new(envelope, handle)));
+                }
+                Some(Err(error)) => error.into(),
+                None => "NATS subscription ended".into(),
+            };
+            self.subscription = None;
+            return Err(SourceError::unavailable(error));
+        }
     }
 }
 
@@ -204,20 +274,26 @@ fn decode_message(message: &Message) -> Envelope {
 impl Drop for NatsSource {
     fn drop(&mut self) {
         let deferred_naks = self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let (mut deferred_naks, mut messages) = (deferred_naks.unwrap_or_default(), self.messages.take());
+        let subscription = self.subscription.take();
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {
-            // Each acknowledgement during shutdown makes the server send the partition's next message. NAK those too,
-            // so that another instance does not have to wait for `ack_wait`.
-            let deadline = Instant::now() + DRAIN_TIMEOUT;
-            while let Some(stream) = &mut messages
-                && let Some(Some(message)) = tokio::time::timeout_at(deadline, stream.next()).await.ok()
-            {
-                deferred_naks.extend(message.map(|message| message.split().1));
-            }
-            drop(messages);
-            deferred_naks.into_iter().for_each(spawn_nak);
+            let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
+            release(messages.unwrap_or_default(), deferred_naks.unwrap_or_default()).await;
         });
+    }
+}
+
+/// Stops reading, and then requests the redelivery of `unprocessed` and of all prefetched messages.
+async fn release(mut messages: Messages, mut unprocessed: Vec<Acker>) {
+    // Each acknowledgement makes the server send the partition's next message. NAK those too, so that another instance
+    // does not have to wait for `ack_wait`.
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    while let Ok(Some(message)) = tokio::time::timeout_at(deadline, messages.next()).await {
+        unprocessed.extend(message.map(|message| message.split().1));
+    }
+    drop(messages);
+    for acker in unprocessed {
+        let _ = acker.ack_with(AckKind::Nak(None)).await;
     }
 }
 

@@ -1,14 +1,18 @@
 //! Consumes from RabbitMQ.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 use chrono::DateTime;
 use futures_util::{
     FutureExt as _,
-    stream::{self, BoxStream, SelectAll, StreamExt as _},
+    stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt as _},
 };
 use lapin::{
-    Connection, ExchangeKind,
+    Channel, Connection, ExchangeKind,
     message::Delivery,
     options::{
         BasicAckOptions, BasicConsumeOptions, BasicQosOptions, ExchangeDeclareOptions, QueueBindOptions,
@@ -16,6 +20,7 @@ use lapin::{
     },
     types::{AMQPValue, FieldTable, ShortString},
 };
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
@@ -30,8 +35,9 @@ use crate::{
 /// Receives events from RabbitMQ. Sources with the same group name share a set of queues.
 ///
 /// Declares one durable queue per [partition](crate::partition_of), named `GROUP.0` to `GROUP.31`, with a single active
-/// consumer. The first instance receives from all queues, and later instances are standbys. On failover, unacknowledged
-/// events are redelivered in order.
+/// consumer. Every instance subscribes to all queues. One that receives from more than its share hands the others over
+/// to the next instance, within a few seconds. After a handover or a crash, unacknowledged events are redelivered in
+/// order.
 ///
 /// A group receives only events published after its queues were declared. Delete the queues of a group that is no
 /// longer used, or they grow without limit.
@@ -39,7 +45,7 @@ use crate::{
 /// ```
 /// use outbox_runtime::{RabbitConnector, RabbitSource};
 ///
-/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672"), "billing").prefetch(16);
+/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672"), "billing").prefetch(32);
 /// ```
 #[derive(Debug)]
 #[doc(alias("AMQP", "RabbitMQ"))]
@@ -59,11 +65,55 @@ struct SubscriptionConfig {
     quorum_queues: bool,
 }
 
+/// Minimum time between checks for other instances.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(2);
+
 struct Subscription {
     connection: Connection,
+    config: SubscriptionConfig,
+    /// Each partition has its own channel, because only closing a channel requeues its unacknowledged messages before
+    /// the next consumer becomes active.
+    channels: BTreeMap<u16, (Channel, AbortHandle)>,
     /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
     /// failed.
-    deliveries: SelectAll<BoxStream<'static, Option<lapin::Result<Delivery>>>>,
+    deliveries: SelectAll<BoxStream<'static, Option<(u16, lapin::Result<Delivery>)>>>,
+    /// The partitions that have delivered a message. The server does not report which consumer is active.
+    active: BTreeSet<u16>,
+    rebalance_at: Instant,
+}
+
+impl Subscription {
+    /// Subscribes to `queue`, behind its existing consumers.
+    async fn consume(&mut self, partition: u16, queue: ShortString) -> lapin::Result<()> {
+        let channel = self.connection.create_channel().await?;
+        channel.basic_qos(self.config.prefetch, BasicQosOptions::default()).await?;
+        let (options, no_arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let consumer = channel.basic_consume(queue, ShortString::default(), options, no_arguments).await?;
+        let deliveries = consumer.map(move |delivery| Some((partition, delivery))).chain(stream::iter([None]));
+        let (deliveries, abort) = stream::abortable(deliveries);
+        self.deliveries.push(deliveries.boxed());
+        self.channels.insert(partition, (channel, abort));
+        Ok(())
+    }
+
+    /// Hands over the active partitions that exceed this instance's share.
+    async fn rebalance(mut self) -> lapin::Result<Self> {
+        let Some((&partition, (channel, _))) = self.channels.first_key_value() else { return Ok(self) };
+        let passive = QueueDeclareOptions { passive: true, ..DURABLE };
+        let queue = channel.queue_declare(self.config.queue_name(partition), passive, FieldTable::default());
+        let instances = with_timeout(queue).await?.consumer_count().max(1);
+        let share = usize::try_from(u32::from(PARTITIONS).div_ceil(instances)).unwrap_or(usize::MAX);
+        while self.active.len() > share
+            && let Some(partition) = self.active.pop_last()
+            && let Some((channel, abort)) = self.channels.remove(&partition)
+        {
+            abort.abort();
+            with_timeout(channel.close(200, "partition handed over".into())).await?;
+            with_timeout(self.consume(partition, self.config.queue_name(partition))).await?;
+        }
+        self.rebalance_at = Instant::now() + REBALANCE_INTERVAL;
+        Ok(self)
+    }
 }
 
 impl Drop for Subscription {
@@ -88,7 +138,7 @@ impl RabbitSource {
     pub fn new(connector: RabbitConnector, group: impl Into<String>) -> Self {
         let (group, exchange) = (group.into(), DEFAULT_DESTINATION.into());
         let config =
-            SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: 8, quorum_queues: false };
+            SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: 16, quorum_queues: false };
         Self { config, subscription: None, subscribing: ResumableFuture::default() }
     }
 
@@ -108,7 +158,7 @@ impl RabbitSource {
         self
     }
 
-    /// Sets the maximum number of unacknowledged deliveries per queue. Defaults to 8; 0 is treated as 1.
+    /// Sets the maximum number of unacknowledged deliveries per queue. Defaults to 16; 0 is treated as 1.
     pub fn prefetch(mut self, count: u16) -> Self {
         self.config.prefetch = count.max(1);
         self
@@ -184,17 +234,19 @@ impl SubscriptionConfig {
     }
 
     async fn subscribe(self) -> lapin::Result<Subscription> {
-        let mut subscription =
-            Subscription { connection: self.connector.connect().await?, deliveries: SelectAll::new() };
-        let channel = with_timeout(subscription.connection.create_channel()).await?;
-        with_timeout(channel.basic_qos(self.prefetch, BasicQosOptions::default())).await?;
+        let mut subscription = Subscription {
+            connection: self.connector.connect().await?,
+            config: self.clone(),
+            channels: BTreeMap::new(),
+            deliveries: SelectAll::new(),
+            active: BTreeSet::new(),
+            rebalance_at: Instant::now() + REBALANCE_INTERVAL,
+        };
         if let Some(queue) = &self.plain_queue {
-            let (name, options) = (ShortString::truncated(queue.as_str()), BasicConsumeOptions::default());
-            let subscribing = channel.basic_consume(name, ShortString::default(), options, FieldTable::default());
-            let deliveries = with_timeout(subscribing).await?;
-            subscription.deliveries.push(deliveries.map(Some).chain(stream::iter([None])).boxed());
+            with_timeout(subscription.consume(0, ShortString::truncated(queue.as_str()))).await?;
             return Ok(subscription);
         }
+        let channel = with_timeout(subscription.connection.create_channel()).await?;
         let exchange = ShortString::truncated(&*self.exchange);
         let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
         with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
@@ -207,12 +259,10 @@ impl SubscriptionConfig {
                 let routing_key = ShortString::truncated(partition.to_string());
                 let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
                 channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
-                let (options, no_arguments) = (BasicConsumeOptions::default(), FieldTable::default());
-                channel.basic_consume(name.clone(), ShortString::default(), options, no_arguments).await
+                subscription.consume(partition, name.clone()).await
             };
             // A quorum queue without a leader never responds.
-            let deliveries = with_timeout(subscribing).await?;
-            subscription.deliveries.push(deliveries.map(Some).chain(stream::iter([None])).boxed());
+            with_timeout(subscribing).await?;
         }
         Ok(subscription)
     }
@@ -230,20 +280,31 @@ impl Source for RabbitSource {
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         self.connect().await?;
+        if let Some(due) =
+            self.subscription.take_if(|open| open.active.len() > 1 && open.rebalance_at <= Instant::now())
+        {
+            let rebalanced = self.subscribing.resume_or_start(|| due.rebalance()).await;
+            self.subscription = Some(rebalanced.map_err(SourceError::unavailable)?);
+        }
         let subscription = self.subscription.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
         match subscription.deliveries.next().await {
-            Some(Some(Ok(delivery))) => {
+            Some(Some((partition, Ok(delivery)))) => {
+                subscription.active.insert(partition);
+                let handover = subscription.channels.get(&partition).map(|(_, abort)| abort.clone());
                 let (envelope, acker) = (decode_message(&delivery), delivery.acker);
                 let acknowledge = async move || match acker.ack(BasicAckOptions::default()).await {
-                    Ok(_) => Ok(()),
-                    Err(error) => Err(SourceError::unavailable(error)),
+                    // After a handover, the next instance discards the event as a duplicate.
+                    Err(error) if !handover.is_some_and(|handover| handover.is_aborted()) => {
+                        Err(SourceError::unavailable(error))
+                    }
+                    _ => Ok(()),
                 };
                 Ok(Some(Incoming::new(envelope, acknowledge)))
             }
             ended => {
                 self.subscription = None;
                 Err(match ended {
-                    Some(Some(Err(error))) => SourceError::unavailable(error),
+                    Some(Some((_, Err(error)))) => SourceError::unavailable(error),
                     _ => SourceError::unavailable("RabbitMQ ended the subscription"),
                 })
             }

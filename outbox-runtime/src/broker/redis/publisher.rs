@@ -7,7 +7,7 @@ use std::{
 };
 
 use redis::{
-    Client, RedisResult,
+    Client, Cmd, RedisResult,
     aio::{ConnectionManager, ConnectionManagerConfig},
 };
 
@@ -21,6 +21,7 @@ use crate::{
 /// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
 /// timeout of 10 seconds.
 const TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_BATCH_SIZE: usize = 100;
 /// The server's default `proto-max-bulk-len`.
 const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 
@@ -28,6 +29,8 @@ const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 ///
 /// The braces are a hash tag that keeps the streams in one cluster slot. Streams are not trimmed by default; see
 /// [`max_len`](Self::max_len).
+///
+/// Up to 100 waiting events of one aggregate are added in one `MULTI` transaction.
 ///
 /// By default, an event is acknowledged once it is in the server's memory, so a crash or failover can lose it.
 /// Configure `appendfsync always` to wait for the disk, and [`min_replicas`](Self::min_replicas) to wait for
@@ -130,24 +133,8 @@ impl RedisPublisher {
         self.format = format;
         self
     }
-}
 
-#[derive(Clone)]
-struct VersionedConnection {
-    generation: u64,
-    connection: ConnectionManager,
-}
-
-fn connect(client: &Client) -> RedisResult<ConnectionManager> {
-    let config = ConnectionManagerConfig::new()
-        .set_connection_timeout(Some(TIMEOUT))
-        .set_response_timeout(Some(TIMEOUT))
-        .set_number_of_retries(0);
-    ConnectionManager::new_lazy_with_config(client.clone(), config)
-}
-
-impl Publisher for RedisPublisher {
-    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+    fn encode(&self, event: &Envelope) -> Result<Cmd, PublishError> {
         let message = self.format.encode(event);
         if message.body.len() > self.max_message_size {
             let reason = format!(
@@ -167,32 +154,74 @@ impl Publisher for RedisPublisher {
             xadd.arg(format!("ce_{name}")).arg(value);
         }
         xadd.arg("data").arg(message.body);
-        let VersionedConnection { generation, mut connection } = self.lock_connection().clone();
-        if self.min_replicas == 0 {
-            return xadd
-                .query_async::<()>(&mut connection)
-                .await
-                .map_err(|error| self.reconnect_after_error(generation, error));
-        }
-        // `WAIT` covers only writes made on the same connection, so send both commands in one pipeline.
-        let wait_ms = TIMEOUT.as_millis() / 2;
+        Ok(xadd)
+    }
+
+    /// Stores all messages or none. They belong to one stream, so the server cannot fail only some of them.
+    async fn send(&self, commands: Vec<Cmd>) -> Result<(), PublishError> {
         let mut pipeline = redis::pipe();
-        pipeline
-            .add_command(xadd)
-            .ignore()
-            .cmd("WAIT")
-            .arg(self.min_replicas)
-            .arg(u64::try_from(wait_ms).unwrap_or(u64::MAX));
-        let (confirmed,): (usize,) = pipeline
+        let is_batch = commands.len() > 1;
+        if is_batch {
+            pipeline.cmd("MULTI").ignore();
+        }
+        for command in commands {
+            pipeline.add_command(command).ignore();
+        }
+        if is_batch {
+            pipeline.cmd("EXEC").ignore();
+        }
+        if self.min_replicas > 0 {
+            // `WAIT` covers only writes made on the same connection, and does not wait inside `MULTI`.
+            pipeline.cmd("WAIT").arg(self.min_replicas).arg(u64::try_from(TIMEOUT.as_millis() / 2).unwrap_or(u64::MAX));
+        }
+        let VersionedConnection { generation, mut connection } = self.lock_connection().clone();
+        let replies: Vec<usize> = pipeline
             .query_async(&mut connection)
             .await
             .map_err(|error| self.reconnect_after_error(generation, error))?;
+        let confirmed = replies.first().copied().unwrap_or(0);
         if confirmed < self.min_replicas {
             let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
             // Reconnect, because the replicas may be following a new primary.
             return Err(self.reconnect_after_error(generation, reason));
         }
         Ok(())
+    }
+}
+
+#[derive(Clone)]
+struct VersionedConnection {
+    generation: u64,
+    connection: ConnectionManager,
+}
+
+fn connect(client: &Client) -> RedisResult<ConnectionManager> {
+    let config = ConnectionManagerConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT))
+        .set_number_of_retries(0);
+    ConnectionManager::new_lazy_with_config(client.clone(), config)
+}
+
+impl Publisher for RedisPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        self.send(vec![self.encode(event)?]).await
+    }
+
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+        let mut commands = Vec::with_capacity(events.len());
+        let encoded = events.iter().try_for_each(|event| self.encode(event).map(|command| commands.push(command)));
+        let count = commands.len();
+        if count > 0
+            && let Err(error) = self.send(commands).await
+        {
+            return (0, Err(error));
+        }
+        (count, encoded)
+    }
+
+    fn max_batch_size(&self) -> usize {
+        MAX_BATCH_SIZE
     }
 
     fn client_timeout(&self) -> Option<Duration> {

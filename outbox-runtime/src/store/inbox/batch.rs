@@ -13,6 +13,10 @@ use crate::db::{
     },
 };
 
+/// A batch locks rows in an order that no single handler would, so it could deadlock with other transactions. With a
+/// timeout far below PostgreSQL's `deadlock_timeout`, the batch is always the one to give way.
+const LOCK_TIMEOUT: &str = "25ms";
+
 /// An ordering key and a sequence number.
 pub(crate) type KeyPosition = (String, i64);
 
@@ -39,6 +43,8 @@ impl Batches {
     /// All callers must sort `keys` the same way to avoid deadlocks. Missing positions are created at 0.
     ///
     /// Aggregates with parked events are not locked: a retry in another instance would stall the whole batch.
+    ///
+    /// On PostgreSQL, this also sets the [lock timeout](LOCK_TIMEOUT) for the rest of the transaction.
     pub(crate) async fn lock(
         &self,
         tx: &impl ConnectionTrait,
@@ -108,8 +114,12 @@ impl Batches {
         let PositionList { table, index, key, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
         let parked = parked_for(self.scope.dialect(), key);
+        let lock_timeout = match self.scope.dialect() {
+            Dialect::Postgres => format!("(SELECT set_config('lock_timeout', '{LOCK_TIMEOUT}', true)),"),
+            Dialect::MySql | Dialect::Sqlite => String::new(),
+        };
         let sql = format!(
-            "SELECT
+            "SELECT {lock_timeout}
                (SELECT p.last_sequence FROM consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,

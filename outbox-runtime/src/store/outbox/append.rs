@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use chrono::{DateTime, Datelike as _, Utc};
-use sea_orm::{ConnectionTrait, DbBackend, DbErr};
+use sea_orm::{ConnectionTrait, DbBackend, DbErr, QueryResult, Statement, Value};
 use serde_json::json;
 use uuid::Uuid;
 
@@ -128,14 +128,17 @@ pub(crate) fn is_duplicate_event(backend: DbBackend, error: &DbErr) -> bool {
     }
 }
 
-/// Appends a single event, in three quarters of the server time of [`APPEND`].
+/// Returns the CTEs that append a single event if `condition` holds, in three quarters of the server time of
+/// [`append_sql`].
 ///
 /// The sequence row is locked before a position is drawn, so an aggregate's positions follow its sequence. If
 /// `outbox_meta` is empty, the statement fails on a null value. The log is written before the queue because
 /// [`is_duplicate_event`] recognizes the log's constraint.
-const APPEND_ONE: &str = "\
-WITH seq AS (
-  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES ($1, $12, 1)
+fn append_one_sql(condition: &str) -> String {
+    format!(
+        "\
+seq AS (
+  INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) SELECT $1, $12, 1 {condition}
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1
   RETURNING s.last_sequence
 ), log AS (
@@ -147,11 +150,12 @@ WITH seq AS (
 ), queue AS (
   INSERT INTO outbox_pending (lane, event_id, available_at)
   SELECT ($10::bigint % (SELECT lanes FROM outbox_meta))::smallint, event_id, $11::timestamptz FROM log
-)
-SELECT last_sequence FROM seq";
+)"
+    )
+}
 
-async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
-    let values = [
+fn append_one_values(event: &NewEvent) -> [Value; 12] {
+    [
         event.sequence_name.into(),
         (&event.aggregate_id).into(),
         event.event_id.into(),
@@ -164,18 +168,24 @@ async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Res
         event.lane_hash().into(),
         event.available_at.into(),
         event.sequence_id().into(),
-    ];
-    let row = tx.query_one_raw(Dialect::Postgres.statement(APPEND_ONE, values)).await?;
+    ]
+}
+
+async fn append_one_postgres(tx: &impl ConnectionTrait, event: &NewEvent) -> Result<i64, DbErr> {
+    let sql = format!("WITH {} SELECT last_sequence FROM seq", append_one_sql(""));
+    let row = tx.query_one_raw(Dialect::Postgres.statement(sql, append_one_values(event))).await?;
     row.ok_or_else(|| event.missing_sequence())?.try_get("", "last_sequence").map_err(unexpected_result)
 }
 
-/// Like [`APPEND_ONE`], for any number of events. Locks the sequence rows in key order to avoid deadlocks.
-const APPEND: &str = "\
-WITH input AS (
+/// Like [`append_one_sql`], for any number of events. Locks the sequence rows in key order to avoid deadlocks.
+fn append_sql(condition: &str) -> String {
+    format!(
+        "\
+input AS (
   SELECT * FROM unnest($1::uuid[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::integer[],
                        $8::jsonb[], $9::jsonb[], $10::timestamptz[], $11::bigint[], $12::text[])
   WITH ORDINALITY AS t (event_id, sequence_name, aggregate_type, aggregate_id, lane_hash, event_type, schema_version,
-                        payload, headers, occurred_at, available_at, sequence_id, ord)
+                        payload, headers, occurred_at, available_at, sequence_id, ord) {condition}
 ), numbered AS (
   SELECT input.*, row_number() OVER (PARTITION BY sequence_name, sequence_id ORDER BY ord) AS nth,
          count(*) OVER (PARTITION BY sequence_name, sequence_id) AS of
@@ -198,12 +208,13 @@ WITH input AS (
   SELECT (i.lane_hash % (SELECT lanes FROM outbox_meta))::smallint, i.event_id,
          timestamptz 'epoch' + NULLIF(i.available_at, 0) * interval '1 microsecond'
   FROM log JOIN input i USING (event_id) ORDER BY i.ord
-)
-SELECT event_id, aggregate_sequence FROM log";
+)"
+    )
+}
 
-async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+fn append_values(events: &[NewEvent]) -> [Value; 12] {
     let dialect = Dialect::Postgres;
-    let values = [
+    [
         dialect.list(events.iter().map(|event| event.event_id)),
         dialect.list(events.iter().map(|event| event.sequence_name.to_owned())),
         dialect.list(events.iter().map(|event| event.aggregate_type.to_owned())),
@@ -217,13 +228,55 @@ async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Resu
         // Arrays of optional timestamps cannot be bound, so 0 stands for null.
         dialect.list(events.iter().map(|event| event.available_at.map_or(0, |at| at.timestamp_micros()))),
         dialect.list(events.iter().map(|event| event.sequence_id().to_owned())),
-    ];
+    ]
+}
+
+async fn append_postgres(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Result<Vec<i64>, DbErr> {
+    let sql = format!("WITH {} SELECT event_id, aggregate_sequence FROM log", append_sql(""));
     let mut sequences = HashMap::<Uuid, i64>::with_capacity(events.len());
-    for row in tx.query_all_raw(dialect.statement(APPEND, values)).await? {
+    for row in tx.query_all_raw(Dialect::Postgres.statement(sql, append_values(events))).await? {
         let event_id = row.try_get("", "event_id").map_err(unexpected_result)?;
         sequences.insert(event_id, row.try_get("", "aggregate_sequence").map_err(unexpected_result)?);
     }
     events.iter().map(|event| sequences.get(&event.event_id).copied().ok_or_else(|| event.missing_sequence())).collect()
+}
+
+/// Runs `write`, which returns at most one row, and appends the `events` of one aggregate in the same statement.
+///
+/// Returns that row and the events' sequence numbers. If there is no row, it appends nothing. Requires PostgreSQL.
+pub(crate) async fn append_after(
+    db: &impl ConnectionTrait,
+    write: Statement,
+    events: &[NewEvent],
+) -> Result<Option<(QueryResult, std::ops::RangeInclusive<i64>)>, DbErr> {
+    // This also makes the statement lock the row before the sequence, as other saves do.
+    const CONDITION: &str = "WHERE EXISTS (SELECT FROM written)";
+    let (ctes, append_values) = match events {
+        [event] => (append_one_sql(CONDITION), append_one_values(event)),
+        _ => (append_sql(CONDITION), append_values(events)),
+    };
+    let mut values = write.values.map(|values| values.0).unwrap_or_default();
+    let (write, ctes) = (write.sql, shift_parameters(&ctes, values.len()));
+    let sql = format!(
+        "WITH written AS ({write}), {ctes} SELECT written.*, seq.last_sequence AS outbox_sequence FROM written, seq"
+    );
+    values.extend(append_values);
+    // Read all results, because outside a transaction an error from the commit follows the row.
+    let rows = db.query_all_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, values)).await?;
+    let Some(row) = rows.into_iter().next() else { return Ok(None) };
+    let last: i64 = row.try_get("", "outbox_sequence")?;
+    Ok(Some((row, last + 1 - i64::try_from(events.len()).unwrap_or(0)..=last)))
+}
+
+/// Adds `offset` to the number of each parameter. `sql` must have no other dollar signs.
+fn shift_parameters(sql: &str, offset: usize) -> String {
+    let mut parts = sql.split('$');
+    let mut shifted = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (number, rest) = part.split_at(part.bytes().take_while(u8::is_ascii_digit).count());
+        shifted.extend(["$", &(number.parse().unwrap_or(0) + offset).to_string(), rest]);
+    }
+    shifted
 }
 
 /// The last assigned number, by sequence name and ID.

@@ -1,0 +1,75 @@
+//! Divides the partitions among the instances of a group, using heartbeats on a plain subject.
+//!
+//! The division only keeps the events of an aggregate together. While instances disagree, several of them read a
+//! partition, or none does for a few seconds.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use async_nats::{Client, SubscribeError, Subscriber};
+use futures_util::StreamExt as _;
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior, interval, sleep},
+};
+use uuid::Uuid;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a new member waits for the others to respond.
+const JOIN_DELAY: Duration = Duration::from_millis(100);
+
+/// An instance's rank among the live members of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Share {
+    index: usize,
+    members: usize,
+}
+
+impl Share {
+    pub(super) const ALL: Self = Self { index: 0, members: 1 };
+
+    pub(super) fn contains(self, partition: usize) -> bool {
+        partition % self.members == self.index
+    }
+}
+
+/// Joins the group that uses `subject`, until the returned receiver is dropped.
+pub(super) async fn join(client: Client, subject: String) -> Result<watch::Receiver<Share>, SubscribeError> {
+    let heartbeats = client.subscribe(subject.clone()).await?;
+    let (sender, mut share) = watch::channel(Share::ALL);
+    tokio::spawn(run(client, subject, heartbeats, sender));
+    sleep(JOIN_DELAY).await;
+    share.mark_unchanged();
+    Ok(share)
+}
+
+/// A message is `+` or `-` followed by the ID of a member that is alive or leaving.
+async fn run(client: Client, subject: String, mut heartbeats: Subscriber, share: watch::Sender<Share>) {
+    let id = Uuid::now_v7();
+    // The other members notice a lost heartbeat by themselves.
+    let send = async |sign: char| drop(client.publish(subject.clone(), format!("{sign}{id}").into()).await);
+    let (mut others, mut ticks) = (BTreeMap::<Uuid, Instant>::new(), interval(HEARTBEAT_INTERVAL));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            // Read first, so that a pause of this process does not expire the others.
+            biased;
+            () = share.closed() => return send('-').await,
+            Some(message) = heartbeats.next() => {
+                let Some((sign, member)) = message.payload.split_first() else { continue };
+                let Some(member) = Uuid::try_parse_ascii(member).ok().filter(|member| *member != id) else { continue };
+                if *sign == b'-' {
+                    others.remove(&member);
+                } else if others.insert(member, Instant::now()).is_none() {
+                    send('+').await;
+                }
+            }
+            _ = ticks.tick() => {
+                others.retain(|_, seen_at| seen_at.elapsed() < MEMBER_TIMEOUT);
+                send('+').await;
+            }
+        }
+        let current = Share { index: others.range(..id).count(), members: others.len() + 1 };
+        share.send_if_modified(|share| std::mem::replace(share, current) != current);
+    }
+}
