@@ -13,8 +13,8 @@ pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
-#[cfg(feature = "testing")]
-pub use crate::event::schema_of;
+#[cfg(feature = "_schemas")]
+pub use crate::event::{schema_of, upcast_to_json};
 pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
 #[cfg(feature = "_database")]
 pub use crate::{aggregate::generated::*, db::ConnectionRef};
@@ -153,8 +153,8 @@ const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
     false
 }
 
-/// Registers an `EventDescriptor`, including the fields after the braces, which require the `testing` feature.
-#[cfg(feature = "testing")]
+/// Registers an `EventDescriptor`, including the fields after the braces, which require `testing` or `dashboard`.
+#[cfg(feature = "_schemas")]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __describe_event {
@@ -165,8 +165,8 @@ macro_rules! __describe_event {
     };
 }
 
-/// Registers an `EventDescriptor` without the fields that require the `testing` feature.
-#[cfg(not(feature = "testing"))]
+/// Registers an `EventDescriptor` without the fields that require `testing` or `dashboard`.
+#[cfg(not(feature = "_schemas"))]
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __describe_event {

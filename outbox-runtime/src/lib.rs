@@ -20,6 +20,7 @@
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `cli` | The `outbox` command-line tool, which you can also embed in your own binary |
+//! | `dashboard` | A web interface for inspection and repairs, as an axum router |
 //! | `testing` | Test utilities (`testing`) and event schema compatibility checks (`schema`) |
 
 extern crate self as outbox_runtime;
@@ -39,6 +40,8 @@ mod broker;
 pub mod cli;
 #[cfg(feature = "_database")]
 mod consumer;
+#[cfg(feature = "dashboard")]
+pub mod dashboard;
 #[cfg(feature = "_database")]
 mod db;
 #[cfg_attr(

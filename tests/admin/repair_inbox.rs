@@ -91,14 +91,14 @@ each_database! {
         assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
         assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
         // An event that is only blocked by an earlier one cannot be repaired.
-        let result = repair::retry(&db.conn, BILLING, second).await;
+        let result = repair::retry(&db.conn, BILLING, second, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
 
         is_fixed.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, BILLING, first).await.unwrap();
+        repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        let result = repair::retry(&db.conn, BILLING, first).await;
+        let result = repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
     }
 }
@@ -108,13 +108,13 @@ each_database! {
         let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
         is_fixed.store(true, Ordering::SeqCst);
         let by_event_type = RepairFilter { event_type: Some("ledger.added"), ..RepairFilter::default() };
-        let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type).await;
+        let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await;
         assert!(matches!(rejected, Err(RepairError::UnsupportedFilter)), "{rejected:?}");
         let of_type = |name| RepairFilter { aggregate_type: Some(name), ..RepairFilter::default() };
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order")).await.unwrap(), 0);
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
         let all = RepairFilter::default();
-        assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all).await.unwrap(), 0);
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger")).await.unwrap(), 1);
+        assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, crate::support::RETRY).await.unwrap(), 0);
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("ledger"), crate::support::RETRY).await.unwrap(), 1);
         until(&mut status, |status| status.applied == 2).await;
     }
 }
@@ -163,7 +163,7 @@ each_database! {
         let result = repair::accept_gap(&db.conn, "billing", first, AUDIT).await;
         assert!(matches!(result, Err(RepairError::NoGap(_))), "{result:?}");
         is_fixed.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, BILLING, first).await.unwrap();
+        repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
 
         let late = event("a", 5);
@@ -185,7 +185,7 @@ each_database! {
         let id = missing.context.event_id;
         let result = repair::replace(&db.conn, BILLING, id, &LedgerAdded { amount: 7 }, AUDIT).await;
         assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
-        let result = repair::retry(&db.conn, BILLING, id).await;
+        let result = repair::retry(&db.conn, BILLING, id, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
         repair::skip(&db.conn, BILLING, id, AUDIT).await.unwrap();
         assert!(parked(&db.conn, "a").await.is_empty());
@@ -262,7 +262,7 @@ each_database! {
             assert_eq!(effects(&db.conn, &aggregate).await, [4]);
             let kept = kept.context.event_id;
             if skips_first {
-                repair::retry(&db.conn, BILLING, kept).await.unwrap();
+                repair::retry(&db.conn, BILLING, kept, crate::support::RETRY).await.unwrap();
             } else {
                 repair::replace(&db.conn, BILLING, kept, &LedgerAdded { amount: 5 }, AUDIT).await.unwrap();
             }
@@ -293,5 +293,8 @@ async fn retry_all_stays_within_max_allowed_packet() {
         crate::support::mysql_series(EVENTS.try_into().unwrap())
     ))
     .await;
-    assert_eq!(repair::retry_all(&limited_conn, BILLING, &RepairFilter::default()).await.unwrap(), EVENTS);
+    assert_eq!(
+        repair::retry_all(&limited_conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(),
+        EVENTS
+    );
 }

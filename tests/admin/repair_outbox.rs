@@ -51,7 +51,7 @@ each_database! {
         assert!(matches!(undecodable, Err(RepairError::Undecodable(_))), "{undecodable:?}");
         let no_actor = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
         assert!(matches!(no_actor, Err(RepairError::InvalidAudit)), "{no_actor:?}");
-        let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7()).await;
+        let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7(), crate::support::RETRY).await;
         assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
         let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         assert_eq!(still_held, held, "a failed repair must change nothing");
@@ -157,9 +157,9 @@ each_database! {
         let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
         assert_eq!((page.len(), next.len()), (15, 25));
         let none = RepairFilter { event_type: Some("order.placed"), ..RepairFilter::default() };
-        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none).await.unwrap(), 0);
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);
         let all = RepairFilter { event_type: Some("order.raised"), aggregate_type: Some("order") };
-        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all).await.unwrap(), 40);
+        assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, crate::support::RETRY).await.unwrap(), 40);
         // The broker now accepts every event.
         let healthy = publisher.recorder.clone();
         let relay = long_lease_relay(&db.conn, healthy.clone()).start().await.unwrap();

@@ -43,7 +43,7 @@ each_database! {
         tokio::spawn(second.run(source));
         until(&mut status, |status| status.running).await;
         let all = RepairFilter::default();
-        assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all)).await.unwrap(), 0);
+        assert_eq!(within(repair::retry_all(&db.conn, Target::Consumer("billing"), &all, crate::support::RETRY)).await.unwrap(), 0);
         gate.open();
         db.until("SELECT count(*) FROM ledger", 1).await;
     }

@@ -141,7 +141,7 @@ each_database! {
         // A position would prevent rebuilds.
         assert_eq!(db.count("SELECT count(*) FROM consumer_positions WHERE last_sequence > 0").await, 0);
 
-        assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default()).await.unwrap(), 2);
+        assert_eq!(repair::retry_all(&db.conn, BILLING, &RepairFilter::default(), crate::support::RETRY).await.unwrap(), 2);
         let (mut broker, mut status) = start(&db, OrderPolicy::Ordered);
         until(&mut status, |status| status.applied == 2).await;
         broker.settle(&foreign("1")).await;

@@ -42,7 +42,9 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     }
     until(&mut status, |status| status.applied == 3 && status.parked == 2).await;
     repaired.store(true, Ordering::SeqCst);
-    repair::retry_all(&db.conn, Target::Consumer("billing"), &RepairFilter::default()).await.unwrap();
+    repair::retry_all(&db.conn, Target::Consumer("billing"), &RepairFilter::default(), crate::support::RETRY)
+        .await
+        .unwrap();
     let status = until(&mut status, |status| status.applied == 5).await;
     assert_eq!(status.conflicts, 0);
     assert_eq!(effects(&db.conn, "a").await, [1, 2]);

@@ -37,7 +37,7 @@ each_database! {
         let result = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
         assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 2, .. })), "{result:?}");
         // A retry is rejected again while the gap remains.
-        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 2).await;
         drop(broker);
         within(run).await.unwrap().unwrap();
@@ -49,7 +49,7 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 2)).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id, crate::support::RETRY).await.unwrap();
         // Events 3 and 4 are applied. Event 6 follows another gap.
         until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);

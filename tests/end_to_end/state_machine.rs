@@ -119,7 +119,14 @@ impl Pipeline {
                 self.broker.is_down.store(false, Ordering::SeqCst);
             }
             Step::Retry { order } => {
-                repair::retry(&self.db.conn, Target::Outbox, self.quarantined_event(order).await).await.unwrap();
+                repair::retry(
+                    &self.db.conn,
+                    Target::Outbox,
+                    self.quarantined_event(order).await,
+                    crate::support::RETRY,
+                )
+                .await
+                .unwrap();
             }
             Step::Replace { order } => {
                 // The first event is `OrderPlaced`, and all others are `OrderRaised`.

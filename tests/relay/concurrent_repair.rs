@@ -82,7 +82,7 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         responder.send(Ok(())).unwrap();
@@ -101,7 +101,7 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
         responder.send(rejected()).unwrap();
@@ -142,7 +142,7 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
         responder.send(Err(PublishError::unavailable("down"))).unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
@@ -202,7 +202,7 @@ each_database! {
         assert!(matches!(skipped, Err(RepairError::NotHeld(_))), "{skipped:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
         // A retry still releases the blocked event.
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         publisher.recorder.wait_for(2).await;
         relay.stop().await.unwrap();
@@ -221,7 +221,7 @@ each_database! {
         let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(Err(PublishError::rejected("no"))).unwrap();
         delay.reached().await;
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
             .await
             .expect("the event was not retried");

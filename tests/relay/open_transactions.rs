@@ -92,7 +92,7 @@ each_database! {
             if aggregate == ids[3].to_string() {
                 with_timeout("skip", repair::skip(&db.conn, Target::Outbox, event, audit)).await.unwrap();
             } else {
-                with_timeout("retry", repair::retry(&db.conn, Target::Outbox, event)).await.unwrap();
+                with_timeout("retry", repair::retry(&db.conn, Target::Outbox, event, crate::support::RETRY)).await.unwrap();
             }
         }
         with_timeout("release", recorder.wait_for(24)).await;

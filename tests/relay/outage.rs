@@ -174,7 +174,7 @@ each_database! {
         assert_eq!(db.rows("outbox_holds").await, 4);
         is_down.store(false, Ordering::SeqCst);
         publisher.recorder.wait_for(56 * 2).await;
-        repair::retry_all(&db.conn, Target::Outbox, &RepairFilter::default()).await.unwrap();
+        repair::retry_all(&db.conn, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap();
         publisher.recorder.wait_for(120).await;
         for id in ids {
             assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2]);

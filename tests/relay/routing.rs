@@ -78,7 +78,7 @@ each_database! {
         status.wait_for(|status| status.quarantined == 1 && status.published == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
         is_unavailable.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, Target::Outbox, event_id).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
         status.wait_for(|status| status.paused_routes == 1 && status.in_memory == 1).await.unwrap();
         repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 2 }), AUDIT).await.unwrap();
         with_timeout("replacement", up.wait_for(2)).await;

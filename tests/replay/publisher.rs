@@ -267,7 +267,7 @@ each_database! {
         let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
         assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
         // After a repair, the replay waits for the event regardless of the hold's age.
-        repair::retry(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap()).await.unwrap();
+        repair::retry(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), crate::support::RETRY).await.unwrap();
         let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let replay =
             Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {

@@ -9,7 +9,7 @@ use std::{
 use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
-const LAYERS: [&[&str]; 13] = [
+const LAYERS: [&[&str]; 14] = [
     &["event", "fault", "backoff"],
     &["telemetry", "saga"],
     &["db"],
@@ -20,8 +20,9 @@ const LAYERS: [&[&str]; 13] = [
     &["broker"],
     &["aggregate", "relay", "consumer"],
     &["replay", "service"],
-    &["admin"],
     &["schema"],
+    &["admin"],
+    &["dashboard"],
     &["cli", "testing", "prelude", "__private"],
 ];
 

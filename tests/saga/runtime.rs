@@ -90,7 +90,7 @@ each_database! {
         db.run("ALTER TABLE unavailable RENAME TO outbox_pending").await;
         assert_eq!((db.count(INSTANCES).await, db.stored("processed_events").await), (2, [2; 4]));
 
-        repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default()).await.unwrap();
+        repair::retry_all(&db.conn, Target::Consumer("shop"), &repair::RepairFilter::default(), crate::support::RETRY).await.unwrap();
         advance_clock(&db.conn, Duration::from_mins(1)).await.unwrap();
         until(&mut shop.status, |status| status.applied == 4).await;
         wait_for(&db.conn, 2, "compensating reserve").await;

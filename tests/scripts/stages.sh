@@ -191,7 +191,7 @@ stage_features() {
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
-  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,cli,kafka,nats,rabbitmq,redis,http} \
+  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,cli,dashboard,kafka,nats,rabbitmq,redis,http} \
     sqlite,{kafka-tls,redis-tls} sqlite,cli,kafka,redis; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings

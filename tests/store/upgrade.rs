@@ -121,7 +121,7 @@ async fn drain_outbox(db: &TestDb) {
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
     let quarantined = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
-    repair::retry(&db.conn, Target::Outbox, quarantined[0].event_id).await.unwrap();
+    repair::retry(&db.conn, Target::Outbox, quarantined[0].event_id, crate::support::RETRY).await.unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
         ("plain", vec![2, 3]),

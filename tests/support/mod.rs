@@ -25,3 +25,7 @@ pub use log::begin_writing;
 pub fn block_on(test: futures_util::future::LocalBoxFuture<'_, ()>) {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test);
 }
+
+/// The audit entry of retries whose actor and reason do not matter to the test.
+pub const RETRY: outbox_runtime::admin::repair::Audit<'static> =
+    outbox_runtime::admin::repair::Audit { actor: "ada", reason: "try again" };

@@ -13,6 +13,7 @@
 //! ```text
 //! cargo run -p quickstart                              # SQLite, ./quickstart.db
 //! cargo run -p quickstart -- --fresh --crash-after 500 # kill -9 after 500 purchases; rerun without flags to resume
+//! cargo run -p quickstart -- --dashboard               # then serve the dashboard, with an event to repair
 //! cargo run -p quickstart -- --database-url postgres://postgres@127.0.0.1/shop
 //! ```
 //!
@@ -23,6 +24,7 @@
 mod check;
 mod counter;
 mod customer;
+mod dashboard;
 mod database;
 mod demo;
 mod input;
@@ -61,12 +63,15 @@ struct Args {
     /// Kill the process with SIGKILL after committing this many purchases.
     #[arg(long, value_name = "PURCHASES", value_parser = clap::value_parser!(u32).range(1..))]
     crash_after: Option<u32>,
+    /// Afterwards, serve the dashboard with a quarantined event to repair.
+    #[arg(long)]
+    dashboard: bool,
 }
 
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<ExitCode> {
-    let Args { database_url, fresh, crash_after } = Args::parse();
+    let Args { database_url, fresh, crash_after, dashboard } = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
 
     let purchases = input::purchases()?;
@@ -109,6 +114,9 @@ async fn main() -> Result<ExitCode> {
         println!("error: the totals in the database do not match the input file");
     }
     println!("{summary}");
+    if dashboard {
+        dashboard::serve(&db).await?;
+    }
     Ok(if summary.is_clean() && actual == expected { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

@@ -87,13 +87,39 @@ pub struct Finding {
 /// }
 /// ```
 pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
+    let (mut findings, tables) = run_bounded_checks(db).await?;
+    if tables.contains("outbox_pending") {
+        findings.push(check_sequences(db).await);
+    }
+    for (activity, error) in doctor::probe_privileges(db, &tables).await {
+        findings.push(match error {
+            None => passed("privileges", format!("this role may {activity}")),
+            Some(error) => {
+                let found = format!("this role may not {activity}: {error}");
+                finding("privileges", Severity::Note, found, "if it should, see \"Database privileges\" in the guide")
+            }
+        });
+    }
+    Ok(findings)
+}
+
+/// Like [`examine`], but does not read the log or probe privileges. Its cost does not depend on the size of the log.
+///
+/// # Errors
+/// Returns [`StoreError`] if the database cannot be queried.
+pub async fn examine_quickly(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError> {
+    Ok(run_bounded_checks(db).await?.0)
+}
+
+/// Returns the findings and the library's tables.
+async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BTreeSet<String>), StoreError> {
     let mut tables = doctor::table_names(db).await?;
     let schemas: Vec<Schema> = Schema::ALL.into_iter().filter(|schema| tables.contains(schema.main_table())).collect();
     if schemas.is_empty() {
         let found = "no outbox or inbox tables exist, or this role cannot access them";
         let remedy = "run `outbox migrate` to create them. If they are in another schema, add it to the URL: \
             `postgres://…/shop?options=-csearch_path%3DNAME`";
-        return Ok(vec![finding("tables", Severity::Problem, found, remedy)]);
+        return Ok((vec![finding("tables", Severity::Problem, found, remedy)], BTreeSet::new()));
     }
     tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));
 
@@ -128,19 +154,9 @@ pub async fn examine(db: &DatabaseConnection) -> Result<Vec<Finding>, StoreError
         }
     }
     if has_outbox {
-        findings.push(check_sequences(db).await);
         findings.extend(check_notifications(db).await?);
     }
-    for (activity, error) in doctor::probe_privileges(db, &tables).await {
-        findings.push(match error {
-            None => passed("privileges", format!("this role may {activity}")),
-            Some(error) => {
-                let found = format!("this role may not {activity}: {error}");
-                finding("privileges", Severity::Note, found, "if it should, see \"Database privileges\" in the guide")
-            }
-        });
-    }
-    Ok(findings)
+    Ok((findings, tables))
 }
 
 fn passed(subject: &'static str, found: impl Into<String>) -> Finding {

@@ -37,7 +37,49 @@ pub async fn list(
     filter: &EventFilter<'_>,
     limit: u32,
 ) -> Result<Vec<LoggedEvent>, StoreError> {
-    let mut events = log::list(db, filter, limit).await?;
+    let (mut events, _) = log::list(db, filter, limit, None).await?;
+    clear_expired_relays(db, &mut events).await?;
+    Ok(events)
+}
+
+/// The result of a [`search`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct EventPage {
+    /// The matching events. There may be none, even if a later page has some.
+    pub events: Vec<LoggedEvent>,
+    /// The value of [`EventFilter::after`] that continues the search, or `None` if it is complete.
+    pub next: Option<Uuid>,
+}
+
+/// Like [`list`], but stops after examining 5,000 events, so that its cost does not depend on the size of the log.
+///
+/// The limit does not apply to a search for one aggregate outside a stream, or for retrying, scheduled or quarantined
+/// events, because these are found by index.
+///
+/// # Errors
+/// Returns [`StoreError`] if a query fails.
+pub async fn search(db: &DatabaseConnection, filter: &EventFilter<'_>, limit: u32) -> Result<EventPage, StoreError> {
+    let (mut events, last_scanned) = log::list(db, filter, limit, Some(5_000)).await?;
+    clear_expired_relays(db, &mut events).await?;
+    let last_listed = events.last().filter(|_| events.len() >= limit as usize).map(|event| event.event_id);
+    Ok(EventPage { events, next: last_listed.or(last_scanned) })
+}
+
+/// Returns `event` and up to `context` events before and after it in its aggregate or stream, in order.
+///
+/// If an event outside this range is retrying, scheduled or quarantined, the result includes that event too.
+///
+/// # Errors
+/// Returns [`StoreError`] if a query fails.
+pub async fn timeline(
+    db: &DatabaseConnection,
+    event: &ArchivedEvent,
+    context: u32,
+) -> Result<Vec<LoggedEvent>, StoreError> {
+    let (sequence, context) = (event.aggregate_sequence, i64::from(context));
+    let range = sequence.saturating_sub(context)..=sequence.saturating_add(context);
+    let mut events = log::timeline(db, &event.sequence_name, &event.sequence_id, range).await?;
     clear_expired_relays(db, &mut events).await?;
     Ok(events)
 }

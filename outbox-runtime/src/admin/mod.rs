@@ -2,6 +2,9 @@
 //!
 //! These operations need only a database connection, so they can run in a different process than relays and consumers.
 
+mod activity;
+#[cfg(feature = "_schemas")]
+pub mod catalogue;
 mod cleanup;
 pub mod debezium;
 mod doctor;
@@ -18,8 +21,9 @@ pub mod sagas;
 mod sampler;
 mod status;
 
+pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;
-pub use doctor::{Finding, Severity, examine};
+pub use doctor::{Finding, Severity, examine, examine_quickly};
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
 pub use migrations::{check_schema, drop_tables, installed_schemas};
 pub use names::{aggregate_types, consumers};
@@ -35,6 +39,7 @@ pub use crate::{
         migrations::Schema,
         outbox::log::Publication,
         stats::{
+            activity::{AuditEntry, AuditSubject, Throughput},
             backlog::Backlog,
             overview::RebuildInfo,
             slots::{SlotInfo, SlotState},

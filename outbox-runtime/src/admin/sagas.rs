@@ -16,14 +16,18 @@
 use std::time::Duration;
 
 use chrono::Utc;
-use sea_orm::DatabaseConnection;
+use sea_orm::{ConnectionTrait as _, DatabaseConnection};
+use uuid::Uuid;
 
 use super::repair::Audit;
 pub use crate::store::inbox::sagas::{SagaFilter, SagaInstance, SagaProblems};
 use crate::{
-    db::{StoreError, Tx, read_committed},
+    db::{Dialect, StoreError, Tx, read_committed},
     saga::Repair,
-    store::inbox::sagas::{self, Sagas},
+    store::inbox::{
+        repair::audit_statement,
+        sagas::{self, Sagas},
+    },
 };
 
 /// An error from reading or repairing a saga instance. A rejected repair changes nothing.
@@ -90,7 +94,7 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
     Err(SagaError::NotAllowed { name: instance.name.clone(), key: instance.key.clone(), repair, reason })
 }
 
-/// Requests a repair and records `audit` in the instance's history. Returns without waiting for a consumer.
+/// Requests a repair and records `audit` in the instance's history and the audit log. Returns without waiting for a consumer.
 ///
 /// A running consumer carries out the repair within about a second. If a reply or another request comes first, this
 /// one is discarded, which the history shows.
@@ -115,6 +119,9 @@ pub async fn repair(
             return Err(SagaError::Changed { name: name.clone(), key: key.clone() });
         };
         progress.request(repair, audit.actor, audit.reason, Utc::now());
+        let entry = [&format!("saga_{repair}"), audit.actor, audit.reason];
+        let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(key), entry);
+        tx.execute_raw(entry).await.map_err(StoreError::from)?;
         Ok(store.update(&tx, key, &progress, &headers, Some(Duration::ZERO)).await.map_err(StoreError::from)?)
     };
     let result = request.await;

@@ -34,7 +34,7 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     /// The SeaORM entity.
     type Entity: EntityTrait<Model = Self::Model>;
     /// The entity's model.
-    type Model: ModelTrait<Entity = Self::Entity> + Send + Sync;
+    type Model: ModelTrait<Entity = Self::Entity> + sea_orm::FromQueryResult + Send + Sync;
     /// The type that the root dereferences to: `ActiveModel`, or `ActiveModelEx` with `nested`.
     type Row: ActiveModelTrait<Entity = Self::Entity> + Send + Sync;
 

@@ -180,6 +180,9 @@ pub(super) enum DatabaseCommand {
         #[command(flatten)]
         mode: ModeArgs,
     },
+    /// Serve a web dashboard on this machine until Ctrl-C
+    #[cfg(feature = "dashboard")]
+    Dashboard(DashboardArgs),
     /// Diagnose problems with the database, relays and consumers
     Doctor,
 }
@@ -207,6 +210,23 @@ pub(super) struct ModeArgs {
     /// Show the planned changes without making them
     #[arg(long)]
     pub(super) dry_run: bool,
+}
+
+#[cfg(feature = "dashboard")]
+#[derive(Debug, Args)]
+pub(super) struct DashboardArgs {
+    /// Port on 127.0.0.1; 0 selects a free one
+    #[arg(long, default_value_t = 9465)]
+    pub(super) port: u16,
+    /// Allow retrying, skipping and replacing events, and repairing sagas
+    #[arg(long, requires = "actor")]
+    pub(super) allow_repairs: bool,
+    /// Allow viewing full payloads and error messages, which replacing a payload requires
+    #[arg(long)]
+    pub(super) allow_reveal: bool,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    pub(super) actor: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -356,6 +376,12 @@ pub(super) enum QuarantineCommand {
         /// With --all, filter by event type (not supported with --consumer)
         #[arg(long, value_name = "TYPE", conflicts_with = "consumer")]
         event_type: Option<String>,
+        /// Reason to record in the audit log
+        #[arg(long, default_value = "retried from the command line")]
+        reason: String,
+        /// Name to record in the audit log
+        #[arg(long, env = "USER", hide_env_values = true, default_value = "unknown")]
+        actor: String,
         #[command(flatten)]
         target: TargetArgs,
         #[command(flatten)]

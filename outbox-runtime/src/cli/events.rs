@@ -37,6 +37,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
                 only_unpublished: *unpublished,
                 state: state.as_ref(),
                 after: page.after,
+                ..EventFilter::default()
             };
             let found = events::list(db, &filter, page.limit).await?;
             if found.is_empty() {

@@ -18,6 +18,8 @@ mod args;
 mod asyncapi;
 mod broker;
 mod cleanup;
+#[cfg(feature = "dashboard")]
+mod dashboard;
 mod debezium;
 mod doctor;
 mod error;

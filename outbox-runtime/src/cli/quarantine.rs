@@ -15,7 +15,7 @@ use super::{
 };
 use crate::admin::{
     self,
-    repair::{self, Action, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+    repair::{self, Action, Audit, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
@@ -26,10 +26,12 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
     match command {
         QuarantineCommand::List { page, .. } => list(db, target, *page).await,
         QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
-        QuarantineCommand::Retry { event_id: Some(id), mode, .. } => retry(db, target, *id, mode.dry_run).await,
-        QuarantineCommand::Retry { all: true, aggregate_type, event_type, mode, .. } => {
+        QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
+            retry(db, target, *id, Audit { actor, reason }, mode.dry_run).await
+        }
+        QuarantineCommand::Retry { all: true, aggregate_type, event_type, actor, reason, mode, .. } => {
             let filter = RepairFilter { aggregate_type: aggregate_type.as_deref(), event_type: event_type.as_deref() };
-            retry_all(db, target, &filter, mode.dry_run).await
+            retry_all(db, target, &filter, Audit { actor, reason }, mode.dry_run).await
         }
         QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
         QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {
@@ -101,7 +103,13 @@ async fn show(
     Ok(Output::new(text, with_fields(to_json(&event), [("headers", headers), ("payload", payload)])))
 }
 
-async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, dry_run: bool) -> Result<Output, CliError> {
+async fn retry(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    audit: Audit<'_>,
+    dry_run: bool,
+) -> Result<Output, CliError> {
     let event = find(db, target, event_id).await?;
     if event.reason == Reason::Gap {
         let cause = explain(&event).unwrap_or_default();
@@ -111,7 +119,7 @@ async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid, dry_
     if dry_run {
         repair::check(db, target, event_id, Action::Retry).await?;
     } else {
-        repair::retry(db, target, event_id).await?;
+        repair::retry(db, target, event_id, audit).await?;
     }
     Ok(report(&event, "retry", "scheduled for retry", dry_run))
 }
@@ -120,13 +128,14 @@ async fn retry_all(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
+    audit: Audit<'_>,
     dry_run: bool,
 ) -> Result<Output, CliError> {
     names::check_aggregate_type(db, target, filter.aggregate_type).await?;
     let (count, verb) = if dry_run {
         (repair::count_quarantined(db, target, filter).await?, "would")
     } else {
-        (repair::retry_all(db, target, filter).await?, "will")
+        (repair::retry_all(db, target, filter, audit).await?, "will")
     };
     let text = format!("{} {verb} be retried.", plural(count, "event", "events"));
     Ok(Output::new(text, json!({ "events": count, "dry_run": dry_run })))

@@ -154,6 +154,11 @@ async fn execute_on(
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
         DatabaseCommand::Cleanup { older_than, yes, mode } => cleanup::run(db, *older_than, *yes, mode.dry_run).await?,
+        #[cfg(feature = "dashboard")]
+        DatabaseCommand::Dashboard(args) => {
+            super::dashboard::run(db, args, cli.json, out).await?;
+            return Ok(None);
+        }
         DatabaseCommand::Doctor => doctor::run(db).await?,
     }))
 }
@@ -171,6 +176,8 @@ async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) ->
             vec![Schema::Outbox]
         }
         Status | Top { .. } => admin::installed_schemas(db).await?,
+        #[cfg(feature = "dashboard")]
+        DatabaseCommand::Dashboard(_) => admin::installed_schemas(db).await?,
         // These commands handle a mismatch themselves.
         Migrate { .. } | Doctor => Vec::new(),
     })

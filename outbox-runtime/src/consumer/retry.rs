@@ -127,7 +127,7 @@ impl<'a> Retry<'a> {
     }
 
     /// Returns the delay before the next fast retry of a conflict, or `None` if these retries are used up.
-    fn next_conflict_delay(&mut self) -> Option<Duration> {
+    pub(super) fn next_conflict_delay(&mut self) -> Option<Duration> {
         self.conflict_delays.next()
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-#[cfg(feature = "testing")]
+#[cfg(feature = "_schemas")]
 use schemars::{
     JsonSchema, Schema,
     generate::{Contract, SchemaSettings},
@@ -46,10 +46,14 @@ pub struct EventDescriptor {
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     #[doc(hidden)]
     pub redactions: &'static [Redaction],
-    // These function pointers force code generation for every version, which only the schema lock needs.
-    #[cfg(feature = "testing")]
+    // These function pointers force code generation for every version, which only the schema lock and dashboard need.
+    #[cfg(feature = "_schemas")]
     #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
+    /// Decodes an event and serializes its latest version. Returns `None` for a retired event.
+    #[cfg(feature = "_schemas")]
+    #[doc(hidden)]
+    pub upcast: fn(&RawEvent) -> Result<Option<serde_json::Value>, DecodeError>,
     /// Decodes an event and discards the result.
     #[doc(hidden)]
     pub check: fn(&RawEvent) -> Result<(), DecodeError>,
@@ -84,8 +88,8 @@ impl EventDescriptor {
         inventory::iter::<Self>.into_iter()
     }
 
-    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires the `testing` feature.
-    #[cfg(feature = "testing")]
+    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `testing` or `dashboard`.
+    #[cfg(feature = "_schemas")]
     pub fn schemas(&self) -> impl Iterator<Item = (u16, Schema)> {
         (self.oldest_version..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))
     }
@@ -170,10 +174,18 @@ pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
     result
 }
 
+/// Serializes a decoded event.
+#[cfg(feature = "_schemas")]
+pub fn upcast_to_json<T: serde::Serialize>(
+    loaded: Result<T, DecodeError>,
+) -> Result<Option<serde_json::Value>, DecodeError> {
+    Ok(serde_json::to_value(loaded?).ok())
+}
+
 /// Generates the JSON Schema of `T` with subschemas inlined.
 ///
 /// The serialize contract reflects `skip_serializing_if`; the deserialize contract reflects `default`.
-#[cfg(feature = "testing")]
+#[cfg(feature = "_schemas")]
 pub fn schema_of<T: JsonSchema>(contract: Contract) -> Schema {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
         settings.contract = contract;

@@ -6,6 +6,8 @@ mod aggregates;
 mod cloudevents;
 mod decode;
 mod descriptor;
+#[cfg(feature = "_schemas")]
+pub(crate) mod diff;
 mod emitted;
 mod envelope;
 mod error;
@@ -19,10 +21,10 @@ mod validate;
 pub use aggregates::AggregateDescriptor;
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of, parse};
-#[cfg(feature = "testing")]
-pub use descriptor::schema_of;
 pub use descriptor::{EventDescriptor, EventSetDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
+#[cfg(feature = "_schemas")]
+pub use descriptor::{schema_of, upcast_to_json};
 pub(crate) use emitted::check_emitted_events;
 pub use emitted::{DuplicateEventError, EmittedEvent};
 pub use envelope::{

@@ -233,6 +233,11 @@ impl Progress {
         self.plan.get(self.position).map_or("", |step| &step.name)
     }
 
+    /// Returns the names of all steps of this instance, in order.
+    pub fn steps(&self) -> impl Iterator<Item = &str> {
+        self.plan.iter().map(|step| step.name.as_str())
+    }
+
     /// Returns why the instance cannot continue on its own, if it is stuck.
     pub fn stuck_reason(&self) -> Option<&str> {
         self.stuck_reason.as_deref()

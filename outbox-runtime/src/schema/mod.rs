@@ -31,16 +31,16 @@
 
 mod compatibility;
 mod descriptions;
-mod diff;
 mod generate;
 mod lock;
 mod normalize;
 mod suggest;
 
 pub use compatibility::Compatibility;
-pub use diff::diff;
 pub use generate::random_payload;
 pub use lock::{LockError, LockProblem, LockReport, LockedVersion, SchemaLock};
+
+pub use crate::event::diff::diff;
 
 /// Asserts that the schemas of all events match their lock files.
 ///

@@ -42,13 +42,16 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::backlog(db).await.unwrap().quarantined, 5);
     let held = repair::list(db, Target::Outbox, None, 10).await.unwrap();
-    repair::retry(db, Target::Outbox, held[0].event_id).await.unwrap();
+    repair::retry(db, Target::Outbox, held[0].event_id, crate::support::RETRY).await.unwrap();
     within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
     repair::replace(db, Target::Outbox, held[1].event_id, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
     repair::replace_json(db, Target::Outbox, held[2].event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
     repair::skip(db, Target::Outbox, held[3].event_id, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
-    assert_eq!(repair::retry_all(db, Target::Outbox, &RepairFilter::default()).await.unwrap(), 2);
+    assert_eq!(
+        repair::retry_all(db, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap(),
+        2
+    );
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
     repair::skip(db, Target::Outbox, held[0].event_id, AUDIT).await.unwrap();
     repair::skip(db, Target::Outbox, held[4].event_id, AUDIT).await.unwrap();
@@ -109,12 +112,17 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
-    repair::retry(db, Target::Consumer("billing"), a).await.unwrap();
+    repair::retry(db, Target::Consumer("billing"), a, crate::support::RETRY).await.unwrap();
     repair::replace(db, Target::Consumer("billing"), b, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
     repair::replace_json(db, Target::Consumer("billing"), c, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
     repair::skip(db, Target::Consumer("billing"), d, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
-    assert_eq!(repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default()).await.unwrap(), 1);
+    assert_eq!(
+        repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default(), crate::support::RETRY)
+            .await
+            .unwrap(),
+        1
+    );
     until(&mut status, |status| status.quarantined == 6).await;
 
     // Accept the gap at sequence 2, then skip that event when it arrives late.

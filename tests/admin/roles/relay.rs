@@ -60,7 +60,7 @@ async fn publish_events(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let relay = fast_relay(db, rejecting_publisher(&rejecting)).start().await.unwrap();
     wait_for_relay(&relay, |status| status.quarantined == 5 && status.published == 67).await;
     rejecting.store(false, Ordering::SeqCst);
-    repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default()).await.unwrap();
+    repair::retry_all(&owner.conn, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap();
     wait_for_relay(&relay, |status| status.published == 77).await;
     owner.until("SELECT count(*) FROM outbox_holds", 0).await;
     let other = fast_relay(db, Recorder::new()).start().await.unwrap();

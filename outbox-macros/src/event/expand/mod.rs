@@ -27,6 +27,11 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
             impl #krate::DomainEvent for #ident {}
         }
     });
+    let upcast = if *retired {
+        quote!(|_| ::core::result::Result::Ok(::core::option::Option::None))
+    } else {
+        quote!(|raw| #krate::__private::upcast_to_json(<#ident as #krate::Payload>::load(raw)))
+    };
     let history = history::expand(event);
     // JSON-only versions have no schema.
     let with_struct = || versions.iter().filter(|version| !matches!(version.shape, Shape::Json));
@@ -70,6 +75,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],
+            upcast: #upcast,
         }
     }
 }

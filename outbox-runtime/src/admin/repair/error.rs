@@ -23,6 +23,9 @@ pub enum RepairError {
         /// The ID of the event.
         event_id: Uuid,
     },
+    /// Another repair has changed the event since it was read.
+    #[error("cannot repair event {0}: another repair has changed it; inspect it again")]
+    Changed(Uuid),
     /// The replacement has a different event type than the original.
     #[error("cannot replace event {event_id}: its type is `{stored}`, but the replacement is `{given}`")]
     TypeMismatch {

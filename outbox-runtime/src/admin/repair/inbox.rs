@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, StuckEvent},
+    types::{Action, Audit, Reason, RepairFilter, Request, StuckEvent},
 };
 use crate::{
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
@@ -39,31 +39,32 @@ pub(super) async fn check(
     event_id: Uuid,
     action: Action,
 ) -> Result<(), RepairError> {
-    let tx = begin(db, consumer, event_id, action).await?;
+    let request = Request { event_id, audit: Audit { actor: "", reason: "" }, revision: None };
+    let tx = begin(db, consumer, request, action).await?;
     Ok(tx.rollback().await?)
 }
 
-pub(super) async fn retry(db: &DatabaseConnection, consumer: &str, event_id: Uuid) -> Result<(), RepairError> {
-    let tx = begin(db, consumer, event_id, Action::Retry).await?;
-    Ok(tx.retry().await?)
+pub(super) async fn retry(db: &DatabaseConnection, consumer: &str, request: Request<'_>) -> Result<(), RepairError> {
+    let (tx, audit) = (begin(db, consumer, request, Action::Retry).await?, request.audit);
+    Ok(tx.retry(audit.actor, audit.reason).await?)
 }
 
 pub(super) async fn retry_all(
     db: &DatabaseConnection,
     consumer: &str,
     filter: &RepairFilter<'_>,
+    audit: Audit<'_>,
 ) -> Result<u64, RepairError> {
-    Ok(repair::retry_all(db, consumer, filter.aggregate_type).await?)
+    Ok(repair::retry_all(db, consumer, filter.aggregate_type, [audit.actor, audit.reason]).await?)
 }
 
 pub(super) async fn replace(
     db: &DatabaseConnection,
     consumer: &str,
-    event_id: Uuid,
-    audit: Audit<'_>,
+    request: Request<'_>,
     make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
 ) -> Result<(), RepairError> {
-    let tx = begin(db, consumer, event_id, Action::Replace).await?;
+    let (tx, audit) = (begin(db, consumer, request, Action::Replace).await?, request.audit);
     let replacement = stored_envelope(tx.row()).and_then(|envelope| {
         let (payload, schema_version) = make_payload(&envelope.event_type)?;
         let mut replacement = Envelope { schema_version, payload, ..envelope.clone() };
@@ -81,13 +82,8 @@ pub(super) async fn replace(
     }
 }
 
-pub(super) async fn skip(
-    db: &DatabaseConnection,
-    consumer: &str,
-    event_id: Uuid,
-    audit: Audit<'_>,
-) -> Result<(), RepairError> {
-    let tx = begin(db, consumer, event_id, Action::Skip).await?;
+pub(super) async fn skip(db: &DatabaseConnection, consumer: &str, request: Request<'_>) -> Result<(), RepairError> {
+    let (tx, audit) = (begin(db, consumer, request, Action::Skip).await?, request.audit);
     let marker = skip_marker(tx.row(), audit.reason);
     // A foreign event has no sequence to fill, and advancing its position would prevent rebuilds.
     if marker.context.is_foreign()
@@ -102,10 +98,9 @@ pub(super) async fn skip(
 pub(super) async fn accept_gap(
     db: &DatabaseConnection,
     consumer: &str,
-    event_id: Uuid,
-    audit: Audit<'_>,
+    request: Request<'_>,
 ) -> Result<(), RepairError> {
-    let tx = begin(db, consumer, event_id, Action::AcceptGap).await?;
+    let (tx, audit) = (begin(db, consumer, request, Action::AcceptGap).await?, request.audit);
     Ok(tx.accept_gap(audit.actor, audit.reason).await?)
 }
 
@@ -113,9 +108,10 @@ pub(super) async fn accept_gap(
 async fn begin(
     db: &DatabaseConnection,
     consumer: &str,
-    event_id: Uuid,
+    request: Request<'_>,
     action: Action,
 ) -> Result<ParkedRepair, RepairError> {
+    let event_id = request.event_id;
     let tx = ParkedRepair::begin(db, consumer, event_id).await?.map_err(|cause| match cause {
         NotRepairable::NotParked => RepairError::NotParked { consumer: consumer.to_owned(), event_id },
         NotRepairable::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer.to_owned() },
@@ -126,7 +122,7 @@ async fn begin(
         Action::Skip => check_skippable(&tx).await,
         Action::AcceptGap => check_gap(&tx, consumer).await,
     };
-    if let Err(error) = result {
+    if let Err(error) = request.check_revision(tx.row().revision).and(result) {
         tx.rollback().await?;
         return Err(error);
     }
@@ -223,5 +219,6 @@ fn stuck_event(row: ParkedRow) -> StuckEvent {
         error: row.error.or(decode_error),
         since: row.since,
         last_applied_sequence: row.position,
+        revision: row.revision,
     }
 }

@@ -10,14 +10,15 @@
 //!   `consumer_repairs` keeps the original, and a rebuild of the consumer applies the same repairs again.
 //!
 //! ```
-//! use outbox_runtime::admin::repair::{self, RepairError, RepairFilter, Target};
+//! use outbox_runtime::admin::repair::{self, Audit, RepairError, RepairFilter, Target};
 //!
 //! async fn retry_billing(db: &sea_orm::DatabaseConnection) -> Result<u64, RepairError> {
 //!     let target = Target::Consumer("billing");
 //!     for event in repair::list(db, target, None, 100).await? {
 //!         println!("{} ({}): {:?}", event.event_id, event.reason, event.error);
 //!     }
-//!     repair::retry_all(db, target, &RepairFilter::default()).await
+//!     let audit = Audit { actor: "ada", reason: "the handler is fixed" };
+//!     repair::retry_all(db, target, &RepairFilter::default(), audit).await
 //! }
 //! ```
 //!
@@ -39,13 +40,14 @@ use sea_orm::DatabaseConnection;
 use serde_json::Value;
 use uuid::Uuid;
 
+use self::types::Request;
 pub use self::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, Replacement, StuckEvent, Target},
+    types::{Action, Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target},
 };
 use crate::{
     event::{self, DecodeError, DomainEvent, EventDescriptor, RawEvent, to_payload, to_validated_json},
-    store::stats::backlog,
+    store::{self, stats::backlog},
 };
 
 const COUNT_PAGE_SIZE: u32 = 1_000;
@@ -92,26 +94,79 @@ pub async fn find(
 /// Returns [`RepairError::SequenceConflict`] if the consumer can no longer apply the event, or one of the
 /// [common errors](self#common-errors).
 #[doc(alias("redrive", "requeue"))]
-pub async fn retry(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<(), RepairError> {
-    match target {
-        Target::Outbox => outbox::retry(db, event_id).await,
-        Target::Consumer(consumer) => inbox::retry(db, consumer, event_id).await,
+pub async fn retry(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    run(db, target, Request::new(event_id, audit)?, Change::Retry).await
+}
+
+/// Makes `change` only if the event still has the [`revision`](StuckEvent::revision) that the caller has seen.
+///
+/// Use this in interactive tools, so that a repeated request or an outdated page cannot overwrite another repair.
+///
+/// # Errors
+/// Returns [`RepairError::Changed`] if the revision differs, or an error of the function that `change` refers to.
+pub async fn apply(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    revision: i64,
+    change: Change,
+    audit: Audit<'_>,
+) -> Result<(), RepairError> {
+    run(db, target, Request { revision: Some(revision), ..Request::new(event_id, audit)? }, change).await
+}
+
+async fn run(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    request: Request<'_>,
+    change: Change,
+) -> Result<(), RepairError> {
+    match (change, target) {
+        (Change::Retry, Target::Outbox) => outbox::retry(db, request).await,
+        (Change::Retry, Target::Consumer(consumer)) => inbox::retry(db, consumer, request).await,
+        (Change::Replace(replacement), _) => {
+            replace_with(db, target, request, |stored| replacement.into_payload(request.event_id, stored)).await
+        }
+        (Change::Skip, Target::Outbox) => outbox::skip(db, request).await,
+        (Change::Skip, Target::Consumer(consumer)) => inbox::skip(db, consumer, request).await,
+        (Change::AcceptGap, Target::Outbox) => Err(RepairError::NoGap(request.event_id)),
+        (Change::AcceptGap, Target::Consumer(consumer)) => inbox::accept_gap(db, consumer, request).await,
     }
 }
 
-/// Retries all quarantined events that match `filter` and returns their number.
+/// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind a stuck event.
 ///
 /// # Errors
-/// Returns [`RepairError::UnsupportedFilter`] or [`RepairError::Store`].
+/// Returns [`RepairError::Store`] if a query fails.
+pub async fn blocked_by(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    limit: u32,
+) -> Result<Vec<(i64, Uuid)>, RepairError> {
+    Ok(store::inbox::repair::blocked_by(db, consumer, event_id, limit).await?)
+}
+
+/// Retries all quarantined events that match `filter` and returns their number. Records one audit entry for all.
+///
+/// # Errors
+/// Returns [`RepairError::UnsupportedFilter`], [`RepairError::InvalidAudit`] or [`RepairError::Store`].
 pub async fn retry_all(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
+    audit: Audit<'_>,
 ) -> Result<u64, RepairError> {
     filter.validate(target)?;
+    audit.validate()?;
     match target {
-        Target::Outbox => outbox::retry_all(db, filter).await,
-        Target::Consumer(consumer) => inbox::retry_all(db, consumer, filter).await,
+        Target::Outbox => outbox::retry_all(db, filter, audit).await,
+        Target::Consumer(consumer) => inbox::retry_all(db, consumer, filter, audit).await,
     }
 }
 
@@ -169,7 +224,7 @@ pub async fn replace<E: DomainEvent>(
     audit: Audit<'_>,
 ) -> Result<(), RepairError> {
     let payload = to_payload(event).map_err(RepairError::Payload)?;
-    replace_with(db, target, event_id, audit, |stored| {
+    replace_with(db, target, Request::new(event_id, audit)?, |stored| {
         if stored == E::TYPE || E::FORMERLY.contains(&stored) {
             Ok((payload, E::VERSION))
         } else {
@@ -193,7 +248,7 @@ pub async fn replace_json(
     audit: Audit<'_>,
 ) -> Result<(), RepairError> {
     let payload = to_validated_json(&payload).map_err(RepairError::Payload)?;
-    replace_with(db, target, event_id, audit, |event_type| {
+    replace_with(db, target, Request::new(event_id, audit)?, |event_type| {
         let version = validate_payload(event_type, &payload)?;
         Ok((payload, version))
     })
@@ -214,21 +269,19 @@ pub async fn replace_unchecked(
     replacement: Replacement,
     audit: Audit<'_>,
 ) -> Result<(), RepairError> {
-    replace_with(db, target, event_id, audit, |stored| replacement.into_payload(event_id, stored)).await
+    run(db, target, Request::new(event_id, audit)?, Change::Replace(replacement)).await
 }
 
 /// Locks the event and stores the payload and schema version that `make_payload` returns for its event type.
 async fn replace_with(
     db: &DatabaseConnection,
     target: Target<'_>,
-    event_id: Uuid,
-    audit: Audit<'_>,
+    request: Request<'_>,
     make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
 ) -> Result<(), RepairError> {
-    audit.validate()?;
     match target {
-        Target::Outbox => outbox::replace(db, event_id, audit, make_payload).await,
-        Target::Consumer(consumer) => inbox::replace(db, consumer, event_id, audit, make_payload).await,
+        Target::Outbox => outbox::replace(db, request, make_payload).await,
+        Target::Consumer(consumer) => inbox::replace(db, consumer, request, make_payload).await,
     }
 }
 
@@ -247,11 +300,7 @@ pub async fn skip(
     event_id: Uuid,
     audit: Audit<'_>,
 ) -> Result<(), RepairError> {
-    audit.validate()?;
-    match target {
-        Target::Outbox => outbox::skip(db, event_id, audit).await,
-        Target::Consumer(consumer) => inbox::skip(db, consumer, event_id, audit).await,
-    }
+    run(db, target, Request::new(event_id, audit)?, Change::Skip).await
 }
 
 /// Makes `consumer` apply the event without waiting for the missing events before it. The outbox has no equivalent.
@@ -267,8 +316,7 @@ pub async fn accept_gap(
     event_id: Uuid,
     audit: Audit<'_>,
 ) -> Result<(), RepairError> {
-    audit.validate()?;
-    inbox::accept_gap(db, consumer, event_id, audit).await
+    inbox::accept_gap(db, consumer, Request::new(event_id, audit)?).await
 }
 
 /// Checks that the event's current state allows `action`, without changing the event.

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, StuckEvent},
+    types::{Action, Audit, Reason, RepairFilter, Request, StuckEvent},
 };
 use crate::{
     event::is_stream,
@@ -38,10 +38,9 @@ pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, action: Actio
     }
 }
 
-pub(super) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<(), RepairError> {
-    if !repair::retry(db, event_id).await? {
-        return Err(RepairError::NotHeld(event_id));
-    }
+pub(super) async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+    let Request { event_id, audit, .. } = request;
+    begin(db, request).await?.commit_retry(event_id, audit.actor, audit.reason).await?;
     signal::repaired();
     Ok(())
 }
@@ -55,20 +54,24 @@ pub(super) async fn sequence_name(
     Ok(Some(names::resolve(db, name, None).await?))
 }
 
-pub(super) async fn retry_all(db: &DatabaseConnection, filter: &RepairFilter<'_>) -> Result<u64, RepairError> {
+pub(super) async fn retry_all(
+    db: &DatabaseConnection,
+    filter: &RepairFilter<'_>,
+    audit: Audit<'_>,
+) -> Result<u64, RepairError> {
     let name = sequence_name(db, filter).await?;
-    let count = repair::retry_all(db, name.as_deref(), filter.event_type).await?;
+    let count = repair::retry_all(db, name.as_deref(), filter.event_type, [audit.actor, audit.reason]).await?;
     signal::repaired();
     Ok(count)
 }
 
 pub(super) async fn replace(
     db: &DatabaseConnection,
-    event_id: Uuid,
-    Audit { actor, reason }: Audit<'_>,
+    request: Request<'_>,
     make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
 ) -> Result<(), RepairError> {
-    let tx = begin(db, event_id).await?;
+    let Request { event_id, audit: Audit { actor, reason }, .. } = request;
+    let tx = begin(db, request).await?;
     let replacement = match tx.original() {
         Some((event_type, _)) => make_payload(event_type),
         None => Err(RepairError::NotInLog(event_id)),
@@ -86,12 +89,9 @@ pub(super) async fn replace(
     }
 }
 
-pub(super) async fn skip(
-    db: &DatabaseConnection,
-    event_id: Uuid,
-    Audit { actor, reason }: Audit<'_>,
-) -> Result<(), RepairError> {
-    let tx = begin(db, event_id).await?;
+pub(super) async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+    let Request { event_id, audit: Audit { actor, reason }, .. } = request;
+    let tx = begin(db, request).await?;
     let (event_type, version) = tx.original().unwrap_or_default();
     let marker = json!({ "event_type": event_type, "schema_version": version, "reason": reason });
     let schema_version = SKIP_MARKER_VERSION;
@@ -100,8 +100,13 @@ pub(super) async fn skip(
     Ok(())
 }
 
-async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<RepairTransaction, RepairError> {
-    RepairTransaction::begin(db, event_id).await?.ok_or(RepairError::NotHeld(event_id))
+async fn begin(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, RepairError> {
+    let tx = RepairTransaction::begin(db, request.event_id).await?.ok_or(RepairError::NotHeld(request.event_id))?;
+    if let Err(error) = request.check_revision(tx.revision()) {
+        tx.rollback().await?;
+        return Err(error);
+    }
+    Ok(tx)
 }
 
 fn stuck_event(row: QuarantinedRow) -> StuckEvent {
@@ -124,5 +129,6 @@ fn stuck_event(row: QuarantinedRow) -> StuckEvent {
         error: row.error,
         since: row.since,
         last_applied_sequence: None,
+        revision: row.revision,
     }
 }

@@ -52,6 +52,43 @@ impl Audit<'_> {
     }
 }
 
+/// A repair to [`apply`](super::apply).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Change {
+    /// See [`retry`](super::retry).
+    Retry,
+    /// See [`replace_unchecked`](super::replace_unchecked).
+    Replace(Replacement),
+    /// See [`skip`](super::skip).
+    Skip,
+    /// See [`accept_gap`](super::accept_gap).
+    AcceptGap,
+}
+
+/// The arguments that all repairs of one event have.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Request<'a> {
+    pub(super) event_id: Uuid,
+    pub(super) audit: Audit<'a>,
+    /// The required [`StuckEvent::revision`], if any.
+    pub(super) revision: Option<i64>,
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(event_id: Uuid, audit: Audit<'a>) -> Result<Self, RepairError> {
+        audit.validate().map(|()| Self { event_id, audit, revision: None })
+    }
+
+    pub(super) fn check_revision(&self, current: i64) -> Result<(), RepairError> {
+        if self.revision.is_none_or(|revision| revision == current) {
+            Ok(())
+        } else {
+            Err(RepairError::Changed(self.event_id))
+        }
+    }
+}
+
 /// A payload for [`replace_unchecked`](super::replace_unchecked).
 #[derive(Clone, derive_more::Debug)]
 pub struct Replacement {
@@ -144,6 +181,9 @@ pub struct StuckEvent {
     pub since: DateTime<Utc>,
     /// The last sequence of the aggregate that the consumer has applied, if any. Always `None` for the outbox.
     pub last_applied_sequence: Option<i64>,
+    /// The number of earlier repairs of this event, excluding [`retry_all`](super::retry_all). See
+    /// [`apply`](super::apply).
+    pub revision: i64,
     /// The name that a [`RepairFilter`] selects in the outbox. `None` for a consumer.
     pub(super) sequence_name: Option<String>,
 }

@@ -14,10 +14,9 @@ use super::{
     report::{LockReport, LockedVersion},
 };
 use crate::{
-    event::{DecodeError, EventDescriptor, RawEvent, UpcasterError},
+    event::{DecodeError, EventDescriptor, RawEvent, UpcasterError, diff::diff},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable, is_equivalent},
-        diff::diff,
         generate::{example_payload, example_payload_with_empty_maps, omit_each_optional_field, random_payload},
         normalize::normalize,
         suggest::suggest_changed_attribute,

@@ -3,7 +3,8 @@
 //! Events parked as `behind_parked` need no repair of their own, so they can be neither listed nor repaired.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Value};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, QueryResult, Statement, Value};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{
@@ -23,7 +24,9 @@ const SELECT_REPAIRABLE: &str = "\
     SELECT event_id, aggregate_type, aggregate_id, aggregate_sequence, envelope, reason, attempt_count, last_error,
       since, ordering_key, (SELECT p.last_sequence FROM consumer_positions p
         WHERE p.consumer_name = consumer_parked.consumer_name
-          AND p.ordering_key = consumer_parked.ordering_key) AS last_sequence
+          AND p.ordering_key = consumer_parked.ordering_key) AS last_sequence,
+      (SELECT count(*) FROM consumer_repairs r
+        WHERE r.consumer_name = consumer_parked.consumer_name AND r.event_id = consumer_parked.event_id) AS revision
     FROM consumer_parked WHERE consumer_name = $1 AND reason <> 'behind_parked'";
 
 /// A parked event, with the columns shown to an operator.
@@ -42,6 +45,8 @@ pub(crate) struct ParkedRow {
     pub(crate) since: DateTime<Utc>,
     /// The aggregate's last applied sequence.
     pub(crate) position: Option<i64>,
+    /// The number of earlier repairs.
+    pub(crate) revision: i64,
 }
 
 impl ParkedRow {
@@ -58,6 +63,7 @@ impl ParkedRow {
             error: row.try_get("", "last_error")?,
             since: dialect.get_timestamp(row, "since")?,
             position: row.try_get("", "last_sequence")?,
+            revision: row.try_get("", "revision")?,
         })
     }
 }
@@ -93,9 +99,47 @@ pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     consumer: &str,
     aggregate_type: Option<&str>,
+    [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
-    let parked = ParkedEvents::new(ConsumerScope::new(db, consumer)?, RetryOrder::Sequence);
-    parked.retry_quarantined(db, aggregate_type).await
+    let scope = ConsumerScope::new(db, consumer)?;
+    // The entry comes first, so that a crash cannot leave a retry unrecorded.
+    let entry = audit_statement(scope.dialect(), consumer, Uuid::nil(), aggregate_type, ["retry_all", actor, reason]);
+    autocommit::execute(db, &entry).await?;
+    ParkedEvents::new(scope, RetryOrder::Sequence).retry_quarantined(db, aggregate_type).await
+}
+
+/// Returns the statement that records a repair that changes no envelope. `owner` is a consumer or a saga.
+pub(crate) fn audit_statement(
+    dialect: Dialect,
+    owner: &str,
+    event_id: Uuid,
+    subject: Option<&str>,
+    [kind, actor, reason]: [&str; 3],
+) -> Statement {
+    let sql = "INSERT INTO consumer_repairs (repair_id, consumer_name, event_id, kind, original, actor, reason)
+               VALUES ($1, $2, $3, $4, $5, $6, $7)";
+    let (id, event_id, subject) = (dialect.uuid(Uuid::now_v7()), dialect.uuid(event_id), json!([subject]));
+    dialect.statement(sql, [id, owner.into(), event_id, kind.into(), subject.into(), actor.into(), reason.into()])
+}
+
+/// Returns the sequence and ID of up to `limit` parked events that follow `event_id` in its aggregate.
+pub(crate) async fn blocked_by(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    limit: u32,
+) -> Result<Vec<(i64, Uuid)>, StoreError> {
+    let Some(head) = find(db, consumer, event_id).await? else { return Ok(Vec::new()) };
+    let scope = ConsumerScope::new(db, consumer)?;
+    let sql = format!(
+        "SELECT aggregate_sequence, event_id FROM consumer_parked q
+         WHERE {} AND aggregate_sequence > $3 AND reason = 'behind_parked' ORDER BY aggregate_sequence LIMIT $4",
+        parked_for(scope.dialect(), "$2")
+    );
+    let statement =
+        scope.key_statement(sql, &head.ordering_key, [head.aggregate_sequence.into(), i64::from(limit).into()]);
+    let decode = |row: &QueryResult| Ok((row.try_get_by_index(0)?, scope.dialect().get_uuid(row, "event_id")?));
+    autocommit::query_map(db, || statement.clone(), decode).await
 }
 
 /// Why a repair cannot begin.
@@ -171,7 +215,14 @@ impl ParkedRepair {
     }
 
     /// Resets the event's attempt count and makes it due.
-    pub(crate) async fn retry(self) -> Result<(), StoreError> {
+    pub(crate) async fn retry(self, actor: &str, reason: &str) -> Result<(), StoreError> {
+        let Self { scope, row, .. } = &self;
+        let entry = audit_statement(scope.dialect(), scope.consumer(), row.event_id, None, ["retry", actor, reason]);
+        self.tx.execute_raw(entry).await?;
+        self.make_due().await
+    }
+
+    async fn make_due(self) -> Result<(), StoreError> {
         let now = self.scope.dialect().now();
         let sql = format!(
             "UPDATE consumer_parked SET attempt_count = 0, retry_at = {now},
@@ -217,7 +268,7 @@ impl ParkedRepair {
         self.record("accept_gap", None, actor, reason).await?;
         let positions = Positions::new(self.scope.clone());
         positions.advance(&self.tx, &self.row.ordering_key, self.row.aggregate_sequence - 1).await?;
-        self.retry().await
+        self.make_due().await
     }
 
     pub(crate) async fn rollback(self) -> Result<(), StoreError> {

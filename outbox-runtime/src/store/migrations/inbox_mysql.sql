@@ -73,13 +73,13 @@ CREATE TABLE consumer_repairs (
   repair_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
   consumer_name varchar(255) NOT NULL,
   event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
-  kind varchar(16) NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
-  -- The envelope before the repair.
+  kind varchar(16) NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original longtext NOT NULL,
   actor longtext NOT NULL,
   reason longtext NOT NULL,
   repaired_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement longtext,
   PRIMARY KEY (repair_id),
   KEY consumer_repairs_event (consumer_name, event_id)

@@ -66,13 +66,13 @@ CREATE TABLE consumer_repairs (
   repair_id uuid PRIMARY KEY,
   consumer_name text NOT NULL,
   event_id uuid NOT NULL,
-  kind text NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
-  -- The envelope before the repair.
+  kind text NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original jsonb NOT NULL,
   actor text NOT NULL,
   reason text NOT NULL,
   repaired_at timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement jsonb
 );
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);

@@ -64,13 +64,13 @@ CREATE TABLE consumer_repairs (
   repair_id TEXT PRIMARY KEY,
   consumer_name TEXT NOT NULL,
   event_id TEXT NOT NULL,
-  kind TEXT NOT NULL CHECK (kind IN ('replace', 'skip', 'accept_gap')),
-  -- The envelope before the repair.
+  kind TEXT NOT NULL,
+  -- The envelope before a replacement, skip or accepted gap. Otherwise the saga's key or the filter of `retry_all`.
   original TEXT NOT NULL,
   actor TEXT NOT NULL,
   reason TEXT NOT NULL,
   repaired_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  -- Lets a rebuild repeat the repair. NULL for accepted gaps.
+  -- Lets a rebuild repeat the repair. NULL unless the event was replaced or skipped.
   replacement TEXT
 );
 CREATE INDEX consumer_repairs_event ON consumer_repairs (consumer_name, event_id);

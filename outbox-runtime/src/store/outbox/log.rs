@@ -1,17 +1,20 @@
 //! Read-only queries on the event log and the publication state of its events.
 
-use std::{collections::BTreeSet, fmt};
+use std::{collections::BTreeSet, fmt, ops::RangeInclusive};
 
 use chrono::{DateTime, Utc};
 use sea_orm::{
     DatabaseConnection, ExprTrait as _, JoinType, QueryResult,
-    sea_query::{Expr, Order, Query, SelectStatement},
+    sea_query::{Condition, Expr, Order, Query, SelectStatement},
 };
 use uuid::Uuid;
 
 use super::{debezium, names};
 use crate::{
-    db::{Dialect, StoreError, autocommit},
+    db::{
+        Dialect, StoreError,
+        autocommit::{self, Plan},
+    },
     event::is_stream,
 };
 
@@ -125,6 +128,10 @@ pub struct EventFilter<'a> {
     pub only_unpublished: bool,
     /// Matches [`LoggedEvent::state`]. Any state but `Published` and `Delegated` implies `only_unpublished`.
     pub state: Option<&'a EventState>,
+    /// Selects events that were emitted at or after this time, according to their IDs.
+    pub from: Option<DateTime<Utc>>,
+    /// Selects events that were emitted before this time, according to their IDs.
+    pub until: Option<DateTime<Utc>>,
     /// The last event of the previous page.
     pub after: Option<Uuid>,
 }
@@ -185,48 +192,98 @@ impl LoggedEvent {
 }
 
 /// Returns a page of events ordered by ID, which approximates creation order.
+///
+/// Unless an index finds the events, it examines at most `max_scanned`. It then also returns the last ID examined.
 pub(crate) async fn list(
     db: &DatabaseConnection,
     filter: &EventFilter<'_>,
     limit: u32,
-) -> Result<Vec<LoggedEvent>, StoreError> {
+    max_scanned: Option<u64>,
+) -> Result<(Vec<LoggedEvent>, Option<Uuid>), StoreError> {
     let dialect = Dialect::of(db)?;
     let sequence_names = match (filter.aggregate_type, filter.aggregate_id) {
+        // Resolving an undeclared name can read the whole log.
+        (Some(name), _) if max_scanned.is_some() => names::resolve_declared(db, name).await?.map(|name| [name].into()),
         (Some(name), id) => Some(BTreeSet::from([names::resolve(db, name, id).await?])),
         (None, Some(_)) => Some(names::sequence_names(db).await?),
         (None, None) => None,
     };
     let mut query = LoggedEvent::select();
     // The log is indexed by sequence. Within a stream, an aggregate's events can only be found by scanning.
-    let has_stream = sequence_names.iter().flatten().any(|name| is_stream(name));
-    let sequence_names = sequence_names.filter(|_| !has_stream);
+    let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_stream(name)));
+    let by_sequence = sequence_names.is_some();
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
     for (column, value) in [
-        ("aggregate_type", filter.aggregate_type.filter(|_| has_stream)),
-        (if has_stream { "aggregate_id" } else { "sequence_id" }, filter.aggregate_id),
+        ("aggregate_type", filter.aggregate_type.filter(|_| !by_sequence)),
+        (if by_sequence { "sequence_id" } else { "aggregate_id" }, filter.aggregate_id),
         ("event_type", filter.event_type),
         ("state", filter.state.map(EventState::as_str)),
     ] {
         query.and_where_option(value.map(|value| Expr::col(("s", column)).eq(value)));
     }
-    let after = filter.after.map(|id| dialect.uuid(id));
-    if filter.only_unpublished
-        || filter.state.is_some_and(|state| !matches!(state, EventState::Published | EventState::Delegated))
-    {
-        // Drive the query from the pending table to avoid scanning the whole log for a few events.
-        query
-            .join_as(JoinType::InnerJoin, "outbox_pending", "p", Expr::col(("p", "event_id")).equals(("s", "event_id")))
-            .and_where_option(after.map(|id| Expr::col(("p", "event_id")).gt(id)))
-            .order_by(("p", "event_id"), Order::Asc);
-    } else {
-        query
-            .and_where_option(after.map(|id| Expr::col(("s", "event_id")).lt(id)))
-            .order_by(("s", "event_id"), Order::Desc);
+    // Drive the query from the smallest table that has all matching events.
+    let table = match filter.state {
+        Some(EventState::Retrying | EventState::Scheduled | EventState::Quarantined) => "outbox_holds",
+        Some(EventState::Published | EventState::Delegated) | None if !filter.only_unpublished => "outbox_events",
+        _ => "outbox_pending",
+    };
+    let is_descending = table == "outbox_events";
+    let id = || Expr::col((if is_descending { "s" } else { "p" }, "event_id"));
+    let order = || if is_descending { Order::Desc } else { Order::Asc };
+    let after = filter.after.map(|after| dialect.uuid(after));
+    let range = Condition::all()
+        .add_option(after.map(|after| if is_descending { id().lt(after) } else { id().gt(after) }))
+        .add_option(filter.from.map(|from| id().gte(dialect.uuid(first_id_at(from)))))
+        .add_option(filter.until.map(|until| id().lt(dialect.uuid(first_id_at(until)))));
+    if !is_descending {
+        query.join_as(JoinType::InnerJoin, table, "p", id().equals(("s", "event_id")));
     }
-    query.limit(u64::from(limit));
-    let statement = db.get_database_backend().build(&query);
-    let rows = autocommit::query_all(db, || statement.clone()).await?;
-    rows.iter().map(|row| LoggedEvent::decode(dialect, row)).collect()
+    let mut last_scanned = None;
+    if let Some(max) =
+        max_scanned.filter(|_| table != "outbox_holds" && !(by_sequence && filter.aggregate_id.is_some()))
+    {
+        let mut boundary = Query::select();
+        boundary.expr(id()).from_as(table, if is_descending { "s" } else { "p" }).cond_where(range.clone());
+        boundary.order_by_expr(id(), order()).limit(1).offset(max.saturating_sub(1));
+        let row = autocommit::query_one(Plan::Custom(db), &db.get_database_backend().build(&boundary)).await?;
+        last_scanned = row.map(|row| dialect.get_uuid(&row, "event_id")).transpose()?;
+    }
+    let last = last_scanned.map(|last| dialect.uuid(last));
+    let range = range.add_option(last.map(|last| if is_descending { id().gte(last) } else { id().lte(last) }));
+    query.cond_where(range).order_by_expr(id(), order()).limit(u64::from(limit));
+    Ok((fetch(db, &query).await?, last_scanned))
+}
+
+/// Returns the lowest UUIDv7 of the millisecond that contains `time`.
+fn first_id_at(time: DateTime<Utc>) -> Uuid {
+    Uuid::from_u64_pair(time.timestamp_millis().clamp(0, (1 << 48) - 1).cast_unsigned() << 16, 0)
+}
+
+/// Returns the events of one sequence whose numbers are in `range`, and the event that holds the sequence, in order.
+pub(crate) async fn timeline(
+    db: &DatabaseConnection,
+    name: &str,
+    id: &str,
+    range: RangeInclusive<i64>,
+) -> Result<Vec<LoggedEvent>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut query = LoggedEvent::select();
+    query.and_where(Expr::col(("s", "sequence_name")).eq(name)).and_where(Expr::col(("s", "sequence_id")).eq(id));
+    query.and_where(Expr::col(("s", "aggregate_sequence")).between(*range.start(), *range.end()));
+    let mut events = fetch(db, &query).await?;
+    let hold = "SELECT event_id, aggregate_sequence FROM outbox_holds WHERE sequence_name = $1 AND sequence_id = $2";
+    if let Some(row) = autocommit::query_one(db, &dialect.statement(hold, [name.into(), id.into()])).await?
+        && !range.contains(&row.try_get("", "aggregate_sequence")?)
+    {
+        events.extend(find(db, dialect.get_uuid(&row, "event_id")?).await?);
+    }
+    events.sort_by_key(|event| event.aggregate_sequence);
+    Ok(events)
+}
+
+async fn fetch(db: &DatabaseConnection, query: &SelectStatement) -> Result<Vec<LoggedEvent>, StoreError> {
+    let (dialect, statement) = (Dialect::of(db)?, db.get_database_backend().build(query));
+    autocommit::query_map(Plan::Custom(db), || statement.clone(), |row| LoggedEvent::decode(dialect, row)).await
 }
 
 /// Returns the event's status, or `None` if it is not in the log.

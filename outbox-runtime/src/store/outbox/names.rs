@@ -52,17 +52,12 @@ pub(crate) async fn resolve(
     aggregate_id: Option<&str>,
 ) -> Result<String, StoreError> {
     const SELECT: &str = "SELECT sequence_name FROM outbox_events WHERE aggregate_type = $1";
-    let mut declarations = StoreError::unless_denied(declared(db).await)?.unwrap_or_default();
-    if let Some(name) = declarations.remove(aggregate_type) {
+    if let Some(name) = resolve_declared(db, aggregate_type).await? {
         return Ok(name);
-    }
-    let names = sequence_names(db).await?;
-    if names.contains(aggregate_type) {
-        return Ok(aggregate_type.to_owned());
     }
     if let Some(id) = aggregate_id {
         let sql = format!("{SELECT} AND sequence_name = $2 AND sequence_id = $3 ORDER BY aggregate_sequence DESC");
-        for name in names {
+        for name in sequence_names(db).await? {
             if let Some(name) = first(db, &sql, vec![aggregate_type.into(), name.into(), id.into()]).await? {
                 return Ok(name);
             }
@@ -70,6 +65,18 @@ pub(crate) async fn resolve(
     }
     let latest = first(db, &format!("{SELECT} ORDER BY event_id DESC"), vec![aggregate_type.into()]).await?;
     Ok(latest.unwrap_or_else(|| aggregate_type.to_owned()))
+}
+
+/// Like [`resolve`], but returns `None` instead of searching the log.
+pub(crate) async fn resolve_declared(
+    db: &DatabaseConnection,
+    aggregate_type: &str,
+) -> Result<Option<String>, StoreError> {
+    let mut declarations = StoreError::unless_denied(declared(db).await)?.unwrap_or_default();
+    match declarations.remove(aggregate_type) {
+        Some(name) => Ok(Some(name)),
+        None => Ok(sequence_names(db).await?.take(aggregate_type)),
+    }
 }
 
 /// Finds each name in `table` with one index lookup, whereas `SELECT DISTINCT` can read the whole index.

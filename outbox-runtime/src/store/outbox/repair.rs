@@ -4,7 +4,7 @@
 //! and a permanent entry to `outbox_audit`.
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Statement, Value};
 use uuid::Uuid;
 
 use crate::db::{Dialect, StoreError, TransactionGuard, TxError, autocommit, begin, read_committed};
@@ -16,7 +16,8 @@ const SELECT_HELD: &str = "\
     SELECT h.event_id, h.sequence_name, e.aggregate_type, COALESCE(e.aggregate_id, h.sequence_id) AS aggregate_id,
       h.aggregate_sequence, e.event_type,
       COALESCE(r.schema_version, e.schema_version) AS schema_version, COALESCE(r.payload, e.payload) AS payload,
-      h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced
+      h.attempt_count, h.last_error, h.since, r.event_id IS NOT NULL AS is_replaced,
+      (SELECT count(*) FROM outbox_audit a WHERE a.event_id = h.event_id) AS revision
     FROM outbox_holds h
     LEFT JOIN outbox_events e ON e.event_id = h.event_id
     LEFT JOIN outbox_repairs r ON r.event_id = h.event_id";
@@ -36,6 +37,7 @@ pub(crate) struct QuarantinedRow {
     pub(crate) error: Option<String>,
     pub(crate) since: DateTime<Utc>,
     pub(crate) is_replaced: bool,
+    pub(crate) revision: i64,
 }
 
 impl QuarantinedRow {
@@ -55,6 +57,7 @@ impl QuarantinedRow {
             error: row.try_get("", "last_error")?,
             since: dialect.get_timestamp(row, "since")?,
             is_replaced: row.try_get("", "is_replaced")?,
+            revision: row.try_get("", "revision")?,
         })
     }
 }
@@ -80,12 +83,7 @@ pub(crate) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     row.map(|row| QuarantinedRow::decode(dialect, &row)).transpose()
 }
 
-/// Resets the event's attempt count and makes it due. Returns `false` unless it is quarantined or being retried.
-pub(crate) async fn retry(db: &DatabaseConnection, event_id: Uuid) -> Result<bool, StoreError> {
-    let statement = retry_statement(Dialect::of(db)?, event_id);
-    Ok(autocommit::execute(db, &statement).await? > 0)
-}
-
+/// Resets the event's attempt count and makes it due, if it is quarantined or being retried.
 fn retry_statement(dialect: Dialect, event_id: Uuid) -> Statement {
     let now = dialect.now();
     let update = format!("UPDATE outbox_holds SET state = 'retrying', attempt_count = 0, retry_at = {now}");
@@ -108,6 +106,7 @@ pub(crate) async fn retry_all(
     db: &DatabaseConnection,
     sequence_name: Option<&str>,
     event_type: Option<&str>,
+    [actor, reason]: [&str; 2],
 ) -> Result<u64, StoreError> {
     let dialect = Dialect::of(db)?;
     let now = dialect.now();
@@ -127,7 +126,12 @@ pub(crate) async fn retry_all(
                AND ($2 IS NULL OR e.event_type = $2)"
         ),
     };
-    let values = [sequence_name.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
+    let values: [Value; 2] = [sequence_name.map(str::to_owned).into(), event_type.map(str::to_owned).into()];
+    // The entry comes first, so that a crash cannot leave a retry unrecorded.
+    let audit = "INSERT INTO outbox_audit (aggregate_type, event_type, audit_id, event_id, kind, actor, reason)
+                 VALUES ($1, $2, $3, $4, 'retry_all', $5, $6)";
+    let entry = [dialect.uuid(Uuid::now_v7()), dialect.uuid(Uuid::nil()), actor.into(), reason.into()];
+    autocommit::execute(db, &dialect.statement(audit, values.iter().cloned().chain(entry))).await?;
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
 
@@ -160,7 +164,15 @@ pub(crate) async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: 
         reason.into(),
     ];
     tx.execute_raw(dialect.statement(sql, values)).await?;
+    audit(tx, dialect, event_id, [kind, actor, reason]).await
+}
 
+async fn audit(
+    tx: &impl ConnectionTrait,
+    dialect: Dialect,
+    event_id: Uuid,
+    [kind, actor, reason]: [&str; 3],
+) -> Result<(), DbErr> {
     // The outer join yields a row even if the event is missing from the log.
     let sql = "\
         INSERT INTO outbox_audit
@@ -176,6 +188,7 @@ pub(crate) struct RepairTransaction {
     tx: TransactionGuard,
     dialect: Dialect,
     original: Option<(String, i32)>,
+    revision: i64,
 }
 
 impl RepairTransaction {
@@ -189,7 +202,9 @@ impl RepairTransaction {
             tx.rollback().await?;
             return Ok(None);
         }
-        let sql = "SELECT e.event_type, e.schema_version FROM outbox_pending p
+        let sql = "SELECT e.event_type, e.schema_version,
+                     (SELECT count(*) FROM outbox_audit a WHERE a.event_id = p.event_id) AS revision
+                   FROM outbox_pending p
                    LEFT JOIN outbox_events e ON e.event_id = p.event_id WHERE p.event_id = $1";
         let row = tx.query_one_raw(dialect.statement(sql, [dialect.uuid(event_id)])).await?;
         let Some(row) = row else {
@@ -200,7 +215,18 @@ impl RepairTransaction {
             Some(event_type) => Some((event_type, row.try_get("", "schema_version")?)),
             None => None,
         };
-        Ok(Some(Self { tx, dialect, original }))
+        Ok(Some(Self { tx, dialect, original, revision: row.try_get("", "revision")? }))
+    }
+
+    /// Returns the number of earlier repairs of the event.
+    pub(crate) fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Records a retry of the locked event and commits.
+    pub(crate) async fn commit_retry(self, event_id: Uuid, actor: &str, reason: &str) -> Result<(), StoreError> {
+        audit(&self.tx, self.dialect, event_id, ["retry", actor, reason]).await?;
+        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
     }
 
     /// Returns the event's original type and schema version, or `None` if it is missing from the log.

@@ -1,5 +1,6 @@
 //! Read-only queries for status reports, metrics and diagnostics.
 
+pub(crate) mod activity;
 pub(crate) mod backlog;
 pub(crate) mod doctor;
 pub(crate) mod names;

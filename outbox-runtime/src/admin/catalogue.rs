@@ -1,0 +1,67 @@
+//! The event types that are linked into this program. Requires the `dashboard` or `testing` feature.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use crate::event::{DecodeError, EventDescriptor, RawEvent, diff::diff};
+
+/// An event type and its versions.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct EventType {
+    /// The declaration with the highest version.
+    pub descriptor: &'static EventDescriptor,
+    /// The documentation of the event's struct.
+    pub description: Option<String>,
+    /// Each version that has a struct, oldest first, with one line per difference from the previous one. The lines of
+    /// the first version list its fields.
+    pub versions: Vec<(u16, Vec<String>)>,
+}
+
+/// Returns all event types, ordered by name.
+pub fn event_types() -> Vec<EventType> {
+    let mut schemas = BTreeMap::<&str, BTreeMap<u16, Value>>::new();
+    for descriptor in EventDescriptor::all() {
+        let versions = descriptor.schemas().map(|(version, schema)| (version, schema.to_value()));
+        schemas.entry(descriptor.event_type).or_default().extend(versions);
+    }
+    let describe = |(name, schemas): (&str, BTreeMap<u16, Value>)| {
+        let description = schemas.values().last().and_then(|schema| schema.get("description")?.as_str());
+        let description = description.map(str::to_owned);
+        let (mut previous, mut versions) = (serde_json::json!({ "type": "object" }), Vec::new());
+        for (version, mut schema) in schemas {
+            remove_annotations(&mut schema);
+            versions.push((version, diff(&previous, &schema)));
+            previous = schema;
+        }
+        Some(EventType { descriptor: EventDescriptor::find(name)?, description, versions })
+    };
+    schemas.into_iter().filter_map(describe).collect()
+}
+
+/// Returns `event` with the latest version of its type, or `None` if that type is unknown or retired.
+///
+/// The result is not redacted. Like a consumer, this runs the application's upcasters.
+///
+/// # Errors
+/// Returns [`DecodeError`] if the payload does not match its version or an upcaster fails.
+pub fn upcast(event: &RawEvent) -> Result<Option<RawEvent>, DecodeError> {
+    let Some(descriptor) = EventDescriptor::find(&event.event_type) else { return Ok(None) };
+    Ok((descriptor.upcast)(event)?.map(|payload| RawEvent {
+        context: event.context.clone(),
+        ..RawEvent::new(descriptor.event_type, descriptor.latest_version, payload)
+    }))
+}
+
+/// Removes titles and descriptions. A field with one of these names is kept, because its schema is not a string.
+fn remove_annotations(schema: &mut Value) {
+    match schema {
+        Value::Object(keywords) => {
+            keywords.retain(|name, value| !(matches!(&**name, "title" | "description") && value.is_string()));
+            keywords.values_mut().for_each(remove_annotations);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_annotations),
+        _ => {}
+    }
+}

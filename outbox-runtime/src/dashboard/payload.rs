@@ -1,0 +1,105 @@
+//! Shows payloads without disclosing redacted fields.
+
+use maud::{Markup, html};
+use serde_json::Value;
+
+use super::{
+    html::message,
+    page::{Context, PageError},
+};
+use crate::{DecodeError, EventDescriptor, RawEvent, admin::catalogue, event::chain, redacted};
+
+/// Longer payloads are cut off, except in the editor.
+const MAX_DISPLAYED_CHARS: usize = 100_000;
+
+/// Whether a page shows redacted fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Visibility {
+    Redacted,
+    Revealed,
+}
+
+impl Visibility {
+    /// Checks and logs a request to reveal the payload of `subject`.
+    pub(super) fn new(context: &Context, reveal: bool, subject: impl std::fmt::Display) -> Result<Self, PageError> {
+        if !reveal {
+            return Ok(Self::Redacted);
+        }
+        if !context.access.may_reveal() {
+            return Err(PageError::Forbidden("You do not have permission to reveal payloads."));
+        }
+        tracing::info!(user = context.access.user(), subject = subject.to_string(), "payload revealed");
+        Ok(Self::Revealed)
+    }
+
+    /// Renders the link that reveals the payloads on the page at `url`, if the user may follow it.
+    pub(super) fn link(self, context: &Context, url: &str) -> Markup {
+        html! {
+            @if self == Self::Revealed {
+                a href=(url) { "Hide redacted fields" }
+            } @else if context.access.may_reveal() {
+                a href={ (url) "&reveal=true" } { "Reveal redacted fields" }
+            }
+        }
+    }
+}
+
+/// Renders a payload, next to its upcast form if this program knows a newer version.
+pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> Markup {
+    let is_revealed = visibility == Visibility::Revealed;
+    let stored =
+        if is_revealed { event.payload.clone() } else { redacted(&event.event_type, event.version, &event.payload) };
+    let latest = EventDescriptor::find(&event.event_type).map(|descriptor| descriptor.latest_version);
+    html! {
+        div.columns {
+            figure {
+                figcaption { (title) ", version " (event.version) }
+                (json(&stored))
+                @if latest.is_none() && stored != event.payload {
+                    p.muted { "This program does not know the event type, so all values are redacted." }
+                }
+            }
+            @match catalogue::upcast(event) {
+                Ok(Some(upcast)) if upcast.version != event.version => figure {
+                    figcaption { "Upcast to version " (upcast.version) }
+                    (json(&if is_revealed { upcast.payload } else { redact_upcast(&upcast, &stored, &event.payload) }))
+                },
+                Ok(_) => {},
+                Err(error) => p.notice.warning { (message(&describe(&error, visibility))) },
+            }
+        }
+    }
+}
+
+/// An upcaster can move a redacted value into any field. If the stored payload has one, only the fields that are the
+/// same in its `visible` form are safe to show.
+fn redact_upcast(upcast: &RawEvent, visible: &Value, stored: &Value) -> Value {
+    let mut payload = redacted(&upcast.event_type, upcast.version, &upcast.payload);
+    if visible != stored {
+        let Value::Object(fields) = &mut payload else { return "[redacted]".into() };
+        for (_, value) in fields.iter_mut().filter(|(name, value)| visible.get(name) != Some(value)) {
+            *value = "[redacted]".into();
+        }
+    }
+    payload
+}
+
+/// The library redacts its own errors, but an upcaster's error may quote anything.
+pub(super) fn describe(error: &DecodeError, visibility: Visibility) -> String {
+    let is_safe = visibility == Visibility::Revealed || matches!(error, DecodeError::Payload { .. });
+    if is_safe { chain(error) } else { error.to_string() }
+}
+
+/// Renders the stored error of a handler or publisher, which may quote redacted fields.
+pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
+    html! {
+        @if context.access.may_reveal() { samp { (error) } }
+        @else { span.muted { "The error message requires the reveal permission." } }
+    }
+}
+
+pub(super) fn json(value: &Value) -> Markup {
+    let text = format!("{value:#}");
+    let shown = text.char_indices().nth(MAX_DISPLAYED_CHARS).and_then(|(end, _)| text.get(..end));
+    html! { pre tabindex="0" { (shown.unwrap_or(&text)) @if shown.is_some() { "…" } } }
+}

@@ -1,0 +1,129 @@
+//! Recent throughput, and the audit logs of repairs.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use chrono::{DateTime, Utc};
+use sea_orm::{DatabaseConnection, QueryResult, Value};
+use uuid::Uuid;
+
+use super::query::{fetch, get_unsigned, millis_since};
+use crate::db::{Dialect, StoreError};
+
+const THROUGHPUT_WINDOW: Duration = Duration::from_mins(15);
+const THROUGHPUT_ROWS: u32 = 10_000;
+
+/// The number of events in each second of a recent period.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Throughput {
+    /// The length of the period, which ends now. It is 15 minutes, or as far back as the latest 10,000 events go.
+    pub window: Duration,
+    /// The number of events by their age in whole seconds. Omits seconds without events.
+    pub by_age: BTreeMap<u64, u64>,
+}
+
+/// Counts the events that the outbox has recorded, or that `consumer` has processed.
+pub(crate) async fn throughput(db: &DatabaseConnection, consumer: Option<&str>) -> Result<Throughput, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (rows, time) = match consumer {
+        None => ("outbox_events WHERE", "recorded_at"),
+        Some(_) => ("processed_events WHERE consumer_name = $1 AND", "processed_at"),
+    };
+    let cutoff = format!("{} - {}", dialect.now(), dialect.interval(&THROUGHPUT_WINDOW.as_millis().to_string()));
+    // PostgreSQL's clock is volatile, so it can only bound an index scan from inside a subquery.
+    let cutoff = if dialect == Dialect::Postgres { format!("(SELECT {cutoff})") } else { cutoff };
+    let (age, divide) = (millis_since(dialect, time), if dialect == Dialect::MySql { "DIV" } else { "/" });
+    let sql = format!(
+        "SELECT {age} {divide} 1000 AS age, count(*) AS events
+         FROM (SELECT {time} FROM {rows} {time} > {cutoff} ORDER BY {time} DESC LIMIT {THROUGHPUT_ROWS}) recent GROUP BY 1"
+    );
+    let mut by_age = BTreeMap::new();
+    for row in fetch(db, &sql, consumer.map(Value::from).as_slice()).await? {
+        *by_age.entry(get_unsigned(&row, "age")?).or_default() += get_unsigned(&row, "events")?;
+    }
+    let oldest = by_age.keys().last().filter(|_| by_age.values().sum::<u64>() >= THROUGHPUT_ROWS.into());
+    Ok(Throughput { window: oldest.map_or(THROUGHPUT_WINDOW, |age| Duration::from_secs(age + 1)), by_age })
+}
+
+/// A recorded repair.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AuditEntry {
+    /// The ID of the entry. IDs increase with time, by the clock of the process that made the repair.
+    pub id: Uuid,
+    /// The time of the repair, by the database clock.
+    pub repaired_at: DateTime<Utc>,
+    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, or for a saga `retry`, `resolve` or `abort`.
+    pub kind: String,
+    /// The subject of the repair.
+    pub subject: AuditSubject,
+    /// The person or process that made the repair.
+    pub actor: String,
+    /// The reason that the actor gave.
+    pub reason: String,
+}
+
+/// The subject of an [`AuditEntry`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AuditSubject {
+    /// One event.
+    Event {
+        /// The consumer that had parked the event, or `None` for the outbox.
+        consumer: Option<String>,
+        /// The ID of the event.
+        event_id: Uuid,
+    },
+    /// All quarantined events that matched a filter.
+    Quarantined {
+        /// The consumer that had parked the events, or `None` for the outbox.
+        consumer: Option<String>,
+    },
+    /// A saga instance.
+    Saga {
+        /// The name of the saga.
+        name: String,
+        /// The key of the instance.
+        key: String,
+    },
+}
+
+/// Returns up to `limit` entries of the inbox or outbox with an ID below `before`, newest first.
+pub(crate) async fn audit_log(
+    db: &DatabaseConnection,
+    is_inbox: bool,
+    before: Uuid,
+    limit: u32,
+) -> Result<Vec<AuditEntry>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = if is_inbox {
+        "SELECT repair_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name,
+           CASE WHEN kind LIKE 'saga%' THEN original END AS saga_key
+         FROM consumer_repairs WHERE repair_id < $1 ORDER BY repair_id DESC LIMIT $2"
+    } else {
+        "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason
+         FROM outbox_audit WHERE audit_id < $1 ORDER BY audit_id DESC LIMIT $2"
+    };
+    let decode = |row: &QueryResult| {
+        let (kind, event_id) = (row.try_get::<String>("", "kind")?, dialect.get_uuid(row, "event_id")?);
+        let consumer = is_inbox.then(|| row.try_get::<String>("", "consumer_name")).transpose()?;
+        let (kind, subject) = match kind.strip_prefix("saga_") {
+            Some(kind) => {
+                let key: serde_json::Value = row.try_get("", "saga_key")?;
+                let key = key.get(0).and_then(|key| key.as_str()).unwrap_or_default().to_owned();
+                (kind.to_owned(), AuditSubject::Saga { name: consumer.unwrap_or_default(), key })
+            }
+            None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
+            None => (kind, AuditSubject::Event { consumer, event_id }),
+        };
+        Ok(AuditEntry {
+            id: dialect.get_uuid(row, "id")?,
+            repaired_at: dialect.get_timestamp(row, "repaired_at")?,
+            kind,
+            subject,
+            actor: row.try_get("", "actor")?,
+            reason: row.try_get("", "reason")?,
+        })
+    };
+    fetch(db, sql, &[dialect.uuid(before), i64::from(limit).into()]).await?.iter().map(decode).collect()
+}
