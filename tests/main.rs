@@ -36,6 +36,7 @@ mod cli;
 mod consumer;
 #[cfg(feature = "brokers")]
 mod crash;
+mod dashboard;
 mod drill;
 mod end_to_end;
 mod event;

@@ -166,6 +166,61 @@ tests:
           { labels: '{alertname="OutboxSagaStuck",saga="checkout"}', value: 1 },
           { labels: '{alertname="OutboxSagaOverdue",saga="booking"}', value: 1 }] }
 
+  - name: an outbox that Debezium publishes needs a relay only for queued events
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_live_relays{job="depot"}', values: 0+0x20 }
+      - { series: 'outbox_unclaimed_lanes{job="depot"}', values: 0+0x9 64+0x10 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 14m, exp_samples: [] }
+      - { expr: *firing, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxNoRelay"}', value: 1 }] }
+
+  - name: repeated CDC failures fire, but a database restart does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_cdc_failures_total{job="restarts"}', values: 0+0x5 12+0x60 }
+      - { series: 'outbox_cdc_failures_total{job="failing"}', values: 0+0x19 0+1x60 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 15m, exp_samples: [] }
+      - { expr: *firing, eval_time: 21m, exp_samples: [] }
+      - { expr: 'max by (alertname, job) (ALERTS{alertstate="firing"})', eval_time: 40m,
+          exp_samples: [{ labels: '{alertname="OutboxCdcFails",job="failing"}', value: 1 }] }
+
+  - name: a lagging slot fires, but an import does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_slot_lag_bytes{job="depot",slot="import"}', values: 5000000000+0x12 1000+0x20 }
+      - { series: 'outbox_slot_lag_bytes{job="depot",slot="busy"}', values: 500000000+0x30 }
+      - { series: 'outbox_slot_lag_bytes{job="depot",slot="behind"}', values: 2000000000+0x30 }
+    promql_expr_test:
+      - { expr: &slots 'max by (alertname, slot) (ALERTS{alertstate="firing"})', eval_time: 12m, exp_samples: [] }
+      - { expr: *slots, eval_time: 15m, exp_samples: [{ labels: '{alertname="OutboxSlotLags",slot="behind"}', value: 1 }] }
+
+  - name: a slot fires when less than a quarter of its retention limit is left
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_slot_retention_usage_ratio{job="depot",slot="shop"}', values: 0.7+0x9 0.8+0x9 }
+    promql_expr_test:
+      - { expr: *slots, eval_time: 10m, exp_samples: [] }
+      - { expr: *slots, eval_time: 11m, exp_samples: [{ labels: '{alertname="OutboxSlotRetentionFills",slot="shop"}', value: 1 }] }
+
+  - name: inactive and lost slots fire, but a restart or a replaced slot does not
+    interval: 1m
+    input_series:
+      - *healthy
+      - { series: 'outbox_slot_inactive{job="depot",slot="shop"}', values: 1+0x3 0+0x5 1+0x9 }
+      - { series: 'outbox_slot_lost{job="depot",slot="search"}', values: 0+0x2 1 0+0x8 1+0x9 }
+    promql_expr_test:
+      - { expr: *slots, eval_time: 3m, exp_samples: [] }
+      - { expr: *slots, eval_time: 14m, exp_samples: [] }
+      - { expr: *slots, eval_time: 15m, exp_samples: [
+          { labels: '{alertname="OutboxSlotInactive",slot="shop"}', value: 1 },
+          { labels: '{alertname="OutboxSlotLost",slot="search"}', value: 1 }] }
+
   - name: high notification queue usage and dead pending rows fire
     interval: 1m
     input_series:

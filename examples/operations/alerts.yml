@@ -28,9 +28,12 @@ groups:
           summary: Outbox metrics are missing{{ with $labels.job }} for {{ . }}{{ end }}
           runbook_url: http://localhost:3000/runbooks.html#outboxmetricsmissing
 
-      # A killed relay's heartbeat expires after 15 s. Five minutes allows for redeploying the only relay.
+      # A killed relay's heartbeat expires after 15 s. Five minutes allows for redeploying the only relay. An outbox
+      # that Debezium publishes needs no relay, and reports no unclaimed lanes.
       - alert: OutboxNoRelay
-        expr: max without (instance, pod) (outbox_live_relays) == 0
+        expr: |
+          max without (instance, pod) (outbox_live_relays) == 0
+          unless max without (instance, pod) (outbox_unclaimed_lanes) == 0
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -195,6 +198,55 @@ groups:
         annotations:
           summary: Saga {{ $labels.saga }} has {{ $value }} instances whose deadlines are not being processed
           runbook_url: http://localhost:3000/runbooks.html#outboxsagaoverdue
+
+  - name: outbox-replication
+    rules:
+      # A failing reader retries at least every 90 s. Fifteen minutes ignores the failures of a database restart. Relays
+      # poll in the meantime, so only latency is affected.
+      - alert: OutboxCdcFails
+        expr: sum without (instance, pod) (increase(outbox_cdc_failures_total[10m])) > 3
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Change data capture keeps failing for {{ $labels.job }}, so its relays are polling
+          runbook_url: http://localhost:3000/runbooks.html#outboxcdcfails
+
+      # The slot rules cover every logical slot of the database. This threshold is the one that `outbox doctor` uses, and
+      # 15 minutes allows for a bulk import. With Debezium, lower it to the WAL that the server writes in a few minutes.
+      - alert: OutboxSlotLags
+        expr: max without (instance, pod) (outbox_slot_lag_bytes) > 2 ^ 30
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is {{ $value | humanize1024 }}B behind
+          runbook_url: http://localhost:3000/runbooks.html#outboxslotlags
+
+      # Leaves a quarter of max_slot_wal_keep_size to react. The ratio is 0 if that limit is not set.
+      - alert: OutboxSlotRetentionFills
+        expr: max without (instance, pod) (outbox_slot_retention_usage_ratio) > 0.75
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is at {{ $value | humanizePercentage }} of its WAL limit
+          runbook_url: http://localhost:3000/runbooks.html#outboxslotretentionfills
+
+      # Five minutes allows for restarting a connector. A longer Debezium snapshot also fires this alert.
+      - alert: OutboxSlotInactive
+        expr: max without (instance, pod) (outbox_slot_inactive) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Slot {{ $labels.slot }} of {{ $labels.job }} has no reader
+          runbook_url: http://localhost:3000/runbooks.html#outboxslotinactive
+
+      # A relay replaces its own slot within seconds. Other slots need an operator.
+      - alert: OutboxSlotLost
+        expr: max without (instance, pod) (outbox_slot_lost) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: Slot {{ $labels.slot }} of {{ $labels.job }} is lost or missing
+          runbook_url: http://localhost:3000/runbooks.html#outboxslotlost
 
   - name: outbox-database
     rules:

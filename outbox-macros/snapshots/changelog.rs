@@ -243,7 +243,9 @@ impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV2 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV3 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV4 >,
-    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >],
+    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< PurchasePlaced as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
@@ -379,7 +381,9 @@ impl ::outbox_runtime::DomainEvent for GuestRegistered {}
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegisteredV2 >,
-    ::outbox_runtime::__private::schema_of:: < GuestRegistered >],
+    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< GuestRegistered as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSentV2`].
 #[allow(private_interfaces)]
@@ -444,7 +448,8 @@ const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::m
     ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], check : | raw
     | < InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
     } schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >],
+    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 ///Version 3 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSent`].
 #[allow(private_interfaces)]
@@ -554,7 +559,9 @@ impl ::outbox_runtime::DomainEvent for InvoiceSent {}
     ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], check : | raw |
     < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSent >],
+    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< InvoiceSent as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
@@ -700,7 +707,9 @@ impl ::outbox_runtime::DomainEvent for CrateSent {}
     : false, redactions : & [], check : | raw | < CrateSent as ::outbox_runtime::Payload
     > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CrateSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < CrateSent >],
+    ::outbox_runtime::__private::schema_of:: < CrateSent >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< CrateSent as ::outbox_runtime::Payload
+    > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTakenV1 {
@@ -721,7 +730,8 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], check : | raw |
     < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], upcast : | _
+    | ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTaken {
@@ -762,7 +772,9 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTaken)), retired : false, redactions : & [], check : | raw | <
     SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< SeatTaken as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
@@ -928,7 +940,9 @@ impl ::outbox_runtime::DomainEvent for WireFormed {}
     < WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
     ::outbox_runtime::__private::schema_of:: < WireFormedV2 >,
-    ::outbox_runtime::__private::schema_of:: < WireFormed >],
+    ::outbox_runtime::__private::schema_of:: < WireFormed >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< WireFormed as ::outbox_runtime::Payload
+    > ::load(raw)),
 }
 ///Version 1 of the `timer.started` payload, generated from the changelog of [`TimerStarted`].
 #[allow(private_interfaces)]
@@ -1001,7 +1015,9 @@ impl ::outbox_runtime::DomainEvent for TimerStarted {}
     retired : false, redactions : & [], check : | raw | < TimerStarted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < TimerStartedV1 >,
-    ::outbox_runtime::__private::schema_of:: < TimerStarted >],
+    ::outbox_runtime::__private::schema_of:: < TimerStarted >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< TimerStarted as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `flat.laid` payload, generated from the changelog of [`FlatLaid`].
 #[allow(private_interfaces)]
@@ -1070,7 +1086,9 @@ impl ::outbox_runtime::DomainEvent for FlatLaid {}
     ::core::stringify!(FlatLaid)), retired : false, redactions : & [], check : | raw | <
     FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
     : & [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
-    ::outbox_runtime::__private::schema_of:: < FlatLaid >],
+    ::outbox_runtime::__private::schema_of:: < FlatLaid >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< FlatLaid as ::outbox_runtime::Payload >
+    ::load(raw)),
 }
 ///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
@@ -1153,7 +1171,9 @@ impl ::outbox_runtime::DomainEvent for BadgePrinted {}
     retired : false, redactions : & [], check : | raw | < BadgePrinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < BadgePrintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < BadgePrinted >],
+    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< BadgePrinted as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `coin.minted` payload, generated from the changelog of [`CoinMinted`].
 #[allow(private_interfaces)]
@@ -1225,7 +1245,9 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     ::outbox_runtime::Redaction::Fields(& [])], check : | raw | < CoinMinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < CoinMinted >],
+    ::outbox_runtime::__private::schema_of:: < CoinMinted >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< CoinMinted as ::outbox_runtime::Payload
+    > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for History {

@@ -18,7 +18,9 @@ company::outbox::__private::describe_event! {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(JobQueued)), retired : false, redactions : & [], check : | raw | <
     JobQueued as company::outbox::Payload > ::load(raw).map(::core::mem::drop), } schemas
-    : & [company::outbox::__private::schema_of:: < JobQueued >],
+    : & [company::outbox::__private::schema_of:: < JobQueued >], upcast : | raw |
+    company::outbox::__private::upcast_to_json(< JobQueued as company::outbox::Payload >
+    ::load(raw)),
 }
 #[automatically_derived]
 impl company::outbox::Payload for JobDropped {
@@ -39,7 +41,8 @@ company::outbox::__private::describe_event! {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(JobDropped)), retired : true, redactions : & [], check : | raw | <
     JobDropped as company::outbox::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [company::outbox::__private::schema_of:: < JobDropped >],
+    schemas : & [company::outbox::__private::schema_of:: < JobDropped >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -100,13 +103,21 @@ impl company::outbox::Aggregate for Job {
         (Self::Row, Self::Model),
         company::outbox::__private::WriteError,
     > {
-        company::outbox::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        company::outbox::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: company::outbox::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, company::outbox::__private::WriteError> {
-        company::outbox::__private::delete_row(row, tx).await
+        company::outbox::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 company::outbox::__private::inventory::submit! {

@@ -19,7 +19,9 @@ impl ::outbox_runtime::DomainEvent for StockCounted {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StockCounted)),
     retired : false, redactions : & [], check : | raw | < StockCounted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StockCounted >],
+    [::outbox_runtime::__private::schema_of:: < StockCounted >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StockCounted as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -80,13 +82,21 @@ impl ::outbox_runtime::Aggregate for Stock {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

@@ -19,7 +19,9 @@ impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerRenamed)),
     retired : false, redactions : & [], check : | raw | < CustomerRenamed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >],
+    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< CustomerRenamed as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerMoved {
@@ -42,7 +44,9 @@ impl ::outbox_runtime::DomainEvent for CustomerMoved {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerMoved)),
     retired : false, redactions : & [], check : | raw | < CustomerMoved as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerMoved >],
+    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< CustomerMoved as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerDetailsChanged {
@@ -65,7 +69,8 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], check
     : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
     .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
-    CustomerDetailsChanged >],
+    CustomerDetailsChanged >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::EventSet for CustomerEvent {

@@ -18,7 +18,9 @@ impl ::outbox_runtime::DomainEvent for ParcelSent {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(ParcelSent)), retired : false, redactions : & [], check : | raw |
     < ParcelSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelSent >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelSent >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< ParcelSent as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelLost {
@@ -40,7 +42,9 @@ impl ::outbox_runtime::DomainEvent for ParcelLost {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(ParcelLost)), retired : false, redactions : & [], check : | raw |
     < ParcelLost as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelLost >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < ParcelLost >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< ParcelLost as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelWeighed {
@@ -62,7 +66,8 @@ impl ::outbox_runtime::Payload for ParcelWeighed {
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(ParcelWeighed)),
     retired : true, redactions : & [], check : | raw | < ParcelWeighed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelWeighed >],
+    [::outbox_runtime::__private::schema_of:: < ParcelWeighed >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for ParcelScanned {
@@ -93,5 +98,7 @@ const _: fn() = || {
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(ParcelScanned)),
     retired : false, redactions : & [], check : | raw | < ParcelScanned as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < ParcelScanned >],
+    [::outbox_runtime::__private::schema_of:: < ParcelScanned >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< ParcelScanned as
+    ::outbox_runtime::Payload > ::load(raw)),
 }

@@ -18,7 +18,9 @@ impl ::outbox_runtime::DomainEvent for LampLit {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(LampLit)), retired : false, redactions : & [], check : | raw | <
     LampLit as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
-    : & [::outbox_runtime::__private::schema_of:: < LampLit >],
+    : & [::outbox_runtime::__private::schema_of:: < LampLit >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< LampLit as ::outbox_runtime::Payload >
+    ::load(raw)),
 }
 #[derive(Clone, Debug, PartialEq, Eq, DeriveModel, DeriveActiveModel)]
 pub struct Model;
@@ -77,13 +79,21 @@ impl ::outbox_runtime::Aggregate for Lamp {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

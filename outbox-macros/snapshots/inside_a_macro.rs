@@ -18,5 +18,7 @@ impl ::outbox_runtime::DomainEvent for DoorOpened {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(DoorOpened)), retired : false, redactions : & [], check : | raw |
     < DoorOpened as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < DoorOpened >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < DoorOpened >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< DoorOpened as
+    ::outbox_runtime::Payload > ::load(raw)),
 }

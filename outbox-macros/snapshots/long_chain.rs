@@ -1065,5 +1065,7 @@ impl ::outbox_runtime::DomainEvent for SagaTold {}
     ::outbox_runtime::__private::schema_of:: < SagaToldV17 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV18 >,
     ::outbox_runtime::__private::schema_of:: < SagaToldV19 >,
-    ::outbox_runtime::__private::schema_of:: < SagaTold >],
+    ::outbox_runtime::__private::schema_of:: < SagaTold >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< SagaTold as ::outbox_runtime::Payload >
+    ::load(raw)),
 }

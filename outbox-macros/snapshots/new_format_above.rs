@@ -18,7 +18,9 @@ impl ::outbox_runtime::DomainEvent for OrderPlaced {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(OrderPlaced)), retired : false, redactions : & [], check : | raw |
     < OrderPlaced as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < OrderPlaced >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < OrderPlaced >], upcast : |
+    raw | ::outbox_runtime::__private::upcast_to_json(< OrderPlaced as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for OrderPaid {
@@ -40,7 +42,9 @@ impl ::outbox_runtime::DomainEvent for OrderPaid {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(OrderPaid)), retired : false, redactions : & [], check : | raw | <
     OrderPaid as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < OrderPaid >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < OrderPaid >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< OrderPaid as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
@@ -101,13 +105,21 @@ impl ::outbox_runtime::Aggregate for Order {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

@@ -57,13 +57,21 @@ impl ::outbox_runtime::Aggregate for Silent {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
@@ -255,13 +263,21 @@ impl ::outbox_runtime::Aggregate for Quiet {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

@@ -18,7 +18,9 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTaken)), retired : false, redactions : & [], check : | raw | <
     SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< SeatTaken as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
 #[sea_orm(table_name = "seats")]
@@ -78,13 +80,21 @@ impl ::outbox_runtime::Aggregate for Seat {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

@@ -18,7 +18,9 @@ impl ::outbox_runtime::DomainEvent for BillSent {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(BillSent)), retired : false, redactions : & [], check : | raw | <
     BillSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
-    : & [::outbox_runtime::__private::schema_of:: < BillSent >],
+    : & [::outbox_runtime::__private::schema_of:: < BillSent >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< BillSent as ::outbox_runtime::Payload >
+    ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillSettled {
@@ -40,7 +42,9 @@ impl ::outbox_runtime::DomainEvent for BillSettled {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(BillSettled)), retired : false, redactions : & [], check : | raw |
     < BillSettled as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < BillSettled >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillSettled >], upcast : |
+    raw | ::outbox_runtime::__private::upcast_to_json(< BillSettled as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillPrinted {
@@ -61,7 +65,8 @@ impl ::outbox_runtime::Payload for BillPrinted {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(BillPrinted)), retired : true, redactions : & [], check : | raw |
     < BillPrinted as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < BillPrinted >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillPrinted >], upcast : | _
+    | ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for BillClosed {
@@ -82,7 +87,8 @@ impl ::outbox_runtime::Payload for BillClosed {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(BillClosed)), retired : true, redactions : & [], check : | raw | <
     BillClosed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < BillClosed >],
+    schemas : & [::outbox_runtime::__private::schema_of:: < BillClosed >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -143,13 +149,21 @@ impl ::outbox_runtime::Aggregate for Bill {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

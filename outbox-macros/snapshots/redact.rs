@@ -196,7 +196,9 @@ impl ::outbox_runtime::DomainEvent for PassportShown {}
     [::outbox_runtime::__private::schema_of:: < PassportShownV1 >,
     ::outbox_runtime::__private::schema_of:: < PassportShownV2 >,
     ::outbox_runtime::__private::schema_of:: < PassportShownV3 >,
-    ::outbox_runtime::__private::schema_of:: < PassportShown >],
+    ::outbox_runtime::__private::schema_of:: < PassportShown >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< PassportShown as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportLost {
@@ -255,7 +257,9 @@ impl ::outbox_runtime::DomainEvent for PassportLost {}
     retired : false, redactions : & [::outbox_runtime::Redaction::AllExcept(&
     ["lostIn"])], check : | raw | < PassportLost as ::outbox_runtime::Payload >
     ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PassportLost >],
+    [::outbox_runtime::__private::schema_of:: < PassportLost >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< PassportLost as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportLostV1 {
@@ -277,7 +281,8 @@ impl ::outbox_runtime::Payload for PassportLostV1 {
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(PassportLostV1)),
     retired : true, redactions : & [], check : | raw | < PassportLostV1 as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < PassportLostV1 >],
+    [::outbox_runtime::__private::schema_of:: < PassportLostV1 >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for PassportFound {
@@ -301,5 +306,6 @@ impl ::outbox_runtime::DomainEvent for PassportFound {}
     retired : false, redactions : & [::outbox_runtime::Redaction::AllExcept(& [])], check
     : | raw | < PassportFound as ::outbox_runtime::Payload > ::load(raw)
     .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
-    PassportFound >],
+    PassportFound >], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    PassportFound as ::outbox_runtime::Payload > ::load(raw)),
 }

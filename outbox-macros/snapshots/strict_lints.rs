@@ -19,7 +19,9 @@ impl ::outbox_runtime::DomainEvent for StrictOpened {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictOpened)),
     retired : false, redactions : & [], check : | raw | < StrictOpened as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictOpened >],
+    [::outbox_runtime::__private::schema_of:: < StrictOpened >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StrictOpened as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for StrictClosed {
@@ -42,7 +44,9 @@ impl ::outbox_runtime::DomainEvent for StrictClosed {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictClosed)),
     retired : false, redactions : & [], check : | raw | < StrictClosed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictClosed >],
+    [::outbox_runtime::__private::schema_of:: < StrictClosed >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StrictClosed as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `strict.sealed` payload, generated from the changelog of [`StrictSealed`].
 #[allow(private_interfaces)]
@@ -119,7 +123,9 @@ impl ::outbox_runtime::DomainEvent for StrictSealed {}
     retired : false, redactions : & [], check : | raw | < StrictSealed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictSealedV1 >,
-    ::outbox_runtime::__private::schema_of:: < StrictSealed >],
+    ::outbox_runtime::__private::schema_of:: < StrictSealed >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StrictSealed as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `strict.hinged` payload, generated from the changelog of [`StrictHinged`].
 #[doc(hidden)]
@@ -282,7 +288,9 @@ impl ::outbox_runtime::DomainEvent for StrictHinged {}
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < StrictHingedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictHingedV3 >,
-    ::outbox_runtime::__private::schema_of:: < StrictHinged >],
+    ::outbox_runtime::__private::schema_of:: < StrictHinged >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StrictHinged as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for StrictToggled {
@@ -304,7 +312,8 @@ impl ::outbox_runtime::Payload for StrictToggled {
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(StrictToggled)),
     retired : true, redactions : & [], check : | raw | < StrictToggled as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < StrictToggled >],
+    [::outbox_runtime::__private::schema_of:: < StrictToggled >], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 ///Version 1 of the `strict.locked` payload, generated from the changelog of [`StrictLocked`].
 #[allow(private_interfaces)]
@@ -480,7 +489,9 @@ impl ::outbox_runtime::DomainEvent for StrictLocked {}
     [::outbox_runtime::__private::schema_of:: < StrictLockedV1 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV2 >,
     ::outbox_runtime::__private::schema_of:: < StrictLockedV3 >,
-    ::outbox_runtime::__private::schema_of:: < StrictLocked >],
+    ::outbox_runtime::__private::schema_of:: < StrictLocked >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< StrictLocked as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 /// The row.
 #[sea_orm::model]
@@ -534,6 +545,26 @@ impl ::outbox_runtime::Aggregate for Strict {
     ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
         (&mut self.__outbox_row, &mut self.__outbox_state)
     }
+    fn __advance_version(
+        row: &mut Self::Row,
+        write: ::outbox_runtime::__private::Write,
+    ) -> ::core::result::Result<
+        ::outbox_runtime::__private::VersionCheck,
+        ::outbox_runtime::__private::WriteError,
+    > {
+        let expected = ::outbox_runtime::__private::next_version(
+            &mut row.version,
+            write,
+        )?;
+        ::core::result::Result::Ok(
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::Version,
+                    expected,
+                ),
+            ),
+        )
+    }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -543,32 +574,23 @@ impl ::outbox_runtime::Aggregate for Strict {
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
-        let expected = ::outbox_runtime::__private::next_version(
-            &mut row.version,
-            write,
-        )?;
-        ::outbox_runtime::__private::write_versioned_row(
-                row,
-                write,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::Version,
-                    expected,
-                ),
-                tx,
-            )
-            .await
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.version)?;
-        ::outbox_runtime::__private::delete_versioned_row(
+        ::outbox_runtime::__private::delete_row(
                 row,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::Version,
-                    expected,
+                ::core::option::Option::Some(
+                    <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                        &Column::Version,
+                        expected,
+                    ),
                 ),
+                true,
                 tx,
             )
             .await

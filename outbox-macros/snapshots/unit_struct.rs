@@ -53,13 +53,21 @@ impl ::outbox_runtime::Aggregate for CartLine {
         (Self::Row, Self::Model),
         ::outbox_runtime::__private::WriteError,
     > {
-        ::outbox_runtime::__private::write_row(row, write, tx).await
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(row, tx).await
+        ::outbox_runtime::__private::delete_row(
+                row,
+                ::core::option::Option::None,
+                true,
+                tx,
+            )
+            .await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
@@ -517,6 +525,26 @@ impl ::outbox_runtime::Aggregate for Purse {
     ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
         (&mut self.__outbox_row, &mut self.__outbox_state)
     }
+    fn __advance_version(
+        row: &mut Self::Row,
+        write: ::outbox_runtime::__private::Write,
+    ) -> ::core::result::Result<
+        ::outbox_runtime::__private::VersionCheck,
+        ::outbox_runtime::__private::WriteError,
+    > {
+        let expected = ::outbox_runtime::__private::next_version(
+            &mut row.row_version,
+            write,
+        )?;
+        ::core::result::Result::Ok(
+            ::core::option::Option::Some(
+                <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &super::version::Column::RowVersion,
+                    expected,
+                ),
+            ),
+        )
+    }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -526,32 +554,23 @@ impl ::outbox_runtime::Aggregate for Purse {
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
-        let expected = ::outbox_runtime::__private::next_version(
-            &mut row.row_version,
-            write,
-        )?;
-        ::outbox_runtime::__private::write_versioned_row(
-                row,
-                write,
-                <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &super::version::Column::RowVersion,
-                    expected,
-                ),
-                tx,
-            )
-            .await
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.row_version)?;
-        ::outbox_runtime::__private::delete_versioned_row(
+        ::outbox_runtime::__private::delete_row(
                 row,
-                <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &super::version::Column::RowVersion,
-                    expected,
+                ::core::option::Option::Some(
+                    <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                        &super::version::Column::RowVersion,
+                        expected,
+                    ),
                 ),
+                true,
                 tx,
             )
             .await

@@ -19,7 +19,9 @@ impl ::outbox_runtime::DomainEvent for AccountDebited {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(AccountDebited)),
     retired : false, redactions : & [], check : | raw | < AccountDebited as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < AccountDebited >],
+    [::outbox_runtime::__private::schema_of:: < AccountDebited >], upcast : | raw |
+    ::outbox_runtime::__private::upcast_to_json(< AccountDebited as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]
@@ -72,6 +74,26 @@ impl ::outbox_runtime::Aggregate for Account {
     ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
         (&mut self.__outbox_row, &mut self.__outbox_state)
     }
+    fn __advance_version(
+        row: &mut Self::Row,
+        write: ::outbox_runtime::__private::Write,
+    ) -> ::core::result::Result<
+        ::outbox_runtime::__private::VersionCheck,
+        ::outbox_runtime::__private::WriteError,
+    > {
+        let expected = ::outbox_runtime::__private::next_version(
+            &mut row.row_version,
+            write,
+        )?;
+        ::core::result::Result::Ok(
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::RowVersion,
+                    expected,
+                ),
+            ),
+        )
+    }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -81,32 +103,23 @@ impl ::outbox_runtime::Aggregate for Account {
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
-        let expected = ::outbox_runtime::__private::next_version(
-            &mut row.row_version,
-            write,
-        )?;
-        ::outbox_runtime::__private::write_versioned_row(
-                row,
-                write,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::RowVersion,
-                    expected,
-                ),
-                tx,
-            )
-            .await
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.row_version)?;
-        ::outbox_runtime::__private::delete_versioned_row(
+        ::outbox_runtime::__private::delete_row(
                 row,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::RowVersion,
-                    expected,
+                ::core::option::Option::Some(
+                    <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                        &Column::RowVersion,
+                        expected,
+                    ),
                 ),
+                true,
                 tx,
             )
             .await
@@ -337,6 +350,23 @@ impl ::outbox_runtime::Aggregate for Lock {
     ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
         (&mut self.__outbox_row, &mut self.__outbox_state)
     }
+    fn __advance_version(
+        row: &mut Self::Row,
+        write: ::outbox_runtime::__private::Write,
+    ) -> ::core::result::Result<
+        ::outbox_runtime::__private::VersionCheck,
+        ::outbox_runtime::__private::WriteError,
+    > {
+        let expected = ::outbox_runtime::__private::next_version(&mut row.r#try, write)?;
+        ::core::result::Result::Ok(
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::Try,
+                    expected,
+                ),
+            ),
+        )
+    }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -346,29 +376,23 @@ impl ::outbox_runtime::Aggregate for Lock {
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
-        let expected = ::outbox_runtime::__private::next_version(&mut row.r#try, write)?;
-        ::outbox_runtime::__private::write_versioned_row(
-                row,
-                write,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::Try,
-                    expected,
-                ),
-                tx,
-            )
-            .await
+        let version_check = Self::__advance_version(&mut row, write)?;
+        ::outbox_runtime::__private::write_row(row, write, version_check, true, tx).await
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let expected = ::outbox_runtime::__private::current_version(&row.r#try)?;
-        ::outbox_runtime::__private::delete_versioned_row(
+        ::outbox_runtime::__private::delete_row(
                 row,
-                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                    &Column::Try,
-                    expected,
+                ::core::option::Option::Some(
+                    <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                        &Column::Try,
+                        expected,
+                    ),
                 ),
+                true,
                 tx,
             )
             .await

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
-    SaveError,
+    Envelope, PoisonPolicy, PublishError, SKIPPED_EVENT, SaveError,
     admin::{
         self, Cleanup, CleanupError, Publication, Schema, Severity, SlotState,
         debezium::{self, DebeziumError},
@@ -21,8 +21,11 @@ use crate::{
         self,
         tally::{Paid, Tally},
     },
-    relay::{long_lease_relay, pending, save_orders},
-    support::{Kind, TestDb, publisher::Recorder},
+    relay::{fast_relay, long_lease_relay, pending, save_orders},
+    support::{
+        Kind, TestDb,
+        publisher::{Failing, Recorder},
+    },
 };
 
 async fn postgres() -> TestDb {
@@ -82,6 +85,15 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     scheduled(1).save(&db.conn).await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::HeldEvents)));
     db.run("TRUNCATE outbox_pending, outbox_events, outbox_sequences").await;
+    save_orders(&db, 1, 1).await;
+    let decide =
+        |event: &Envelope| if event.event_type == SKIPPED_EVENT { Ok(()) } else { Err(PublishError::rejected("no")) };
+    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).poison(PoisonPolicy::Skip);
+    let relay = relay.start().await.unwrap();
+    db.until("SELECT count(*) FROM outbox_pending", 0).await;
+    relay.stop().await.unwrap();
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::RepairedEvents)));
+    Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     debezium::enable(&db.conn, "shop").await.unwrap();
     admin::set_producer_id(&db.conn, "renamed").await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "other").await, Err(DebeziumError::OtherSlot(slot)) if slot == "shop"));
@@ -106,4 +118,18 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
     relay.stop().await.unwrap();
     assert!(orders.iter().all(|id| recorder.sequences(&id.to_string()) == [1, 2, 3]));
     assert_eq!(debezium::disable(&db.conn).await.unwrap(), 0);
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn recreating_the_publication_forces_a_new_snapshot() {
+    let (db, slot) = (postgres().await, format!("shop_{}", std::process::id()));
+    let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
+    debezium::enable(&db.conn, &slot).await.unwrap();
+    db.run(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await;
+    debezium::enable(&db.conn, &slot).await.unwrap();
+    assert_eq!(db.count(&count).await, 1);
+    db.run(&format!("DROP PUBLICATION {slot}")).await;
+    debezium::enable(&db.conn, &slot).await.unwrap();
+    assert_eq!(db.count(&count).await, 0);
 }

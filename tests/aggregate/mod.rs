@@ -17,6 +17,7 @@ mod rollback;
 mod root_reuse;
 mod round_trips;
 mod savepoint;
+mod skip_hooks;
 mod sqlite_recovery;
 mod streams;
 mod transact;

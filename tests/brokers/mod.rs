@@ -19,6 +19,7 @@ mod readiness;
 mod rebalance;
 mod redis;
 mod settings;
+mod sharing;
 mod standalone;
 mod tls;
 mod upcasting;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    PublishError, Publisher as _, RedisSource, Source as _, redis, testing::conformance::Broker as _,
+    PublishError, Publisher as _, RedisSource, Source as _, partition_of, redis, testing::conformance::Broker as _,
 };
 use tokio::time::timeout;
 
@@ -99,4 +99,26 @@ async fn source_limits_the_bytes_of_a_read() {
     for _ in 1..32 {
         timeout(Duration::from_secs(20), source.next()).await.unwrap().unwrap().unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn failed_batch_lets_no_later_event_through() {
+    let redis = Redis::start().await;
+    let (publisher, stream) = (redis.publisher().await.unwrap(), format!("{{outbox}}:{}", partition_of("a")));
+    let mut events: Vec<_> = (1..=5).map(|sequence| event("a", sequence)).collect();
+    // Redis reports the first error inside the reply to `EXEC`, and the second one when it queues a command.
+    for (cause, remedy) in [
+        (format!("SET {stream} text"), format!("DEL {stream}")),
+        ("CONFIG SET maxmemory 1".into(), "CONFIG SET maxmemory 0".into()),
+    ] {
+        query::<()>(&redis, &cause).await;
+        let (acknowledged, result) = publisher.publish_batch(&events).await;
+        assert!(acknowledged == 0 && result.is_err(), "{cause}: {acknowledged}, {result:?}");
+        query::<()>(&redis, &remedy).await;
+    }
+    events[2].payload["note"] = "x".repeat(1 << 20).into();
+    let (acknowledged, result) = publisher.publish_batch(&events).await;
+    assert!(matches!(result, Err(PublishError::Rejected { .. })), "{result:?}");
+    assert_eq!((acknowledged, query::<usize>(&redis, &format!("XLEN {stream}")).await), (2, 2));
 }

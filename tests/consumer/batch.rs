@@ -3,14 +3,15 @@
 use std::{
     collections::HashMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use outbox_runtime::{Consumer, Delivery, Effects, Envelope, Incoming, Tx, permanent};
-use sea_orm::{ConnectionTrait as _, Statement};
+use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
 use tokio::sync::{mpsc, oneshot};
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{Kind, TestDb, each_database};
 
 type Log = Arc<Mutex<Vec<String>>>;
 
@@ -51,7 +52,7 @@ each_database! {
         let (log, outside) = (Log::default(), db.connect().await);
         let source = prefilled_source(&events, &log).await;
         let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").batch(50).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(50).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 record(&seen, &delivery);
                 add(event, delivery, tx).await?;
@@ -84,6 +85,7 @@ each_database! {
         let seen = Arc::clone(&log);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(fast_retries().max_attempts(1))
+            .concurrency(1)
             .batch(50)
             .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
                 record(&seen, &delivery);
@@ -108,7 +110,7 @@ each_database! {
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
         let source = prefilled_source(&events, &Log::default()).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").batch(50).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(50).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
                 add(event, delivery, tx).await?;
@@ -130,7 +132,7 @@ each_database! {
             let (db, log) = (db.conn.clone(), Arc::clone(&log));
             async move {
                 let source = prefilled_source(&events, &log).await;
-                let consumer = Consumer::builder(db, "billing").batch(50).on(add::<1>);
+                let consumer = Consumer::builder(db, "billing").concurrency(1).batch(50).on(add::<1>);
                 let status = consumer.status();
                 within(consumer.run(source)).await.unwrap();
                 *status.borrow()
@@ -207,7 +209,7 @@ each_database! {
         let source = prefilled_source(&events, &log).await;
         let (entered, inside) = oneshot::channel();
         let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer = Consumer::builder(db.connect().await, "billing").batch(9).on(
+        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).batch(9).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 let is_last = delivery.aggregate_sequence() == 3;
                 add(event, delivery, tx).await?;
@@ -224,7 +226,7 @@ each_database! {
         assert!(within(run).await.expect_err("aborted").is_cancelled());
         assert!(log.lock().unwrap().is_empty());
         let source = prefilled_source(&events, &log).await;
-        within(Consumer::builder(db.conn.clone(), "billing").batch(9).on(add::<1>).run(source)).await.unwrap();
+        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(9).on(add::<1>).run(source)).await.unwrap();
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
         assert_eq!(*log.lock().unwrap(), ["ack a1", "ack a2", "ack a3"]);
     }
@@ -243,9 +245,104 @@ each_database! {
             assert_eq!(delivery.response("count")?, Some(event.amount));
             add(event, delivery, tx).await
         };
-        within(Consumer::builder(db.conn.clone(), "billing").batch(9).effects(call).on(check).run(source))
+        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(9).effects(call).on(check).run(source))
             .await
             .unwrap();
         assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
     }
+}
+
+/// Returns the number of transactions, and the number of those that applied events of both tenants.
+async fn count_transactions(configure: impl FnOnce(Consumer) -> Consumer) -> (i64, i64) {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    let events: Vec<_> = (0..400).map(|id| event(&format!("{}{id}", ["a", "b"][id % 2]), 1)).collect();
+    let consumer = configure(Consumer::builder(db.conn.clone(), "billing").concurrency(2)).on(add::<1>);
+    within(consumer.run(prefilled_source(&events, &Log::default()).await)).await.unwrap();
+    assert_eq!(db.rows("ledger").await, 400);
+    let tenants = "SELECT count(DISTINCT left(aggregate, 1)) AS tenants FROM ledger GROUP BY xmin::text";
+    let count = async |least| db.count(&format!("SELECT count(*) FROM ({tenants}) t WHERE tenants >= {least}")).await;
+    (count(1).await, count(2).await)
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn batching_is_on_by_default_and_respects_the_key_and_the_opt_out() {
+    let (all, mixed) = count_transactions(|consumer| consumer).await;
+    assert!(all < 400 && mixed > 0, "{all} transactions, {mixed} mixed");
+    let by_tenant = |consumer: Consumer| consumer.batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
+    let (all, mixed) = count_transactions(by_tenant).await;
+    assert!(all < 400 && mixed == 0, "{all} transactions, {mixed} mixed");
+    assert_eq!(count_transactions(|consumer| consumer.batch(1)).await, (400, 0));
+    assert_eq!(count_transactions(|consumer| consumer.batch_key(|_| None)).await, (400, 0));
+    assert_eq!(count_transactions(|consumer| consumer.batch_key(|_| panic!("injected panic"))).await, (400, 0));
+}
+
+each_database! {
+    async fn hanging_handler_costs_the_rest_of_its_batch_no_attempt(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let events = ["a", "b", "c", "d"].map(|id| event(id, 1));
+        let (log, source) = (Log::default(), prefilled_source(&events, &Log::default()).await);
+        let seen = Arc::clone(&log);
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .retries(fast_retries().max_attempts(1))
+            .handler_timeout(Duration::from_secs(3))
+            .concurrency(1)
+            .batch(4)
+            .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
+                record(&seen, &delivery);
+                if delivery.aggregate_id() == "c" {
+                    std::future::pending::<()>().await;
+                }
+                add(event, delivery, tx).await
+            });
+        let status = consumer.status();
+        within(consumer.run(source)).await.unwrap();
+        assert_eq!(parked(&db.conn, "c").await, ["1 quarantined 1"]);
+        assert_eq!((db.rows("ledger").await, status.borrow().failures, counts(&log)["c1"]), (3, 1, 2));
+    }
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn locked_row_delays_only_its_own_event() {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    db.run("CREATE TABLE total AS SELECT unnest('{a,b,c,d,e,f}'::text[]) AS id, 0 AS count").await;
+    let lock = db.conn.begin().await.unwrap();
+    lock.execute_unprepared("UPDATE total SET count = 0 WHERE id = 'b'").await.unwrap();
+    let source = prefilled_source(&["a", "b", "c", "d", "e", "f"].map(|id| event(id, 1)), &Log::default()).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).batch(6).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            let id = delivery.aggregate_id();
+            tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{id}'")).await?;
+            add(event, delivery, tx).await
+        },
+    );
+    let (status, run) = (consumer.status(), tokio::spawn(consumer.run(source)));
+    db.until("SELECT count(*) FROM ledger", 5).await;
+    lock.rollback().await.unwrap();
+    within(run).await.unwrap().unwrap();
+    assert_eq!(db.count("SELECT count(*) FROM total WHERE count = 1").await, 6);
+    assert_eq!(status.borrow().failures, 0);
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn slow_statement_cannot_keep_a_cancelled_batch_open() {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    let source = prefilled_source(&["a", "b"].map(|id| event(id, 1)), &Log::default()).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(2);
+    let consumer =
+        consumer.handler_timeout(Duration::from_hours(1)).on(async |event: Added, delivery: Delivery, tx: &Tx| {
+            if delivery.aggregate_id() == "b" {
+                // Only a batch has a lock timeout.
+                tx.execute_unprepared("SELECT pg_sleep(600) WHERE current_setting('lock_timeout') <> '0'").await?;
+            }
+            add(event, delivery, tx).await
+        });
+    let status = consumer.status();
+    within(consumer.run(source)).await.unwrap();
+    assert_eq!((db.rows("ledger").await, status.borrow().failures), (2, 0));
 }

@@ -260,15 +260,12 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
     let order = if setting("BROKER").unwrap() == "local" { OrderPolicy::Reject } else { OrderPolicy::Ordered };
     let retries =
         RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(5), Duration::from_millis(50));
-    // With one transaction at a time, deliveries queue up and form batches.
-    let (concurrency, batch) = numeric_setting("BATCH").map_or((4, 1), |batch| (1, batch.try_into().unwrap()));
-    let consumer = Consumer::builder(db, "orders")
-        .concurrency(concurrency)
-        .batch(batch)
-        .retries(retries)
-        .order(order)
-        .on(record_effect)
-        .on(record_booking);
+    let consumer = Consumer::builder(db, "orders").retries(retries).order(order).on(record_effect).on(record_booking);
+    let consumer = match numeric_setting("BATCH") {
+        // With one transaction at a time, deliveries queue up and form batches.
+        Some(batch) => consumer.concurrency(1).batch(batch.try_into().unwrap()),
+        None => consumer.concurrency(4),
+    };
     notify_parent("consumer");
     let result = consumer.run(source).await;
     panic!("{result:?}");

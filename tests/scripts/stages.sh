@@ -2,7 +2,7 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions quickstart kafka debezium crash-matrix crash-mutations drills randomized simulation model
+FULL_STAGES=(versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized simulation model
   features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
@@ -149,6 +149,13 @@ stage_debezium() {
   nextest "$DEBEZIUM" --profile full
 }
 
+# Saves screenshots in target/screenshots.
+stage_browser() {
+  require_packages chromium:chromium chromium-driver:chromedriver python3-selenium:/usr/lib/python3/dist-packages/selenium
+  stage_build
+  TMPDIR=$SCRATCH run_quietly /usr/bin/python3 tests/dashboard/browser.py "$CARGO_TARGET_DIR/debug/quickstart" target/screenshots
+}
+
 stage_crash_matrix() {
   require_tansu
   require_services
@@ -229,7 +236,7 @@ stage_benchmarks() {
   stage_build
   require_tansu
   require_services
-  for suite in producer relay latency cdc growth consumer saga stream upcast brokers sample overhead memory; do
+  for suite in producer relay latency cdc growth consumer saga stream upcast brokers dashboard sample overhead memory; do
     run_quietly "$CARGO_TARGET_DIR/debug/outbox-bench" "$suite" --quick --json
     grep -q '"ratio"' "$SCRATCH/output" || die "benchmark $suite reported no ratio"
   done

@@ -43,6 +43,12 @@ struct RunningTheRelay;
 #[doc = include_str!("../../book/src/standalone-relay.md")]
 struct StandaloneRelay;
 
+#[doc = include_str!("../../book/src/change-data-capture.md")]
+struct ChangeDataCapture;
+
+#[doc = include_str!("../../book/src/debezium.md")]
+struct Debezium;
+
 #[doc = include_str!("../../book/src/writing-consumers.md")]
 struct WritingConsumers;
 
@@ -93,6 +99,9 @@ struct Operations;
 
 #[doc = include_str!("../../book/src/monitoring.md")]
 struct Monitoring;
+
+#[doc = include_str!("../../book/src/dashboard.md")]
+struct Dashboard;
 
 #[doc = include_str!("../../book/src/command-line.md")]
 struct CommandLine;

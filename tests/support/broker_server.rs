@@ -33,21 +33,39 @@ pub struct Server {
     pub port: u16,
     dir: TempDir,
     is_tls: bool,
+    /// Further command-line arguments.
+    arguments: Vec<String>,
     child: Mutex<Option<Child>>,
 }
 
 impl Server {
     pub async fn start(software: Software) -> Self {
+        Self::start_with(software, free_port(), Vec::new()).await
+    }
+
+    async fn start_with(software: Software, port: u16, arguments: Vec<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let server = Self { software, port: free_port(), dir, is_tls: false, child: Mutex::default() };
+        let server = Self { software, port, dir, is_tls: false, arguments, child: Mutex::default() };
         server.restart().await;
         server
+    }
+
+    /// Starts three NATS nodes. Each is named after its port.
+    pub async fn start_nats_cluster() -> Vec<Self> {
+        let (routes, mut nodes) = ([(); 3].map(|()| format!("nats://127.0.0.1:{}", free_port())), Vec::new());
+        for route in &routes {
+            let (port, all) = (free_port(), routes.join(","));
+            let arguments = format!("--name {port} --cluster_name outbox --cluster {route} --routes {all}");
+            nodes.push(Self::start_with(Software::Nats, port, arguments.split(' ').map(Into::into).collect()).await);
+        }
+        nodes
     }
 
     /// Starts NATS, RabbitMQ or Redis with the files of [`configure_tls`], which are in [`dir`](Self::dir).
     pub async fn start_tls(software: Software) -> Self {
         let port = free_port();
-        let server = Self { software, port, dir: configure_tls(port).await, is_tls: true, child: Mutex::default() };
+        let dir = configure_tls(port).await;
+        let server = Self { software, port, dir, is_tls: true, arguments: Vec::new(), child: Mutex::default() };
         server.restart().await;
         server
     }
@@ -96,7 +114,12 @@ impl Server {
     /// Starts the process and waits until it is ready.
     pub async fn restart(&self) {
         let (mut command, ready) = self.command();
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command
+            .args(&self.arguments)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true);
         let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}: `tests/run` installs it"));
         let (sender, mut lines) = mpsc::unbounded_channel();
         tokio::spawn(forward_lines(child.stdout.take().unwrap(), sender.clone()));

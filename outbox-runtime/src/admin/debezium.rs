@@ -35,6 +35,9 @@ pub enum DebeziumError {
     /// Debezium's snapshot would publish events that are scheduled, failing or quarantined.
     #[error("cannot enable Debezium while events are scheduled or held; let a relay publish them, or repair them")]
     HeldEvents,
+    /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
+    #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
+    RepairedEvents,
     /// The mode is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     NotEnabled,
@@ -46,11 +49,15 @@ pub enum DebeziumError {
 /// Leaves publishing to the connector that uses the replication slot `slot`, and creates a publication of that name.
 ///
 /// Running producers switch immediately, and events that are already queued are left to relays. Repeating the call
-/// changes nothing. It requires the privileges of the owner of the tables and the database, and blocks saves for up to
-/// 10 seconds while it waits for open transactions.
+/// changes nothing, unless the publication was dropped. The connector may then have missed events, so the call drops the
+/// slot to force a new snapshot, and fails while the connector is running.
+///
+/// This requires the privileges of the owner of the tables and the database, and blocks saves for up to 10 seconds while
+/// it waits for open transactions.
 ///
 /// # Errors
-/// Returns [`DebeziumError`] if the name is invalid, another slot is in use, events are held or a statement fails.
+/// Returns [`DebeziumError`] if the name is invalid, another slot is in use, events are held or repaired, or a
+/// statement fails.
 pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), DebeziumError> {
     require_postgres(db)?;
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
@@ -61,6 +68,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), DebeziumE
         None => Ok(()),
         Some(Obstacle::OtherSlot(current)) => Err(DebeziumError::OtherSlot(current)),
         Some(Obstacle::HeldEvents) => Err(DebeziumError::HeldEvents),
+        Some(Obstacle::RepairedEvents) => Err(DebeziumError::RepairedEvents),
     }
 }
 

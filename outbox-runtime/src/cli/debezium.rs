@@ -18,8 +18,8 @@ pub(super) async fn run(db: &DatabaseConnection, command: &DebeziumCommand) -> R
                 DebeziumError::InvalidSlot(_) => CliError::Usage(error.to_string()),
                 error => CliError::from(error),
             })?;
-            let text =
-                "New events are left to Debezium. Start a connector with the settings of `outbox debezium config`.";
+            let text = "New events are left to Debezium. Once relays have published the pending ones, start a connector \
+                 with the settings of `outbox debezium config`.";
             Ok(Output::new(text, json!({ "debezium_slot": slot })))
         }
         DebeziumCommand::Config { topic } => {

@@ -8,6 +8,7 @@ use uuid::Uuid;
 use super::{
     html::{PAGE_SIZE, badge, empty, event_url, short_id, table, time, url},
     page::{Context, PageResult},
+    payload::library_message,
 };
 use crate::admin::{self, AuditSubject};
 
@@ -28,7 +29,7 @@ pub(super) async fn show(
                 td { (entry.actor) }
                 td { (badge("note", entry.kind.replace('_', " "))) }
                 td { (subject(&entry.subject)) }
-                td { (entry.reason) }
+                td { (library_message(&context, &entry.reason)) }
             }
         }
     };

@@ -196,7 +196,7 @@ pub(super) async fn show(
             dt { "Recorded" } dd { (time(event.recorded_at)) }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::stored_error(&context, error)) } }
             @if let Some(repair) = &stored.repair {
-                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (repair.reason) }
+                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
             }
             @for (name, value) in stored.headers.as_object().into_iter().flatten() {
                 dt { (name) } dd { code { (value.as_str().unwrap_or_default()) } }

@@ -13,6 +13,7 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{
     html::{badge, duration, empty, message, number, table, url},
     page::{Context, PageResult},
+    payload::library_message,
 };
 use crate::{
     StoreError,
@@ -86,7 +87,7 @@ pub(super) async fn show(
             @else { "Refreshes every " (REFRESH_SECONDS) " seconds · " a href="overview?paused=true" { "Pause" } }
         }
         @if issues.is_empty() { p.notice.good { strong { "Healthy." } " No problems were found." } }
-        @for finding in issues { (issue(finding)) }
+        @for finding in issues { (issue(&context, finding)) }
         (summary(status))
         h2 { "Throughput" }
         div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
@@ -99,7 +100,7 @@ pub(super) async fn show(
                 tr {
                     td { (if finding.severity == Severity::Good { badge("good", "passed") } else { badge("note", "note") }) }
                     td { (finding.subject) }
-                    td { (message(&finding.found)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
+                    td { (library_message(&context, &finding.found)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
                 }
             }
         }))
@@ -108,7 +109,7 @@ pub(super) async fn show(
     Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &content))
 }
 
-fn issue(finding: &Finding) -> Markup {
+fn issue(context: &Context, finding: &Finding) -> Markup {
     let (tone, label) =
         if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
     let link = match finding.subject {
@@ -121,7 +122,7 @@ fn issue(finding: &Finding) -> Markup {
     };
     html! {
         div.notice.(tone) {
-            p { strong { (label) ": " } (message(&finding.found)) }
+            p { strong { (label) ": " } (library_message(context, &finding.found)) }
             p {
                 @if let Some((href, text)) = link { a href=(href) { (text) } " · " }
                 span.muted { (message(&finding.remedy)) }

@@ -168,9 +168,7 @@ impl IntoResponse for PageError {
                 (StatusCode::SERVICE_UNAVAILABLE, "The database is unavailable", &**message, advice)
             }
         };
-        // Reloading is only safe for GET, and the refresh always uses that method.
-        let refresh = matches!(self, Self::Unavailable(_)).then_some(15);
         let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } };
-        (status, layout(None, "", title, refresh, &content)).into_response()
+        (status, layout(None, "", title, None, &content)).into_response()
     }
 }

@@ -98,6 +98,22 @@ pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
     }
 }
 
+/// Renders a message of the library. If it goes on to quote another error, that part is treated as a [`stored_error`].
+pub(super) fn library_message(context: &Context, text: &str) -> Markup {
+    const PRECEDE_AN_ERROR: [&str; 7] = [
+        "skipped automatically:",
+        "cannot publish:",
+        "lanes to others:",
+        "cannot be read:",
+        "not checked:",
+        "cannot process the deadline:",
+        "panicked",
+    ];
+    let end = PRECEDE_AN_ERROR.iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
+    let (own, quoted) = end.and_then(|end| text.split_at_checked(end)).unwrap_or((text, ""));
+    html! { (message(own)) @if !quoted.is_empty() { " " (stored_error(context, quoted.trim_start_matches([':', ' ']))) } }
+}
+
 pub(super) fn json(value: &Value) -> Markup {
     let text = format!("{value:#}");
     let shown = text.char_indices().nth(MAX_DISPLAYED_CHARS).and_then(|(end, _)| text.get(..end));

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::{
-    html::{PAGE_SIZE, badge, empty, message, submit, table, time, url},
+    html::{PAGE_SIZE, badge, empty, submit, table, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
 };
@@ -136,9 +136,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let visibility = Visibility::new(&context, *reveal, format_args!("{name}/{key}"))?;
     let instance = find(&context, name, key).await?;
     let progress = &instance.progress;
-    // The reason may quote a panic of the application's closures.
-    let text =
-        |text: &str| if text.contains("panicked") { payload::stored_error(&context, text) } else { message(text) };
+    let text = |text: &str| payload::library_message(&context, text);
     let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
     let content = html! {
         @if let Some(repair) = progress.requested_repair() {
@@ -154,7 +152,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
         }
         dl {
             dt { "Phase" } dd { (phase_badge(progress)) }
-            @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (message(&cause.to_string())) } }
+            @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (text(&cause.to_string())) } }
             dt { "Started" } dd { (time(instance.started_at)) }
             @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }
             dt { "Commands" }

@@ -134,14 +134,18 @@ async fn index(OriginalUri(uri): OriginalUri) -> Redirect {
 async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
     let access = (dashboard.authorize)(&parts);
+    let is_safe = parts.method.is_safe();
     let mut response = if access.user().is_none() {
         (StatusCode::FORBIDDEN, "You do not have access to this dashboard.").into_response()
-    } else if !parts.method.is_safe() && !access.may_repair() {
+    } else if !is_safe && !access.may_repair() {
         PageError::Forbidden("You have read-only access.").into_response()
     } else {
         parts.extensions.insert(Context { db: dashboard.database.connection(), access });
         next.run(Request::from_parts(parts, body)).await
     };
+    if is_safe && response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        response.headers_mut().insert(header::REFRESH, HeaderValue::from_static("15"));
+    }
     response.headers_mut().extend(SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
     response
 }

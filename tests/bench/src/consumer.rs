@@ -2,23 +2,28 @@
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{Consumer, Delivery, Envelope, HandlerError, Incoming, RawEvent, Tx, prelude::*};
+use outbox_runtime::{
+    ConsumeError, Consumer, Delivery, Envelope, HandlerError, Incoming, RawEvent, Tx, permanent, prelude::*,
+};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbBackend, Statement,
     sqlx::{self, PgPool},
 };
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::{
+    sync::{mpsc, oneshot},
+    task::{JoinHandle, JoinSet},
+};
 use uuid::Uuid;
 
 use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
     order::{OrderEvent, Raised},
-    report::{Case, Goal, IS_SET, Measurement, RunOptions},
+    report::{Case, Goal, IS_SET, RunOptions, median},
 };
 
 #[derive(Clone, Debug, clap::Args)]
@@ -29,72 +34,123 @@ pub(crate) struct ConsumerArguments {
     /// Number of aggregates that the events are spread over.
     #[arg(long, default_value_t = 2_000, default_value_if("quick", IS_SET, "40"))]
     aggregates: u32,
-    /// Number of deliveries processed concurrently.
-    #[arg(long, default_value_t = 8)]
-    concurrency: usize,
-    /// Maximum number of deliveries per transaction in the batched case.
-    #[arg(long, default_value_t = 100)]
-    batch: usize,
     #[command(flatten)]
     pub(crate) options: RunOptions,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
+    Default,
     Unbatched,
-    Batched,
     Handwritten,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Workload {
+    Insert,
+    Slow,
+    SharedRows,
+    Failing,
+}
+
+/// The tables that a consumer fills.
+pub(crate) const TABLES: &[&str] = &["bench_effects", "processed_events", "consumer_positions", "consumer_parked"];
 /// Creates the table that the handler writes to.
 pub(crate) const CREATE_EFFECTS: &str = "CREATE TABLE bench_effects (event_id uuid PRIMARY KEY, by_cents bigint)";
 const INSERT_EFFECT: &str = "INSERT INTO bench_effects (event_id, by_cents) VALUES ($1, $2)";
 
+/// The default of `Consumer::concurrency`.
+const CONCURRENCY: u32 = 16;
+
 pub(crate) async fn run(arguments: &ConsumerArguments) -> Result<()> {
-    let ConsumerArguments { events, aggregates, concurrency, batch, options } = arguments;
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
     database.conn.execute_unprepared(CREATE_EFFECTS).await?;
+    let totals = "CREATE TABLE bench_totals AS SELECT generate_series(0, 9) AS id, 0 AS total";
+    database.conn.execute_unprepared(totals).await?;
     // Add one connection for the retry poller and one for the benchmark's queries.
-    let db = connect_with(&database.url, u32::try_from(*concurrency)? + 2).await?;
-    let description = format!("{events} events of {aggregates} aggregates, concurrency {concurrency}");
-    let mut single =
-        Case::new("consumer", format!("{description}, unbatched"), "events/s", Variant::Unbatched, "inbox and handler")
-            .against(Variant::Handwritten, "handler only, handwritten", Goal::AtLeast(0.8));
-    let name = format!("{description}, up to {batch} per transaction");
-    let mut batched = Case::new("consumer", name, "events/s", Variant::Batched, "batched")
-        .against(Variant::Unbatched, "unbatched", Goal::AtLeast(3.0))
-        .against(Variant::Handwritten, "handler only, handwritten", Goal::ReportOnly);
-    let run_once = async |variant| {
-        database.clear(&["bench_effects", "processed_events", "consumer_positions"]).await?;
-        database.checkpoint((*events).into()).await?;
-        let log = generate_events(*events, *aggregates)?;
-        measure_cost(&db, async || {
-            let started = Instant::now();
-            match variant {
-                Variant::Unbatched => run_consumer(&db, log, *concurrency, 1).await?,
-                Variant::Batched => run_consumer(&db, log, *concurrency, *batch).await?,
-                Variant::Handwritten => run_handler_only(db.get_postgres_connection_pool(), log, *concurrency).await?,
-            }
-            Ok((f64::from(*events) / started.elapsed().as_secs_f64(), u64::from(*events)))
-        })
-        .await
-    };
-    for round in 0..options.round_count {
-        let mut variants = [Variant::Unbatched, Variant::Batched, Variant::Handwritten];
-        variants.rotate_left(round as usize % 3);
-        for variant in variants {
-            let measurement: Measurement = run_once(variant).await?;
-            let sql = "SELECT count(*) FROM bench_effects";
-            let effects: i64 = sqlx::query_scalar(sql).fetch_one(db.get_postgres_connection_pool()).await?;
-            ensure!(effects == i64::from(*events), "{effects} of {events} events were applied, {variant:?}");
-            single.record(variant, measurement);
-            batched.record(variant, measurement);
-        }
+    let db = connect_with(&database.url, CONCURRENCY + 2).await?;
+    for workload in [Workload::Insert, Workload::Slow, Workload::SharedRows, Workload::Failing] {
+        Box::pin(measure_rate(&database, &db, workload, arguments)).await?;
     }
-    single.print(options);
-    batched.print(options);
+    let name = "median latency of a single event".to_owned();
+    let mut case = Case::new("consumer", name, "µs", Variant::Default, "default settings");
+    case = case.against(Variant::Unbatched, "batching turned off", Goal::AtMost(1.1));
+    let run_once = async |variant| {
+        database.clear(TABLES).await?;
+        measure_latency(&db, variant, generate_events(arguments.events / 20, arguments.aggregates)?).await
+    };
+    case.measure(&arguments.options, run_once).await?;
+    case.print(&arguments.options);
     db.close().await?;
     database.drop().await
+}
+
+async fn measure_rate(
+    database: &BenchDatabase,
+    db: &DatabaseConnection,
+    workload: Workload,
+    &ConsumerArguments { events, aggregates, ref options }: &ConsumerArguments,
+) -> Result<()> {
+    let (description, events, aggregates) = match workload {
+        Workload::Insert => ("handler inserts a row", events, aggregates),
+        Workload::Slow => ("handler takes 20 ms", events / 10, aggregates),
+        Workload::SharedRows => ("handlers update 10 shared rows", events / 2, aggregates),
+        // A failed event must not block later ones.
+        Workload::Failing => ("1% of the events fail", events / 2, events),
+    };
+    let mut case = Case::new("consumer", description.into(), "events/s", Variant::Default, "default settings");
+    case = case.against(Variant::Unbatched, "batching turned off", Goal::AtLeast(0.9));
+    if workload == Workload::Insert {
+        case = case.against(Variant::Handwritten, "handler only, no inbox", Goal::AtLeast(1.5));
+    }
+    let pool = db.get_postgres_connection_pool();
+    let run_once = async |variant| {
+        database.clear(TABLES).await?;
+        database.checkpoint(events.into()).await?;
+        let log = generate_events(events, aggregates)?;
+        let measurement = measure_cost(db, async || {
+            let started = Instant::now();
+            if variant == Variant::Handwritten {
+                run_handler_only(pool, log).await?;
+            } else {
+                // The consumer stops once this channel is closed and empty.
+                let (broker, deliveries) = mpsc::channel(log.len());
+                for event in log {
+                    broker.try_send(Incoming::new(event, async || Ok(()))).ok().context("delivery channel is full")?;
+                }
+                drop(broker);
+                spawn_consumer(db, variant, workload, deliveries).await??;
+            }
+            Ok((f64::from(events) / started.elapsed().as_secs_f64(), u64::from(events)))
+        })
+        .await?;
+        let effects: i64 = sqlx::query_scalar("SELECT count(*) FROM bench_effects").fetch_one(pool).await?;
+        let expected = events - if workload == Workload::Failing { events / 100 } else { 0 };
+        ensure!(effects == i64::from(expected), "{effects} of {expected} events were applied, {variant:?}");
+        Ok(measurement)
+    };
+    case.measure(options, run_once).await?;
+    case.print(options);
+    Ok(())
+}
+
+/// Delivers one event at a time, and returns the median time until its acknowledgement.
+async fn measure_latency(db: &DatabaseConnection, variant: Variant, log: Vec<Envelope>) -> Result<f64> {
+    let ((broker, deliveries), mut times) = (mpsc::channel(1), Vec::new());
+    let consumer = spawn_consumer(db, variant, Workload::Insert, deliveries);
+    for event in log {
+        let ((acknowledge, acknowledged), started) = (oneshot::channel(), Instant::now());
+        let incoming = Incoming::new(event, async move || {
+            let _ = acknowledge.send(());
+            Ok(())
+        });
+        broker.send(incoming).await.ok().context("consumer stopped")?;
+        acknowledged.await?;
+        times.push(started.elapsed().as_secs_f64() * 1e6);
+    }
+    drop(broker);
+    consumer.await??;
+    Ok(median(&times))
 }
 
 /// Generates events, assigning them to aggregates round-robin.
@@ -112,16 +168,27 @@ pub(crate) fn generate_events(events: u32, aggregates: u32) -> Result<Vec<Envelo
     (0..events).map(event).collect()
 }
 
-async fn run_consumer(db: &DatabaseConnection, log: Vec<Envelope>, concurrency: usize, batch: usize) -> Result<()> {
-    // The consumer stops once this channel is closed and empty.
-    let (broker, deliveries) = mpsc::channel(log.len());
-    for event in log {
-        broker.try_send(Incoming::new(event, async || Ok(()))).ok().context("delivery channel is full")?;
-    }
-    drop(broker);
-    let consumer = Consumer::builder(db.clone(), "bench").concurrency(concurrency).batch(batch).on(record_effect);
-    // Spawn the consumer as a service would. Otherwise its deliveries would run outside Tokio's worker threads.
-    Ok(tokio::spawn(consumer.run(deliveries)).await??)
+/// Spawns the consumer as a service would. Otherwise its deliveries would run outside Tokio's worker threads.
+fn spawn_consumer(
+    db: &DatabaseConnection,
+    variant: Variant,
+    workload: Workload,
+    deliveries: mpsc::Receiver<Incoming>,
+) -> JoinHandle<Result<(), ConsumeError>> {
+    let consumer =
+        Consumer::builder(db.clone(), "bench").on(async move |event: Raised, delivery: Delivery, tx: &Tx| {
+            match workload {
+                Workload::Insert => {}
+                Workload::Slow => tokio::time::sleep(Duration::from_millis(20)).await,
+                Workload::SharedRows => {
+                    let sql = "UPDATE bench_totals SET total = total + 1 WHERE id = abs(hashint8($1)) % 10";
+                    tx.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [event.by.into()])).await?;
+                }
+                Workload::Failing => ensure!(event.by % 100 != 99, permanent("injected failure")),
+            }
+            record_effect(OrderEvent::Raised(event), delivery, tx).await
+        });
+    tokio::spawn(if variant == Variant::Unbatched { consumer.batch(1) } else { consumer }.run(deliveries))
 }
 
 pub(crate) async fn record_effect(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
@@ -132,10 +199,10 @@ pub(crate) async fn record_effect(event: OrderEvent, delivery: Delivery, tx: &Tx
 }
 
 /// Runs the handler's transaction without deduplication or ordering.
-async fn run_handler_only(pool: &PgPool, log: Vec<Envelope>, concurrency: usize) -> Result<()> {
+async fn run_handler_only(pool: &PgPool, log: Vec<Envelope>) -> Result<()> {
     let log = Arc::new(Mutex::new(log.into_iter()));
     let mut tasks = JoinSet::new();
-    for _ in 0..concurrency {
+    for _ in 0..CONCURRENCY {
         let (log, pool) = (Arc::clone(&log), pool.clone());
         tasks.spawn(async move {
             let next = || log.lock().unwrap_or_else(PoisonError::into_inner).next();

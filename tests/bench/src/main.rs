@@ -9,6 +9,7 @@ mod cdc;
 mod cleanup;
 mod consumer;
 mod cost;
+mod dashboard;
 mod database;
 mod evolution;
 mod growth;
@@ -68,6 +69,8 @@ enum Suite {
     Growth(growth::GrowthArguments),
     /// Measures the decoding and compile-time cost of versioned events.
     Evolution(evolution::EvolutionArguments),
+    /// Measures how the dashboard scales with the number of events.
+    Dashboard(dashboard::DashboardArguments),
     /// Measures the time to sample all gauges with a large backlog.
     Sample(sample::SampleArguments),
     /// Measures idle CPU use and the delay caused by slow or scheduled events.
@@ -107,6 +110,7 @@ impl Suite {
             Self::Latency(arguments) => (Some(arguments.database), arguments.options.json),
             Self::Cdc(arguments) => (postgres, arguments.options.json),
             Self::Consumer(arguments) => (postgres, arguments.options.json),
+            Self::Dashboard(arguments) => (postgres, arguments.options.json),
             Self::Stream(arguments) => (postgres, arguments.options.json),
             Self::Saga(arguments) => (postgres, arguments.options.json),
             Self::Upcast(arguments) => (None, arguments.options.json),
@@ -143,6 +147,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
         Suite::Cdc(arguments) => cdc::run(&arguments).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
+        Suite::Dashboard(arguments) => Box::pin(dashboard::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,
         Suite::Saga(arguments) => Box::pin(saga::run(&arguments)).await,
         Suite::SagaChild { url, sagas } => Box::pin(saga::run_child(&url, sagas)).await,

@@ -43,3 +43,15 @@ impl Order {
         self.emit(Raised { by, note: "a payload of an ordinary size".into() });
     }
 }
+
+/// The same table, saved without hooks.
+#[aggregate(entity = crate::order, name = "bench_direct", events(Placed), skip_hooks)]
+pub struct DirectOrder;
+
+impl DirectOrder {
+    pub(crate) fn place(cents: i64) -> Self {
+        let mut order = Self::new(ActiveModel { id: Set(Uuid::now_v7()), cents: Set(cents) });
+        order.emit(Placed { cents, note: "a payload of an ordinary size".into() });
+        order
+    }
+}

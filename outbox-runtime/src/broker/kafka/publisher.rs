@@ -82,11 +82,9 @@ impl KafkaPublisher {
             let reason = "an aggregate's events would be reordered across partitions; use a key-based partitioner";
             return Err(BrokerError::InvalidConfig { name: "partitioner", value: value.clone(), reason });
         }
-        if partitioner.is_none_or(|value| value == "consistent_random") {
-            // librdkafka's default spreads empty keys over all partitions, which would reorder an aggregate whose ID is
-            // empty. `consistent` is otherwise identical.
-            config.set("partitioner", "consistent");
-        }
+        // The `_random` variants spread empty keys over all partitions, which would reorder an aggregate whose ID is
+        // empty. The default matches the Java client, and therefore Debezium.
+        config.set("partitioner", partitioner.as_deref().map_or("murmur2", |name| name.trim_end_matches("_random")));
         if timeout.is_none() {
             config.set("message.timeout.ms", DEFAULT_MESSAGE_TIMEOUT.as_millis().to_string());
         }

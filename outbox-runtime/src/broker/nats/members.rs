@@ -3,7 +3,14 @@
 //! The division only keeps the events of an aggregate together. While instances disagree, several of them read a
 //! partition, or none does for a few seconds.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
 
 use async_nats::{Client, SubscribeError, Subscriber};
 use futures_util::StreamExt as _;
@@ -13,8 +20,10 @@ use tokio::{
 };
 use uuid::Uuid;
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
+/// A member stops sending heartbeats after this many without a read, so that the others take over its partitions.
+const MAX_IDLE_HEARTBEATS: u32 = 5;
 /// How long a new member waits for the others to respond.
 const JOIN_DELAY: Duration = Duration::from_millis(100);
 
@@ -33,21 +42,45 @@ impl Share {
     }
 }
 
+/// Counts the heartbeat intervals since the consumer last asked for a message.
+#[derive(Clone, Debug, Default)]
+pub(super) struct IdleTicks(Arc<AtomicU32>);
+
+impl IdleTicks {
+    pub(super) fn reset(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+}
+
 /// Joins the group that uses `subject`, until the returned receiver is dropped.
-pub(super) async fn join(client: Client, subject: String) -> Result<watch::Receiver<Share>, SubscribeError> {
+pub(super) async fn join(
+    client: Client,
+    subject: String,
+    idle: IdleTicks,
+) -> Result<watch::Receiver<Share>, SubscribeError> {
     let heartbeats = client.subscribe(subject.clone()).await?;
     let (sender, mut share) = watch::channel(Share::ALL);
-    tokio::spawn(run(client, subject, heartbeats, sender));
+    tokio::spawn(run(client, subject, heartbeats, sender, idle));
     sleep(JOIN_DELAY).await;
     share.mark_unchanged();
     Ok(share)
 }
 
 /// A message is `+` or `-` followed by the ID of a member that is alive or leaving.
-async fn run(client: Client, subject: String, mut heartbeats: Subscriber, share: watch::Sender<Share>) {
+async fn run(
+    client: Client,
+    subject: String,
+    mut heartbeats: Subscriber,
+    share: watch::Sender<Share>,
+    idle: IdleTicks,
+) {
     let id = Uuid::now_v7();
     // The other members notice a lost heartbeat by themselves.
-    let send = async |sign: char| drop(client.publish(subject.clone(), format!("{sign}{id}").into()).await);
+    let send = async |sign: char| {
+        if idle.0.load(Ordering::Relaxed) <= MAX_IDLE_HEARTBEATS {
+            let _ = client.publish(subject.clone(), format!("{sign}{id}").into()).await;
+        }
+    };
     let (mut others, mut ticks) = (BTreeMap::<Uuid, Instant>::new(), interval(HEARTBEAT_INTERVAL));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -66,6 +99,7 @@ async fn run(client: Client, subject: String, mut heartbeats: Subscriber, share:
             }
             _ = ticks.tick() => {
                 others.retain(|_, seen_at| seen_at.elapsed() < MEMBER_TIMEOUT);
+                idle.0.fetch_add(1, Ordering::Relaxed);
                 send('+').await;
             }
         }

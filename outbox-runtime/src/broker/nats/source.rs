@@ -21,7 +21,7 @@ use futures_util::{
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
-use super::members::{self, Share};
+use super::members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share};
 use crate::{
     broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, percent, resumable::ResumableFuture},
     event::{BoxError, Envelope},
@@ -104,6 +104,7 @@ struct SubscriptionConfig {
     is_partitioned: bool,
     allows_reordering: bool,
     ack_wait: Duration,
+    idle: IdleTicks,
 }
 
 impl NatsSource {
@@ -119,6 +120,7 @@ impl NatsSource {
             is_partitioned: true,
             allows_reordering: false,
             ack_wait,
+            idle: IdleTicks::default(),
         };
         Self {
             config,
@@ -180,7 +182,7 @@ impl SubscriptionConfig {
         let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
         let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, config))).await?;
         let share = if is_divided {
-            let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"));
+            let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"), self.idle.clone());
             joining.await.map_err(SourceError::unavailable)?
         } else {
             watch::channel(Share::ALL).1
@@ -224,6 +226,7 @@ impl Source for NatsSource {
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         loop {
+            self.config.idle.reset();
             self.connect().await?;
             let Some(Subscription { messages, share, .. }) = &mut self.subscription else { continue };
             // With more instances than partitions, some have nothing to read.
@@ -237,7 +240,7 @@ impl Source for NatsSource {
                     continue;
                 }
                 received = messages.next(), if !is_idle => received,
-                else => None,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => continue,
             };
             let error: BoxError = match received {
                 Some(Ok(message)) => {

@@ -16,6 +16,8 @@ use crate::db::{
 /// A batch locks rows in an order that no single handler would, so it could deadlock with other transactions. With a
 /// timeout far below PostgreSQL's `deadlock_timeout`, the batch is always the one to give way.
 const LOCK_TIMEOUT: &str = "25ms";
+/// A cancelled batch keeps its locks until its running statement ends. A lower setting of the connection is kept.
+const STATEMENT_TIMEOUT: &str = "2s";
 
 /// An ordering key and a sequence number.
 pub(crate) type KeyPosition = (String, i64);
@@ -114,12 +116,16 @@ impl Batches {
         let PositionList { table, index, key, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
         let parked = parked_for(self.scope.dialect(), key);
-        let lock_timeout = match self.scope.dialect() {
-            Dialect::Postgres => format!("(SELECT set_config('lock_timeout', '{LOCK_TIMEOUT}', true)),"),
+        let timeouts = match self.scope.dialect() {
+            Dialect::Postgres => format!(
+                "(SELECT set_config('lock_timeout', '{LOCK_TIMEOUT}', true)),
+                 (SELECT set_config('statement_timeout', (1000 * extract(epoch FROM least(
+                   nullif(current_setting('statement_timeout'), '0')::interval, '{STATEMENT_TIMEOUT}')))::int::text, true)),"
+            ),
             Dialect::MySql | Dialect::Sqlite => String::new(),
         };
         let sql = format!(
-            "SELECT {lock_timeout}
+            "SELECT {timeouts}
                (SELECT p.last_sequence FROM consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,

@@ -45,15 +45,18 @@ async fn lock(db: &DatabaseConnection) -> Result<(TransactionGuard, Option<Strin
 pub(crate) enum Obstacle {
     OtherSlot(String),
     HeldEvents,
+    RepairedEvents,
 }
 
 /// Stops queueing events and creates a publication named `slot`, which must be a valid slot name.
 pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option<Obstacle>, StoreError> {
     let (tx, current) = lock(db).await?;
     let held = "SELECT FROM outbox_holds UNION ALL SELECT FROM outbox_pending WHERE available_at IS NOT NULL LIMIT 1";
-    let obstacle = match current {
-        Some(current) if current != slot => Some(Obstacle::OtherSlot(current)),
-        _ => tx.query_one_raw(Dialect::Postgres.statement(held, [])).await?.map(|_| Obstacle::HeldEvents),
+    let repaired = Dialect::Postgres.statement("SELECT FROM outbox_repairs LIMIT 1", []);
+    let obstacle = match &current {
+        Some(current) if current != slot => Some(Obstacle::OtherSlot(current.clone())),
+        _ if tx.query_one_raw(Dialect::Postgres.statement(held, [])).await?.is_some() => Some(Obstacle::HeldEvents),
+        _ => tx.query_one_raw(repaired).await?.map(|_| Obstacle::RepairedEvents),
     };
     if obstacle.is_some() {
         tx.rollback().await?;
@@ -61,6 +64,12 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
     }
     let published = Dialect::Postgres.statement(format!("SELECT WHERE {}", is_published("$1")), [slot.into()]);
     if tx.query_one_raw(published).await?.is_none() {
+        if current.is_some() {
+            // PostgreSQL 18 advances a slot past the changes of a missing publication.
+            let drop_slot = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+                             WHERE slot_name = $1 AND database = current_database()";
+            tx.execute_raw(Dialect::Postgres.statement(drop_slot, [slot.into()])).await?;
+        }
         let create = format!("CREATE PUBLICATION \"{slot}\" FOR TABLE outbox_events WITH (publish = 'insert')");
         tx.execute_unprepared(&create).await?;
     }

@@ -231,7 +231,7 @@ async fn state_if_changed(
 async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hold: &NewHold) -> Result<(), DbErr> {
     let Head { ref key, event_id, .. } = hold.head;
     if let Some(payload) = &hold.skip_marker {
-        let reason = hold.error.as_deref().unwrap_or_default();
+        let reason = &format!("skipped automatically: {}", hold.error.as_deref().unwrap_or_default());
         let skip =
             Repair { event_id, kind: "skip", payload, schema_version: SKIP_MARKER_VERSION, actor: relay, reason };
         repair::record(tx, dialect, &skip).await?;

@@ -41,7 +41,7 @@ impl From<&Envelope> for Message {
 /// A broker that is set up from scratch for each measurement.
 pub(super) trait BrokerHarness: Sized {
     type Publisher: Publisher;
-    type Source: Source;
+    type Source: Source + 'static;
 
     async fn start() -> Result<Self>;
     async fn publisher(&self) -> Result<Self::Publisher>;

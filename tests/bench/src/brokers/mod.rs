@@ -1,6 +1,8 @@
 //! Compares end-to-end throughput with publishing the same messages directly through the broker's client.
 
+mod backlog;
 mod harness;
+mod hot;
 mod server;
 
 use std::time::{Duration, Instant};
@@ -39,9 +41,6 @@ pub(crate) struct BrokersArguments {
     /// Number of aggregates that the events are spread over.
     #[arg(long, default_value_t = 2_000, default_value_if("quick", IS_SET, "40"))]
     aggregates: u32,
-    /// Maximum number of deliveries per consumer transaction.
-    #[arg(long, default_value_t = 100)]
-    batch: usize,
     #[command(flatten)]
     pub(crate) options: RunOptions,
 }
@@ -60,7 +59,10 @@ pub(crate) async fn run(arguments: &BrokersArguments) -> Result<()> {
     for broker in brokers {
         match broker {
             Broker::Nats => Box::pin(measure::<Nats>("NATS", arguments)).await?,
-            Broker::Redis => Box::pin(measure::<Redis>("Redis", arguments)).await?,
+            Broker::Redis => {
+                Box::pin(measure::<Redis>("Redis", arguments)).await?;
+                Box::pin(hot::measure(arguments)).await?;
+            }
             Broker::RabbitMq => Box::pin(measure::<Rabbit>("RabbitMQ", arguments)).await?,
             Broker::Kafka => Box::pin(measure::<Kafka>("Kafka (Tansu)", arguments)).await?,
         }
@@ -109,6 +111,7 @@ async fn measure<H: BrokerHarness>(broker: &str, arguments: &BrokersArguments) -
         let bottleneck = if median(&effects) > 1.1 * median(&published) { "the consumer" } else { "publishing" };
         println!("bottleneck: {bottleneck}\n");
     }
+    Box::pin(backlog::measure::<H>(broker, &database, arguments)).await?;
     database.drop().await
 }
 
@@ -121,7 +124,7 @@ async fn run_pipeline<H: BrokerHarness>(
     database.clear(&["outbox_pending", "bench_effects", "processed_events", "consumer_positions"]).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;
-    let consumer = Consumer::builder(db.clone(), "bench").batch(arguments.batch).on(record_effect);
+    let consumer = Consumer::builder(db.clone(), "bench").on(record_effect);
     let applied = consumer.status();
     let source = harness.source().await?;
     let work = async {

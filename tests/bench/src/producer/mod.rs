@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Result;
 use clap::ValueEnum;
-use outbox_runtime::save_all;
+use outbox_runtime::{SaveError, TxPolicy, save_all, transact};
 use sea_orm::{
     ActiveModelTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Set, TransactionTrait as _,
 };
@@ -20,7 +20,7 @@ use self::statements::Statements;
 use crate::{
     cost::measure_cost,
     database::{BenchDatabase, DatabaseKind, connect_with},
-    order::{self, Order},
+    order::{self, DirectOrder, Order},
     report::{Case, Goal, IS_SET, Measurement, RunOptions},
     rivals::{self, Rival},
 };
@@ -64,6 +64,10 @@ pub(crate) struct ProducerArguments {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
     Ours,
+    SkipHooks,
+    /// The statement of `SkipHooks`, between `BEGIN` and `COMMIT`.
+    ThreeRoundTrips,
+    InsertMany,
     Handwritten,
     RowOnly,
     Crate(Rival),
@@ -92,9 +96,18 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
     let mut case = Case::new("producer", name, "transactions/s", Variant::Ours, "ours")
         .against(Variant::Handwritten, "same SQL, handwritten", Goal::AtLeast(0.9))
         .against(Variant::RowOnly, "row only, SeaORM", row_only_goal);
+    let name = format!("skip_hooks: {description}, {connections} connections");
+    let mut direct = Case::new("producer", name, "transactions/s", Variant::SkipHooks, "skip_hooks");
+    direct = direct.against(Variant::Ours, "default save", Goal::ReportOnly);
+    direct = if workload == Workload::Many {
+        direct.against(Variant::InsertMany, "insert_many and one append", Goal::AtLeast(0.8))
+    } else {
+        direct.against(Variant::ThreeRoundTrips, "the same in a transaction", Goal::ReportOnly)
+    };
     if arguments.rivals && workload != Workload::Many {
         for rival in Rival::ALL {
             case = case.against(Variant::Crate(rival), rival.name(), Goal::AtLeast(1.0));
+            direct = direct.against(Variant::Crate(rival), rival.name(), Goal::AtLeast(1.15));
         }
     }
     let database = BenchDatabase::create(DatabaseKind::Postgres).await?;
@@ -127,8 +140,22 @@ async fn measure(arguments: &ProducerArguments, workload: Workload, connections:
     for variant in [Variant::Ours, Variant::Handwritten, Variant::RowOnly] {
         run_once(variant).await?;
     }
-    case.measure(&arguments.options, run_once).await?;
-    case.print(&arguments.options);
+    let mut cases = if workload == Workload::Update { vec![case] } else { vec![case, direct] };
+    for round in 0..arguments.options.round_count {
+        let mut measured = Vec::new();
+        for variant in cases.iter().flat_map(|case| case.run_order(round)).collect::<Vec<_>>() {
+            if !measured.contains(&variant) {
+                measured.push(variant);
+                let measurement = run_once(variant).await?;
+                for case in &mut cases {
+                    case.record(variant, measurement);
+                }
+            }
+        }
+    }
+    for case in cases {
+        case.print(&arguments.options);
+    }
     db.close().await?;
     database.drop().await
 }
@@ -177,6 +204,16 @@ impl Writer {
                 let mut orders: Vec<Order> = (0..100).map(Order::place).collect();
                 save_all(&mut orders, &*db).await?;
             }
+            (Variant::SkipHooks, Workload::New) => drop(DirectOrder::place(1).save(&*db).await?),
+            (Variant::SkipHooks, Workload::Many) => {
+                save_all(&mut (0..100).map(DirectOrder::place).collect::<Vec<_>>(), &*db).await?;
+            }
+            (Variant::ThreeRoundTrips, _) => {
+                let save = async |tx: &outbox_runtime::Tx| DirectOrder::place(1).save(tx).await.map(drop);
+                let result: Result<(), SaveError> = transact(&*db, TxPolicy::default(), save).await;
+                result?;
+            }
+            (Variant::InsertMany, _) => statements.insert_many(db, (0..100).map(row).collect()).await?,
             (_, Workload::Update) => {
                 *next = (*next + 1) % orders.len();
                 let Some(order) = orders.get_mut(*next) else { return Ok(()) };

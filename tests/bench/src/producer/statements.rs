@@ -3,13 +3,16 @@
 use anyhow::{Context as _, Result};
 use chrono::{DateTime, Utc};
 use outbox_runtime::prelude::*;
-use sea_orm::sqlx::{self, AssertSqlSafe, PgConnection, PgPool};
+use sea_orm::{
+    ConnectionTrait as _, DatabaseConnection, DbBackend, EntityTrait as _, Statement, TransactionTrait as _,
+    sqlx::{self, AssertSqlSafe, PgConnection, PgPool},
+};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use crate::{
     database::connect_with,
-    order::{Order, Placed, Raised},
+    order::{self, Order, Placed, Raised},
 };
 
 /// SQL captured from `pg_prepared_statements`, so that it always matches the library's.
@@ -61,6 +64,33 @@ impl Statements {
             events.add(id, Placed::TYPE, serde_json::to_value(placed)?);
         }
         self.append(&mut tx, events).await?;
+        Ok(tx.commit().await?)
+    }
+
+    /// Inserts the rows with SeaORM's `insert_many`, and appends one event for each.
+    pub(super) async fn insert_many(&self, db: &DatabaseConnection, rows: Vec<order::ActiveModel>) -> Result<()> {
+        let (tx, mut events) = (db.begin().await?, EventColumns::default());
+        for model in order::Entity::insert_many(rows).exec_with_returning(&tx).await? {
+            let placed = Placed { cents: model.cents, note: "a payload of an ordinary size".into() };
+            events.add(model.id, Placed::TYPE, serde_json::to_value(placed)?);
+        }
+        let count = events.ids.len();
+        let (name, types) = (vec!["bench_order".to_owned(); count], vec![Placed::TYPE.to_owned(); count]);
+        let values = [
+            events.ids.into(),
+            name.clone().into(),
+            name.into(),
+            events.aggregates.clone().into(),
+            events.lanes.into(),
+            types.into(),
+            vec![1_i32; count].into(),
+            events.payloads.into(),
+            vec![json!({}); count].into(),
+            events.timestamps.into(),
+            vec![0_i64; count].into(),
+            events.aggregates.into(),
+        ];
+        tx.query_all_raw(Statement::from_sql_and_values(DbBackend::Postgres, &self.append_many, values)).await?;
         Ok(tx.commit().await?)
     }
 

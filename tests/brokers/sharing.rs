@@ -1,0 +1,173 @@
+//! Several instances of a consumer divide the work, and NATS survives the loss of a node.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Consumer, ConsumerStatus, KafkaSource, NatsPublisher, NatsSource, Publisher, Source, async_nats,
+    testing::conformance::Broker,
+};
+use tokio::{sync::watch, task::JoinSet, time::sleep};
+
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use crate::{
+    consumer::fixture::{add, effects, event, make_ledger, within},
+    support::{Kind, TestDb, broker_server::Server},
+};
+
+const AGGREGATES: i64 = 48;
+
+struct Group<P> {
+    db: TestDb,
+    publisher: P,
+    members: Vec<watch::Receiver<ConsumerStatus>>,
+    tasks: JoinSet<Result<(), outbox_runtime::ConsumeError>>,
+    sequence: i64,
+}
+
+impl<P: Publisher> Group<P> {
+    async fn new(publisher: P) -> Self {
+        let db = TestDb::new(Kind::Postgres).await;
+        make_ledger(&db.conn).await;
+        Self { db, publisher, members: Vec::new(), tasks: JoinSet::new(), sequence: 0 }
+    }
+
+    fn join(&mut self, source: impl Source + 'static) {
+        let consumer = Consumer::builder(self.db.conn.clone(), "ledger").on(add::<1>);
+        self.members.push(consumer.status());
+        self.tasks.spawn(consumer.run(source));
+    }
+
+    /// Publishes one event per aggregate, and returns how many of them each member applied.
+    async fn round(&mut self) -> Vec<u64> {
+        let applied = |group: &Self| group.members.iter().map(|status| status.borrow().applied).collect::<Vec<_>>();
+        let before = applied(self);
+        self.sequence += 1;
+        for aggregate in 0..AGGREGATES {
+            let event = event(&aggregate.to_string(), self.sequence);
+            within(async {
+                while self.publisher.publish(&event).await.is_err() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            })
+            .await;
+        }
+        self.db.until("SELECT count(*) FROM ledger", self.sequence * AGGREGATES).await;
+        applied(self).iter().zip(before).map(|(after, before)| after - before).collect()
+    }
+
+    /// Adds the members one by one, and publishes until each of them applies a tenth of a round.
+    async fn share(&mut self, sources: [impl Source + 'static; 3]) {
+        for source in sources {
+            self.join(source);
+            while self.round().await.iter().any(|applied| *applied < AGGREGATES.unsigned_abs() / 10) {
+                assert!(self.sequence < 200, "the instances do not share the work: {:?}", self.round().await);
+                sleep(Duration::from_millis(200)).await;
+            }
+        }
+        self.check_order().await;
+    }
+
+    async fn check_order(&self) {
+        for aggregate in 0..AGGREGATES {
+            assert_eq!(effects(&self.db.conn, &aggregate.to_string()).await, (1..=self.sequence).collect::<Vec<_>>());
+        }
+    }
+}
+
+async fn check(broker: &impl Broker<Source: 'static>) {
+    let source = async || broker.source("ledger").await.unwrap();
+    let mut group = Group::new(broker.publisher().await.unwrap()).await;
+    group.share([source().await, source().await, source().await]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn three_instances_share_nats() {
+    check(&Nats::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn three_instances_share_redis() {
+    check(&Redis::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn three_instances_share_rabbitmq() {
+    let rabbit = Rabbit::start().await;
+    check(&rabbit).await;
+    rabbit.clean().await;
+}
+
+/// Uses the mock cluster, because tansu stops assigning partitions once a group has two members.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn three_instances_share_kafka() {
+    let kafka = Kafka::mock().await;
+    let mut config = kafka.config();
+    config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
+    let source = || KafkaSource::subscribe(config.clone(), "ledger", &["outbox"]).unwrap();
+    Group::new(kafka.publisher().await.unwrap()).await.share([source(), source(), source()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn nats_cluster_continues_after_its_stream_leader_is_killed() {
+    let nodes = Server::start_nats_cluster().await;
+    let addresses: Vec<_> = nodes.iter().map(|node| format!("127.0.0.1:{}", node.port)).collect();
+    // Each client starts on another node, so that one of them loses its connection.
+    let connect = async |first: usize| {
+        let options = async_nats::ConnectOptions::new().retain_servers_order();
+        options.connect([&addresses[first..], &addresses[..first]].concat()).await.unwrap()
+    };
+    let context = async_nats::jetstream::new(connect(0).await);
+    let config = async_nats::jetstream::stream::Config {
+        name: "outbox".into(),
+        subjects: vec!["outbox.*".into()],
+        num_replicas: nodes.len(),
+        ..Default::default()
+    };
+    // The cluster has to elect a leader first.
+    while context.create_stream(config.clone()).await.is_err() {
+        sleep(Duration::from_millis(200)).await;
+    }
+    let source = async |node| NatsSource::new(connect(node).await, "ledger").ack_wait(Duration::from_secs(2));
+    let mut group = Group::new(NatsPublisher::new(connect(0).await)).await;
+    group.share([source(0).await, source(1).await, source(2).await]).await;
+
+    let stream = context.get_stream("outbox").await.unwrap();
+    let leader = stream.cached_info().cluster.clone().unwrap().leader.unwrap();
+    nodes.iter().find(|node| node.port.to_string() == leader).unwrap().kill().await;
+    for _ in 0..3 {
+        group.round().await;
+    }
+    group.check_order().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn nats_source_reads_a_backlog_of_maximum_size_messages() {
+    let nats = Nats::start().await;
+    let mut group = Group::new(nats.publisher().await.unwrap()).await;
+    for sequence in 1..=20 {
+        let mut large = event("a", sequence);
+        large.payload["note"] = "x".repeat(if sequence % 3 == 0 { 10 } else { 1_040_000 }).into();
+        group.publisher.publish(&large).await.unwrap();
+    }
+    group.join(NatsSource::new(nats.client().await, "ledger").ack_wait(Duration::from_mins(5)));
+    group.db.until("SELECT count(*) FROM ledger", 20).await;
+}
+
+/// A consumer stops reading when its buffer is full, for example because it cannot reach its database.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn nats_instance_that_stops_reading_loses_its_partitions() {
+    let nats = Nats::start().await;
+    let mut stuck = nats.source("ledger").await.unwrap();
+    stuck.allow_reordering();
+    stuck.connect().await.unwrap();
+    let mut group = Group::new(nats.publisher().await.unwrap()).await;
+    group.join(nats.source("ledger").await.unwrap());
+    group.round().await;
+}
