@@ -94,6 +94,7 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     relay.stop().await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::RepairedEvents)));
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
+    db.run("TRUNCATE outbox_sequences").await;
     debezium::enable(&db.conn, "shop").await.unwrap();
     admin::set_producer_id(&db.conn, "renamed").await.unwrap();
     assert!(matches!(debezium::enable(&db.conn, "other").await, Err(DebeziumError::OtherSlot(slot)) if slot == "shop"));

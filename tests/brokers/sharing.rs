@@ -14,7 +14,8 @@ use crate::{
     support::{Kind, TestDb, broker_server::Server},
 };
 
-const AGGREGATES: i64 = 48;
+/// Enough to use nearly every partition.
+const AGGREGATES: i64 = 128;
 
 struct Group<P> {
     db: TestDb,

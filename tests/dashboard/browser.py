@@ -108,7 +108,7 @@ quickstart, screenshots = sys.argv[1], pathlib.Path(sys.argv[2])
 screenshots.mkdir(parents=True, exist_ok=True)
 options = webdriver.ChromeOptions()
 # Chromium's sandbox does not work for root, and the browser only loads our own pages.
-for argument in ["--headless=new", "--no-sandbox", "--no-proxy-server"]:
+for argument in ["--headless=new", "--no-sandbox", "--no-proxy-server", "--hide-scrollbars"]:
     options.add_argument(argument)
 options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
 with tempfile.TemporaryDirectory() as directory:

@@ -168,18 +168,22 @@ impl RedisPublisher {
             pipeline.add_command(command).ignore();
         }
         if is_batch {
-            pipeline.cmd("EXEC").ignore();
+            // The client only checks the replies inside this one for errors if it is not ignored.
+            pipeline.cmd("EXEC");
         }
         if self.min_replicas > 0 {
             // `WAIT` covers only writes made on the same connection, and does not wait inside `MULTI`.
             pipeline.cmd("WAIT").arg(self.min_replicas).arg(u64::try_from(TIMEOUT.as_millis() / 2).unwrap_or(u64::MAX));
         }
         let VersionedConnection { generation, mut connection } = self.lock_connection().clone();
-        let replies: Vec<usize> = pipeline
+        let replies: Vec<redis::Value> = pipeline
             .query_async(&mut connection)
             .await
             .map_err(|error| self.reconnect_after_error(generation, error))?;
-        let confirmed = replies.first().copied().unwrap_or(0);
+        let confirmed = match replies.last() {
+            Some(redis::Value::Int(replicas)) => usize::try_from(*replicas).unwrap_or(0),
+            _ => 0,
+        };
         if confirmed < self.min_replicas {
             let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
             // Reconnect, because the replicas may be following a new primary.
