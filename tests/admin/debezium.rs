@@ -123,14 +123,29 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn recreating_the_publication_forces_a_new_snapshot() {
+async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
     let (db, slot) = (postgres().await, format!("shop_{}", std::process::id()));
     let count = format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{slot}'");
     debezium::enable(&db.conn, &slot).await.unwrap();
-    db.run(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')")).await;
-    debezium::enable(&db.conn, &slot).await.unwrap();
-    assert_eq!(db.count(&count).await, 1);
-    db.run(&format!("DROP PUBLICATION {slot}")).await;
-    debezium::enable(&db.conn, &slot).await.unwrap();
-    assert_eq!(db.count(&count).await, 0);
+    let create_slot = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
+    for change in [
+        "DROP PUBLICATION NAME",
+        "ALTER PUBLICATION NAME SET TABLE outbox_events WHERE (aggregate_type <> 'order')",
+        "ALTER PUBLICATION NAME DROP TABLE outbox_events; ALTER PUBLICATION NAME ADD TABLE outbox_events",
+        "ALTER PUBLICATION NAME SET (publish = 'update'); ALTER PUBLICATION NAME SET (publish = 'insert')",
+    ] {
+        db.run(&create_slot).await;
+        db.run("VACUUM (FULL, FREEZE) pg_publication, pg_publication_rel").await;
+        debezium::enable(&db.conn, &slot).await.unwrap();
+        assert_eq!(db.count(&count).await, 1);
+        let taken = debezium::enable(&postgres().await.conn, &slot).await;
+        assert!(matches!(taken, Err(DebeziumError::SlotExists(_))), "{taken:?}");
+
+        db.run(&change.replace("NAME", &slot)).await;
+        let error = Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap_err();
+        assert!(error.to_string().contains("altered or missing publication"), "{change}: {error}");
+        assert!(admin::examine(&db.conn).await.unwrap().iter().any(|finding| finding.found.contains("was altered")));
+        debezium::enable(&db.conn, &slot).await.unwrap();
+        assert_eq!(db.count(&count).await, 0, "{change}");
+    }
 }

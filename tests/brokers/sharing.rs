@@ -52,7 +52,11 @@ impl<P: Publisher> Group<P> {
             })
             .await;
         }
-        self.db.until("SELECT count(*) FROM ledger", self.sequence * AGGREGATES).await;
+        // A Kafka rebalance can outlast the timeout of `TestDb::until`.
+        while self.db.rows("ledger").await < self.sequence * AGGREGATES {
+            assert!(self.tasks.try_join_next().is_none(), "a consumer stopped");
+            sleep(Duration::from_millis(200)).await;
+        }
         applied(self).iter().zip(before).map(|(after, before)| after - before).collect()
     }
 

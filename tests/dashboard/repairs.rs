@@ -82,6 +82,7 @@ each_database! {
         let id = after_gap.context.event_id.to_string();
         Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
         assert_eq!(audit_log(&db).await, ["operator retry fixed", "operator retry fixed", "operator accept_gap lost"]);
+        site.get("reader", "dead-letters").await.assert(200, "will apply the event shortly");
         until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
     }
 }
@@ -184,4 +185,38 @@ async fn repair_finishes_after_the_browser_disconnects() {
     tap.withhold_replies(None);
     until(&mut billing.status, |status| status.applied >= 1).await;
     assert_eq!(audit_log(&db).await, ["operator skip ticket 7"]);
+}
+
+#[tokio::test]
+async fn timeline_shows_the_event_that_blocks_a_consumer() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let append = async |tx: &Tx| {
+        for cents in [-1, 2] {
+            Card::append(tx, "a".to_owned(), CardCharged { cents, number: String::new(), note: String::new() }).await?;
+        }
+        anyhow::Ok(())
+    };
+    transact(&db.conn, TxPolicy::default(), append).await.unwrap();
+    let (recorder, mut billing) = (Recorder::new(), Billing::start(&db));
+    let _relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
+    recorder.wait_for(2).await;
+    let site = Site::start(&db.conn).await;
+    for event in recorder.log() {
+        billing.broker.settle(&event).await;
+        let page = site.get("reader", &format!("event?id={}", event.context.event_id)).await;
+        page.assert(200, "stuck in billing");
+        page.assert(200, "blocked by #1 in billing");
+    }
+}
+
+#[tokio::test]
+async fn group_shows_each_error_if_they_differ_in_numbers() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
+    for status in ["401", "413"] {
+        let id = billing.poison(status).await;
+        db.run(&format!("UPDATE consumer_parked SET last_error = 'HTTP {status}' WHERE event_id = '{id}'")).await;
+    }
+    let page = site.get("admin", "dead-letters").await;
+    ["HTTP 401", "HTTP 413", "Retry all 2"].iter().for_each(|text| page.assert(200, text));
 }

@@ -54,6 +54,7 @@ each_database! {
         // The decoder's error quotes the value of a field with the wrong type.
         let mut mistyped = charge("b", 1, 1);
         mistyped.payload["number"] = 411_155_559_999_i64.into();
+        mistyped.payload["cardNumber"] = 411_155_559_999_i64.into();
         billing.broker.settle(&mistyped).await;
         transact(&db.conn, TxPolicy::default(), async |tx| {
             let event = CardCharged { cents: 1, number: SECRET.into(), note: "<script>payload</script>".into() };

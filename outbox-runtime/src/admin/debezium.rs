@@ -32,6 +32,9 @@ pub enum DebeziumError {
     /// The mode is already enabled with another slot.
     #[error("Debezium already publishes this outbox through slot `{0}`; disable it first")]
     OtherSlot(String),
+    /// The server already has a slot of this name, which may belong to another program.
+    #[error("replication slot `{0}` already exists; choose another name, or drop the slot if it is unused")]
+    SlotExists(String),
     /// Debezium's snapshot would publish events that are scheduled, failing or quarantined.
     #[error("cannot enable Debezium while events are scheduled or held; let a relay publish them, or repair them")]
     HeldEvents,
@@ -49,8 +52,8 @@ pub enum DebeziumError {
 /// Leaves publishing to the connector that uses the replication slot `slot`, and creates a publication of that name.
 ///
 /// Running producers switch immediately, and events that are already queued are left to relays. Repeating the call
-/// changes nothing, unless the publication was dropped. The connector may then have missed events, so the call drops the
-/// slot to force a new snapshot, and fails while the connector is running.
+/// changes nothing, unless the publication was altered or dropped. The connector may then have missed events, so the
+/// call drops the slot to force a new snapshot, and fails while the connector is running.
 ///
 /// This requires the privileges of the owner of the tables and the database, and blocks saves for up to 10 seconds while
 /// it waits for open transactions.
@@ -67,6 +70,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), DebeziumE
     match Box::pin(debezium::enable(db, slot)).await? {
         None => Ok(()),
         Some(Obstacle::OtherSlot(current)) => Err(DebeziumError::OtherSlot(current)),
+        Some(Obstacle::SlotExists) => Err(DebeziumError::SlotExists(slot.to_owned())),
         Some(Obstacle::HeldEvents) => Err(DebeziumError::HeldEvents),
         Some(Obstacle::RepairedEvents) => Err(DebeziumError::RepairedEvents),
     }

@@ -17,6 +17,7 @@ use crate::{
     db::{StoreError, is_behind_pooler},
     store::{
         migrations::Schema,
+        outbox::debezium,
         stats::{
             doctor,
             overview::{self, RebuildInfo},
@@ -143,6 +144,16 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
             }
             let is_debezium = |slot: &SlotInfo| status.debezium_slot.as_ref() == Some(&slot.name);
             findings.extend(status.slots.iter().map(|slot| check_slot(slot, is_debezium(slot))));
+            // The query fails on a standby.
+            if has_outbox
+                && let Ok(Some(connector)) = debezium::connector_state(db).await
+                && !connector.has_publication
+            {
+                let found =
+                    format!("publication `{}` was altered or dropped, so Debezium may miss events", connector.slot);
+                let remedy = "stop the connector, run `outbox debezium enable` with the same slot, and start it again";
+                findings.push(finding("slots", Severity::Problem, found, remedy));
+            }
             findings.extend(status.parked.iter().filter_map(check_parked));
             findings.extend(status.rebuilds.iter().map(check_rebuild));
             findings.extend(status.sagas.iter().flat_map(check_saga));

@@ -15,6 +15,9 @@ pub(super) async fn run(
 ) -> Result<(), CliError> {
     monitoring::log_to_stderr(tracing::Level::INFO);
     let actor = args.actor.as_deref().unwrap_or("local user");
+    if actor.trim().is_empty() {
+        return Err(CliError::Usage("--actor must not be blank".into()));
+    }
     let access = if args.allow_repairs { Access::repair(actor) } else { Access::read(actor) };
     let access = if args.allow_reveal { access.with_reveal() } else { access };
     let bound = Dashboard::new(db.clone(), move |_| access.clone()).bind_local(args.port).await;

@@ -95,6 +95,7 @@ fn error_pattern(event: &StuckEvent) -> Vec<&str> {
 
 fn group(context: &Context, consumer: &str, events: &[&StuckEvent]) -> Markup {
     let Some(first) = events.first() else { return html! {} };
+    let errors_differ = events.iter().any(|event| event.error != first.error);
     let rows = html! {
         @for event in events {
             tr {
@@ -104,6 +105,9 @@ fn group(context: &Context, consumer: &str, events: &[&StuckEvent]) -> Markup {
                 td { (event.attempts) }
                 td { (time(event.since)) }
             }
+            @if let Some(error) = event.error.as_ref().filter(|_| errors_differ && context.access.may_reveal()) {
+                tr { td colspan="5" { (payload::stored_error(context, error)) } }
+            }
         }
     };
     let revisions: Vec<_> = events.iter().map(|event| format!("{}:{}", event.event_id, event.revision)).collect();
@@ -112,7 +116,7 @@ fn group(context: &Context, consumer: &str, events: &[&StuckEvent]) -> Markup {
             h3 { (first.event_type) " " (reason_badge(&first.reason)) }
             (explanation(context, first))
             details open[events.len() <= MAX_EXPANDED_ROWS] {
-                summary { (events.len()) (if events.len() == 1 { " event" } else { " events" }) }
+                summary { (events.len()) (if events.len() == 1 { " event" } else { " events" }) @if errors_differ { " with similar errors" } }
                 (table(&["Event", "Aggregate", "Sequence", "Attempts", "Since"], &rows))
             }
             @if context.access.may_repair() && is_retryable(&first.reason) {
@@ -154,6 +158,7 @@ fn explanation(context: &Context, event: &StuckEvent) -> Markup {
                 Reason::Rejected => "The broker rejected the event.",
                 Reason::ReplacementRejected => "The event was repaired, but the result is not published yet.",
                 Reason::NewerVersion => "The consumer applies the event automatically once it is upgraded.",
+                Reason::Gap if missing >= event.aggregate_sequence => "The consumer will apply the event shortly.",
                 Reason::Gap => { "Sequence " (missing) " has not arrived. Replay the missing events, or accept the gap." },
                 Reason::Failing => "The event is waiting for its next attempt.",
                 Reason::SequenceConflict => "The consumer has already applied another event with this sequence.",
@@ -212,7 +217,8 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let Selection { consumer, id, reveal } = &selection;
     let visibility = Visibility::new(&context, *reveal, id)?;
     let Some(event) = repair::find(&context.db, target(consumer), *id).await? else {
-        return Err(PageError::NotFound(format!("Event {id} is not stuck. It may have been repaired and processed.")));
+        let message = format!("Event {id} is not a dead letter. It was processed, or waits for an earlier event.");
+        return Err(PageError::NotFound(message));
     };
     render(&context, consumer, &event, visibility, None).await
 }

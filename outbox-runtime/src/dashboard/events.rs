@@ -164,11 +164,16 @@ pub(super) async fn show(
     Query(Selection { id, reveal }): Query<Selection>,
 ) -> PageResult {
     let (db, visibility) = (&context.db, Visibility::new(&context, reveal, id)?);
-    let mut parked_by = Vec::new();
+    let (mut parked_by, mut dead_letters) = (Vec::new(), Vec::new());
     if context.has(Schema::Inbox).await? {
         for consumer in admin::consumers(db).await? {
-            parked_by
-                .extend(repair::find(db, Target::Consumer(&consumer), id).await?.map(|stuck| (consumer, stuck.reason)));
+            let target = Target::Consumer(&consumer);
+            let own = repair::find(db, target, id).await?;
+            parked_by.extend(own.as_ref().map(|stuck| (consumer.clone(), stuck.reason.clone())));
+            // The event may instead wait for an earlier one.
+            let candidates =
+                if let Some(own) = own { vec![own] } else { repair::list(db, target, None, PAGE_SIZE).await? };
+            dead_letters.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
         }
     }
     let found = if context.has(Schema::Outbox).await? { events::find(db, id).await? } else { None };
@@ -209,7 +214,7 @@ pub(super) async fn show(
             (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
         }
         h2 { "Timeline" }
-        (timeline_list(&timeline, id))
+        (timeline_list(&timeline, id, &dead_letters))
     };
     Ok(context.page("events", &event.event_type, &content))
 }
@@ -224,11 +229,14 @@ fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) 
     event
 }
 
-fn timeline_list(events: &[LoggedEvent], current: Uuid) -> Markup {
+/// `dead_letters` lists consumers with events that they cannot apply.
+fn timeline_list(events: &[LoggedEvent], current: Uuid, dead_letters: &[(String, Uuid)]) -> Markup {
     let is_held = |event: &&LoggedEvent| {
         matches!(event.state, EventState::Retrying | EventState::Scheduled | EventState::Quarantined)
     };
     let blocker = events.iter().find(is_held);
+    let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
+    let parked: Vec<_> = dead_letters.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();
     html! {
         ol.timeline {
             @for event in events {
@@ -237,6 +245,12 @@ fn timeline_list(events: &[LoggedEvent], current: Uuid) -> Markup {
                     (state_badge(&event.state))
                     @if let Some(blocker) = blocker.filter(|blocker| blocker.aggregate_sequence < event.aggregate_sequence) {
                         span { "blocked by " a href=(event_url(blocker.event_id)) { "#" (blocker.aggregate_sequence) } }
+                    }
+                    @for (consumer, head) in parked.iter().filter(|(_, head)| head.aggregate_sequence <= event.aggregate_sequence) {
+                        a.badge.problem href=(dead_letter_url(consumer, head.event_id)) {
+                            @if head.event_id == event.event_id { "stuck" } @else { "blocked by #" (head.aggregate_sequence) }
+                            " in " (consumer)
+                        }
                     }
                     span.muted { (time(event.recorded_at)) }
                 }

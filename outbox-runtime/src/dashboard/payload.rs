@@ -47,8 +47,11 @@ impl Visibility {
 /// Renders a payload, next to its upcast form if this program knows a newer version.
 pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> Markup {
     let is_revealed = visibility == Visibility::Revealed;
-    let stored =
-        if is_revealed { event.payload.clone() } else { redacted(&event.event_type, event.version, &event.payload) };
+    let upcast = catalogue::upcast(event);
+    // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
+    let has_redacted_fields = !redacted(&event.event_type, event.version, &Value::Null).is_null();
+    let rules = if upcast.is_err() && has_redacted_fields { "" } else { &event.event_type };
+    let stored = if is_revealed { event.payload.clone() } else { redacted(rules, event.version, &event.payload) };
     let latest = EventDescriptor::find(&event.event_type).map(|descriptor| descriptor.latest_version);
     html! {
         div.columns {
@@ -59,7 +62,7 @@ pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> M
                     p.muted { "This program does not know the event type, so all values are redacted." }
                 }
             }
-            @match catalogue::upcast(event) {
+            @match upcast {
                 Ok(Some(upcast)) if upcast.version != event.version => figure {
                     figcaption { "Upcast to version " (upcast.version) }
                     (json(&if is_revealed { upcast.payload } else { redact_upcast(&upcast, &stored, &event.payload) }))

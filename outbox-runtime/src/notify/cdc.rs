@@ -64,7 +64,7 @@ pub enum CdcError {
     /// The role cannot open a replication connection.
     #[error(
         "role `{role}` cannot open a replication connection; run `ALTER ROLE \"{role}\" REPLICATION` and check \
-         pg_hba.conf, or pass another role to `listen_on`"
+         pg_hba.conf, or pass another role to `listen_on` or `--listen-url`"
     )]
     Privilege {
         /// The name of the role.

@@ -131,7 +131,7 @@ async fn await_connector(lease: &CleanupLease<'_>, shutdown: &CancellationToken)
     while let Some(state) = quiet(debezium::connector_state(lease.db())).await? {
         let (sender, position, horizon) = *start.get_or_insert((state.sender, state.position, state.horizon));
         let problem = if !state.has_publication {
-            "has no publication; stop the connector and run `outbox debezium enable` again"
+            "has an altered or missing publication; stop the connector and run `outbox debezium enable` again"
         } else if !state.has_slot {
             "is missing or lost; start the connector so that it takes a new snapshot"
         } else if state.sender.is_none() || state.sender != sender || state.confirmed.is_none() {

@@ -40,7 +40,8 @@ pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, action: Actio
 
 pub(super) async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
     let Request { event_id, audit, .. } = request;
-    begin(db, request).await?.commit_retry(event_id, audit.actor, audit.reason).await?;
+    // Retrying a published event releases the events behind its hold.
+    lock(db, request).await?.commit_retry(event_id, audit.actor, audit.reason).await?;
     signal::repaired();
     Ok(())
 }
@@ -101,6 +102,15 @@ pub(super) async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Resul
 }
 
 async fn begin(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, RepairError> {
+    let tx = lock(db, request).await?;
+    if !tx.is_pending() {
+        tx.rollback().await?;
+        return Err(RepairError::NotHeld(request.event_id));
+    }
+    Ok(tx)
+}
+
+async fn lock(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, RepairError> {
     let tx = RepairTransaction::begin(db, request.event_id).await?.ok_or(RepairError::NotHeld(request.event_id))?;
     if let Err(error) = request.check_revision(tx.revision()) {
         tx.rollback().await?;

@@ -295,6 +295,10 @@ async fn release(mut messages: Messages, mut unprocessed: Vec<Acker>) {
         unprocessed.extend(message.map(|message| message.split().1));
     }
     drop(messages);
+    // The client unsubscribes in the background. Until then, the server could redeliver to the dropped subscription.
+    if !unprocessed.is_empty() {
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+    }
     for acker in unprocessed {
         let _ = acker.ack_with(AckKind::Nak(None)).await;
     }

@@ -44,6 +44,7 @@ async fn lock(db: &DatabaseConnection) -> Result<(TransactionGuard, Option<Strin
 #[derive(Debug)]
 pub(crate) enum Obstacle {
     OtherSlot(String),
+    SlotExists,
     HeldEvents,
     RepairedEvents,
 }
@@ -52,25 +53,37 @@ pub(crate) enum Obstacle {
 pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option<Obstacle>, StoreError> {
     let (tx, current) = lock(db).await?;
     let held = "SELECT FROM outbox_holds UNION ALL SELECT FROM outbox_pending WHERE available_at IS NOT NULL LIMIT 1";
-    let repaired = Dialect::Postgres.statement("SELECT FROM outbox_repairs LIMIT 1", []);
+    let exists = async |sql: &str| {
+        let statement = Dialect::Postgres.statement(format!("SELECT $1::text WHERE EXISTS ({sql})"), [slot.into()]);
+        tx.query_one_raw(statement).await.map(|row| row.is_some())
+    };
+    let is_intact = exists(&intact_publication("$1")).await?;
     let obstacle = match &current {
         Some(current) if current != slot => Some(Obstacle::OtherSlot(current.clone())),
-        _ if tx.query_one_raw(Dialect::Postgres.statement(held, [])).await?.is_some() => Some(Obstacle::HeldEvents),
-        _ => tx.query_one_raw(repaired).await?.map(|_| Obstacle::RepairedEvents),
+        None if !is_intact && exists("SELECT FROM pg_replication_slots WHERE slot_name = $1").await? => {
+            Some(Obstacle::SlotExists)
+        }
+        _ if exists(held).await? => Some(Obstacle::HeldEvents),
+        _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };
     if obstacle.is_some() {
         tx.rollback().await?;
         return Ok(obstacle);
     }
-    let published = Dialect::Postgres.statement(format!("SELECT WHERE {}", is_published("$1")), [slot.into()]);
-    if tx.query_one_raw(published).await?.is_none() {
+    if !is_intact {
         if current.is_some() {
-            // PostgreSQL 18 advances a slot past the changes of a missing publication.
+            tx.execute_unprepared(&format!("DROP PUBLICATION IF EXISTS \"{slot}\"")).await?;
+            // The slot may have advanced past events that the publication excluded.
             let drop_slot = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
                              WHERE slot_name = $1 AND database = current_database()";
             tx.execute_raw(Dialect::Postgres.statement(drop_slot, [slot.into()])).await?;
         }
-        let create = format!("CREATE PUBLICATION \"{slot}\" FOR TABLE outbox_events WITH (publish = 'insert')");
+        let create = format!(
+            "CREATE PUBLICATION \"{slot}\" FOR TABLE outbox_events WITH (publish = 'insert');
+             DO $$ BEGIN
+               EXECUTE format('COMMENT ON PUBLICATION %I IS %L', '{slot}', pg_current_xact_id()::text::bigint % 4294967296);
+             END $$"
+        );
         tx.execute_unprepared(&create).await?;
     }
     let trigger = "CREATE OR REPLACE TRIGGER outbox_skip_queue BEFORE INSERT ON outbox_pending
@@ -101,11 +114,14 @@ pub(crate) async fn disable(db: &DatabaseConnection) -> Result<u64, StoreError> 
     Ok(queued)
 }
 
-/// Returns the condition that the publication `name` contains inserts into the log.
-fn is_published(name: &str) -> String {
+/// Returns a query that yields a row if the publication `name` is as [`enable`] created it.
+///
+/// Its comment is the ID of the creating transaction. Any change, even one that was reverted, rewrites a catalog row.
+fn intact_publication(name: &str) -> String {
     format!(
-        "EXISTS (SELECT FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
-                 WHERE p.pubname = {name} AND p.pubinsert AND r.prrelid = to_regclass('outbox_events'))"
+        "SELECT FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
+         WHERE p.pubname = {name} AND r.prrelid = to_regclass('outbox_events')
+           AND p.xmin = r.xmin AND p.xmin::text = obj_description(p.oid, 'pg_publication')"
     )
 }
 
@@ -130,14 +146,15 @@ pub(crate) async fn connector_state(db: &DatabaseConnection) -> Result<Option<Co
         return Ok(None);
     }
     let sql = format!(
-        "SELECT m.debezium_slot AS slot, {} AS has_publication, (s.wal_status <> 'lost') IS TRUE AS has_slot,
+        "SELECT m.debezium_slot AS slot, EXISTS ({}) AS has_publication,
+           (s.wal_status <> 'lost') IS TRUE AS has_slot,
            s.active_pid AS sender, (s.confirmed_flush_lsn - '0/0')::bigint AS confirmed,
            pg_snapshot_xmin(pg_current_snapshot())::text::bigint AS horizon,
            (pg_current_wal_insert_lsn() - '0/0')::bigint AS position
          FROM outbox_meta m
          LEFT JOIN pg_replication_slots s ON s.slot_name = m.debezium_slot AND s.database = current_database()
          WHERE m.debezium_slot IS NOT NULL",
-        is_published("m.debezium_slot")
+        intact_publication("m.debezium_slot")
     );
     let row = autocommit::query_one(db, &Dialect::Postgres.statement(sql, [])).await?;
     Ok(row.map(|row| ConnectorState::from_query_result(&row, "")).transpose()?)

@@ -188,13 +188,14 @@ pub(crate) struct RepairTransaction {
     tx: TransactionGuard,
     dialect: Dialect,
     original: Option<(String, i32)>,
+    is_pending: bool,
     revision: i64,
 }
 
 impl RepairTransaction {
     /// Locks the event's hold and makes it due.
     ///
-    /// Returns `None` if the event has been published, or is neither quarantined nor being retried.
+    /// Returns `None` if the event is neither quarantined nor being retried.
     pub(crate) async fn begin(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<Self>, StoreError> {
         let dialect = Dialect::of(db)?;
         let tx = begin(db, read_committed(db)).await?;
@@ -203,9 +204,9 @@ impl RepairTransaction {
             return Ok(None);
         }
         let sql = "SELECT e.event_type, e.schema_version,
-                     (SELECT count(*) FROM outbox_audit a WHERE a.event_id = p.event_id) AS revision
-                   FROM outbox_pending p
-                   LEFT JOIN outbox_events e ON e.event_id = p.event_id WHERE p.event_id = $1";
+                     (SELECT count(*) FROM outbox_pending p WHERE p.event_id = $1) AS pending,
+                     (SELECT count(*) FROM outbox_audit a WHERE a.event_id = $1) AS revision
+                   FROM (SELECT 1 AS one) single_row LEFT JOIN outbox_events e ON e.event_id = $1";
         let row = tx.query_one_raw(dialect.statement(sql, [dialect.uuid(event_id)])).await?;
         let Some(row) = row else {
             tx.rollback().await?;
@@ -215,7 +216,13 @@ impl RepairTransaction {
             Some(event_type) => Some((event_type, row.try_get("", "schema_version")?)),
             None => None,
         };
-        Ok(Some(Self { tx, dialect, original, revision: row.try_get("", "revision")? }))
+        let is_pending = row.try_get::<i64>("", "pending")? > 0;
+        Ok(Some(Self { tx, dialect, original, is_pending, revision: row.try_get("", "revision")? }))
+    }
+
+    /// Returns `false` if the event has been published, and only its hold remains.
+    pub(crate) fn is_pending(&self) -> bool {
+        self.is_pending
     }
 
     /// Returns the number of earlier repairs of the event.

@@ -35,7 +35,9 @@ impl Queue {
 }
 
 pub(crate) async fn create_publication(db: &DatabaseConnection, queue: &Queue) -> Result<(), StoreError> {
-    db.execute_unprepared(&queue.publication_sql()).await?;
+    // A publication of this name exists if it was altered to exclude the queue.
+    let sql = format!("DROP PUBLICATION IF EXISTS outbox_{}; {}", queue.table_oid, queue.publication_sql());
+    db.execute_unprepared(&sql).await?;
     Ok(())
 }
 

@@ -290,7 +290,17 @@ pub(super) async fn batch<B: Broker>(broker: &B) -> Result<(), BoxError> {
         Ok::<_, BoxError>(events)
     }));
     let interrupting = async { if broker.interrupt().await? { broker.restore().await } else { Ok(()) } };
-    let receiving = subscription.receive(aggregates.len() * usize::try_from(count)?);
+    let total = aggregates.len() * usize::try_from(count)?;
+    let receiving = async {
+        let mut received = Vec::new();
+        while received.len() < total {
+            let incoming = subscription.next().await?;
+            received.push(incoming.envelope().clone());
+            // This can fail during the outage.
+            let _ = incoming.acknowledge().await;
+        }
+        Ok(received)
+    };
     // Fail as soon as an event arrives out of order, since publishing could otherwise block on the stopped consumer.
     let (published, (), received) = tokio::try_join!(publishing, interrupting, receiving)?;
     let published = published.into_iter().flatten().collect();
