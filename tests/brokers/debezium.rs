@@ -108,7 +108,7 @@ struct Record {
 }
 
 impl Record {
-    /// Sends an event after checking that it is a valid CloudEvent, with the key that `KafkaPublisher` would use.
+    /// Sends an event after checking that it has the CloudEvents headers and the key that `KafkaPublisher` would use.
     async fn send(&self, producer: &FutureProducer) {
         if self.topic.starts_with("__debezium-heartbeat") {
             return;

@@ -52,18 +52,14 @@ impl<P: Publisher> Group<P> {
             })
             .await;
         }
-        // A Kafka rebalance can outlast the timeout of `TestDb::until`.
-        while self.db.rows("ledger").await < self.sequence * AGGREGATES {
-            assert!(self.tasks.try_join_next().is_none(), "a consumer stopped");
-            sleep(Duration::from_millis(200)).await;
-        }
+        self.db.until("SELECT count(*) FROM ledger", self.sequence * AGGREGATES).await;
         applied(self).iter().zip(before).map(|(after, before)| after - before).collect()
     }
 
     /// Adds the members one by one, and publishes until each of them applies a tenth of a round.
-    async fn share(&mut self, sources: [impl Source + 'static; 3]) {
-        for source in sources {
-            self.join(source);
+    async fn share<S: Source + 'static>(&mut self, source: impl AsyncFn(usize) -> S) {
+        for index in 0..3 {
+            self.join(source(index).await);
             while self.round().await.iter().any(|applied| *applied < AGGREGATES.unsigned_abs() / 10) {
                 assert!(self.sequence < 200, "the instances do not share the work: {:?}", self.round().await);
                 sleep(Duration::from_millis(200)).await;
@@ -80,9 +76,9 @@ impl<P: Publisher> Group<P> {
 }
 
 async fn check(broker: &impl Broker<Source: 'static>) {
-    let source = async || broker.source("ledger").await.unwrap();
+    let source = async |_| broker.source("ledger").await.unwrap();
     let mut group = Group::new(broker.publisher().await.unwrap()).await;
-    group.share([source().await, source().await, source().await]).await;
+    group.share(source).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,8 +108,8 @@ async fn three_instances_share_kafka() {
     let kafka = Kafka::mock().await;
     let mut config = kafka.config();
     config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
-    let source = || KafkaSource::subscribe(config.clone(), "ledger", &["outbox"]).unwrap();
-    Group::new(kafka.publisher().await.unwrap()).await.share([source(), source(), source()]).await;
+    let source = async |_| KafkaSource::subscribe(config.clone(), "ledger", &["outbox"]).unwrap();
+    Group::new(kafka.publisher().await.unwrap()).await.share(source).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -139,7 +135,7 @@ async fn nats_cluster_continues_after_its_stream_leader_is_killed() {
     }
     let source = async |node| NatsSource::new(connect(node).await, "ledger").ack_wait(Duration::from_secs(2));
     let mut group = Group::new(NatsPublisher::new(connect(0).await)).await;
-    group.share([source(0).await, source(1).await, source(2).await]).await;
+    group.share(source).await;
 
     let stream = context.get_stream("outbox").await.unwrap();
     let leader = stream.cached_info().cluster.clone().unwrap().leader.unwrap();

@@ -138,8 +138,10 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
         ),
         // These let the slot advance while the outbox is idle.
         ("heartbeat.interval.ms", "10000"),
-        ("lsn.flush.mode", "connector_and_driver"),
+        ("heartbeat.action.query", "SELECT pg_logical_emit_message(true, 'outbox', '')"),
         ("message.prefix.exclude.list", ".*"),
+        // The driver would also confirm positions while a snapshot is still waiting to be sent.
+        ("lsn.flush.mode", "connector"),
         ("key.converter", STRING_CONVERTER),
         ("value.converter", STRING_CONVERTER),
         ("header.converter", STRING_CONVERTER),

@@ -2,7 +2,7 @@
 
 use sea_orm::{
     ActiveModelTrait, ColumnTrait as _, ConnectionTrait, DbBackend, DbErr, EntityTrait, FromQueryResult as _,
-    Iterable as _, QueryFilter as _, QueryTrait as _, Statement, Value,
+    Iterable as _, QueryFilter, QueryTrait as _, Statement, Value,
     sea_query::{Query, ReturningClause},
 };
 
@@ -42,8 +42,7 @@ pub(super) fn write_statement<A: Aggregate>(root: &A, write: Write) -> Result<(S
     let statement = match write {
         Write::Insert => DbBackend::Postgres.build(A::Entity::insert(row).into_query().returning(all_columns::<A>())),
         Write::Update => {
-            let update =
-                A::Entity::update(row).validate()?.apply_if(version_check, |update, check| update.filter(check));
+            let update = A::Entity::update(row).validate()?.apply_if(version_check, QueryFilter::filter);
             DbBackend::Postgres.build(update.into_query().returning(all_columns::<A>()))
         }
     };

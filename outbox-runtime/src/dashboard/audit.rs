@@ -33,14 +33,14 @@ pub(super) async fn show(
             }
         }
     };
-    let content = html! {
+    let body = html! {
         @if entries.is_empty() { (empty("No repairs yet", "Repairs from the dashboard, the command line and the API appear here.")) }
         @else { (table(&["Time", "Actor", "Action", "Subject", "Reason"], &rows)) }
         @if let Some(last) = entries.last().filter(|_| entries.len() == PAGE_SIZE as usize) {
             p { a.button href={ "audit?before=" (last.id) } { "Next page" } }
         }
     };
-    Ok(context.page("audit", "Audit log", &content))
+    Ok(context.page("audit", "Audit log", &body))
 }
 
 fn subject(subject: &AuditSubject) -> Markup {

@@ -11,7 +11,7 @@ use crate::admin::catalogue::{self, EventType};
 
 pub(super) async fn show(Extension(context): Extension<Context>) -> Response {
     let types = catalogue::event_types();
-    let content = html! {
+    let body = html! {
         @if types.is_empty() {
             (empty("This program links no event types", "Mount the dashboard in your service to see its events and their versions."))
         }
@@ -39,5 +39,5 @@ pub(super) async fn show(Extension(context): Extension<Context>) -> Response {
             }
         }
     };
-    context.page("catalogue", "Event catalogue", &content)
+    context.page("catalogue", "Event catalogue", &body)
 }

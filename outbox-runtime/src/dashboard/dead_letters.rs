@@ -54,7 +54,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(listing):
         let events = repair::list(&context.db, target(consumer), listing.after, EVENTS_PER_PAGE).await?;
         sections.extend((!events.is_empty()).then(|| section(&context, consumer, &events)));
     }
-    let content = html! {
+    let body = html! {
         @if let Some(count) = listing.repaired {
             p.notice.good role="status" {
                 "Repaired " (count) (if count == 1 { " event" } else { " events" }) ". "
@@ -67,7 +67,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(listing):
         }
         @for section in sections { (section) }
     };
-    Ok(context.page(SECTION, "Dead letters", &content))
+    Ok(context.page(SECTION, "Dead letters", &body))
 }
 
 fn section(context: &Context, consumer: &str, events: &[StuckEvent]) -> Markup {
@@ -306,7 +306,7 @@ async fn render(
     } else {
         repair::blocked_by(&context.db, consumer, id, MAX_BLOCKED).await?
     };
-    let content = html! {
+    let body = html! {
         @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
         dl {
             dt { "ID" } dd { code { (id) } }
@@ -329,11 +329,7 @@ async fn render(
             (forms(context, consumer, event, visibility, rejected.map(|(form, _)| form)))
         }
     };
-    Ok(context.page(
-        SECTION,
-        if event.event_type.is_empty() { "Unreadable event" } else { &event.event_type },
-        &content,
-    ))
+    Ok(context.page(SECTION, if event.event_type.is_empty() { "Unreadable event" } else { &event.event_type }, &body))
 }
 
 fn forms(

@@ -108,9 +108,9 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         return Ok(Redirect::to(&event_url(id)).into_response());
     }
     if !context.has(Schema::Outbox).await? {
-        let content =
+        let body =
             empty("This database has no outbox", "Events that its consumers have parked are under Dead letters.");
-        return Ok(context.page("events", "Events", &content));
+        return Ok(context.page("events", "Events", &body));
     }
     let filter = EventFilter {
         aggregate_type: Some(search.aggregate_type.trim()).filter(|text| !text.is_empty()),
@@ -137,7 +137,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
             }
         }
     };
-    let content = html! {
+    let body = html! {
         (search.form())
         @if !page.events.is_empty() { (table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)) }
         @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
@@ -149,7 +149,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
             }
         }
     };
-    Ok(context.page("events", "Events", &content))
+    Ok(context.page("events", "Events", &body))
 }
 
 #[derive(Debug, Deserialize)]
@@ -184,7 +184,7 @@ pub(super) async fn show(
         return Ok(Redirect::to(&dead_letter_url(consumer, id)).into_response());
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
-    let content = html! {
+    let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
             p.notice.problem { "The relay could not publish this event. " a href=(dead_letter_url("", id)) { "Repair it" } }
         }
@@ -216,7 +216,7 @@ pub(super) async fn show(
         h2 { "Timeline" }
         (timeline_list(&timeline, id, &dead_letters))
     };
-    Ok(context.page("events", &event.event_type, &content))
+    Ok(context.page("events", &event.event_type, &body))
 }
 
 fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> RawEvent {

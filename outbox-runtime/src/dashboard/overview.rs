@@ -70,17 +70,16 @@ pub(super) async fn show(
     Query(Parameters { paused }): Query<Parameters>,
 ) -> PageResult {
     let mut cached = cache.0.lock().await;
-    let snapshot = match cached.as_ref().filter(|(taken_at, _)| taken_at.elapsed() < CACHE_TTL) {
-        Some((_, snapshot)) => Arc::clone(snapshot),
-        None => {
-            let snapshot = Arc::new(Box::pin(Snapshot::take(&context)).await?);
-            Arc::clone(&cached.insert((Instant::now(), snapshot)).1)
-        }
+    let snapshot = if let Some((_, snapshot)) = cached.as_ref().filter(|(taken_at, _)| taken_at.elapsed() < CACHE_TTL) {
+        Arc::clone(snapshot)
+    } else {
+        let snapshot = Arc::new(Box::pin(Snapshot::take(&context)).await?);
+        Arc::clone(&cached.insert((Instant::now(), snapshot)).1)
     };
     drop(cached);
     let Snapshot { status, findings, consumers, charts } = &*snapshot;
     let (issues, others): (Vec<_>, Vec<_>) = findings.iter().partition(|finding| finding.severity >= Severity::Warning);
-    let content = html! {
+    let body = html! {
         p.muted {
             @if let Some(id) = &status.producer_id { "Producer " code { (id) } " · " }
             @if paused { a href="overview" { "Resume refreshing" } }
@@ -106,7 +105,7 @@ pub(super) async fn show(
         }))
         p.muted { code { "outbox doctor" } " also checks privileges and reads the whole log." }
     };
-    Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &content))
+    Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &body))
 }
 
 fn issue(context: &Context, finding: &Finding) -> Markup {

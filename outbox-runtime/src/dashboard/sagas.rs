@@ -84,7 +84,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
             }
         }
     };
-    let content = html! {
+    let body = html! {
         form.filters action="sagas" role="search" {
             label { "Saga" input name="name" value=(search.name); }
             label { "Key (requires the saga)" input name="key"; }
@@ -106,7 +106,7 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
             p { a.button href=(url("sagas", &next)) { "Next page" } }
         }
     };
-    Ok(context.page("sagas", "Sagas", &content))
+    Ok(context.page("sagas", "Sagas", &body))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -138,7 +138,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let progress = &instance.progress;
     let text = |text: &str| payload::library_message(&context, text);
     let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
-    let content = html! {
+    let body = html! {
         @if let Some(repair) = progress.requested_repair() {
             p.notice.good role="status" {
                 "A consumer will " (repair) " this saga shortly. " a href=(saga_url(name, key)) { "Refresh" }
@@ -183,7 +183,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
             }
         }
     };
-    Ok(context.page("sagas", &format!("{name} {key}"), &content))
+    Ok(context.page("sagas", &format!("{name} {key}"), &body))
 }
 
 #[derive(Debug, Deserialize)]

@@ -175,6 +175,9 @@ pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
 }
 
 /// Serializes a decoded event.
+///
+/// # Errors
+/// Returns the error of `loaded`.
 #[cfg(feature = "_schemas")]
 pub fn upcast_to_json<T: serde::Serialize>(
     loaded: Result<T, DecodeError>,

@@ -206,7 +206,8 @@ impl Listener {
             Some(Notification::Hinted) => self.state.send_modify(|state| increment(&mut state.signals.hints)),
             Some(Notification::Repaired) => self.state.send_modify(|state| increment(&mut state.signals.repairs)),
             Some(Notification::Streaming) if self.state.borrow().cdc != CdcStatus::Off => {
-                if self.streaming_until.replace(Instant::now() + STREAMING_TTL).is_none() {
+                let previous = self.streaming_until.replace(Instant::now() + STREAMING_TTL);
+                if previous.is_none() {
                     tracing::info!(relay = %self.relay_id, "CDC is streaming; polling at the safety interval");
                     self.state.send_modify(|state| state.cdc = CdcStatus::Streaming);
                 }

@@ -56,7 +56,9 @@ pub(crate) async fn run(arguments: &CdcArguments) -> Result<()> {
             case.record(false, polling);
         }
     }
-    cases.iter().for_each(|case| case.print(&arguments.options));
+    for case in &cases {
+        case.print(&arguments.options);
+    }
     Ok(())
 }
 

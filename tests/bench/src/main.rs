@@ -145,7 +145,7 @@ async fn main() -> anyhow::Result<()> {
         Suite::Producer(arguments) => Box::pin(producer::run(&arguments)).await,
         Suite::Relay(arguments) => Box::pin(relay::run(&arguments)).await,
         Suite::Latency(arguments) => Box::pin(latency::run(&arguments)).await,
-        Suite::Cdc(arguments) => cdc::run(&arguments).await,
+        Suite::Cdc(arguments) => Box::pin(cdc::run(&arguments)).await,
         Suite::Consumer(arguments) => Box::pin(consumer::run(&arguments)).await,
         Suite::Dashboard(arguments) => Box::pin(dashboard::run(&arguments)).await,
         Suite::Stream(arguments) => Box::pin(stream::run(&arguments)).await,

@@ -68,6 +68,8 @@ struct SubscriptionConfig {
 /// Minimum time between checks for other instances.
 const REBALANCE_INTERVAL: Duration = Duration::from_secs(2);
 
+type PartitionStream = BoxStream<'static, Option<(u16, lapin::Result<Delivery>)>>;
+
 struct Subscription {
     connection: Connection,
     config: SubscriptionConfig,
@@ -76,7 +78,7 @@ struct Subscription {
     channels: BTreeMap<u16, (Channel, AbortHandle)>,
     /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
     /// failed.
-    deliveries: SelectAll<BoxStream<'static, Option<(u16, lapin::Result<Delivery>)>>>,
+    deliveries: SelectAll<PartitionStream>,
     /// The partitions that have delivered a message. The server does not report which consumer is active.
     active: BTreeSet<u16>,
     rebalance_at: Instant,

@@ -254,7 +254,7 @@ pub(crate) async fn list(
     Ok((fetch(db, &query).await?, last_scanned))
 }
 
-/// Returns the lowest UUIDv7 of the millisecond that contains `time`.
+/// Returns the lowest version 7 UUID of the millisecond that contains `time`.
 fn first_id_at(time: DateTime<Utc>) -> Uuid {
     Uuid::from_u64_pair(time.timestamp_millis().clamp(0, (1 << 48) - 1).cast_unsigned() << 16, 0)
 }

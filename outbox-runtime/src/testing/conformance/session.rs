@@ -140,7 +140,8 @@ impl Subscription {
                         format!("duplicate differs from the original: expected {first:?}, got {envelope:?}").into()
                     );
                 }
-                incoming.acknowledge().await?;
+                // This can fail during an outage, and the event is then delivered again.
+                let _ = incoming.acknowledge().await;
                 continue;
             }
             let last = self.positions.entry(context.aggregate_id.clone()).or_default();
