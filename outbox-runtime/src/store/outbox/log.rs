@@ -248,6 +248,10 @@ pub(crate) async fn list(
         let row = autocommit::query_one(Plan::Custom(db), &db.get_database_backend().build(&boundary)).await?;
         last_scanned = row.map(|row| dialect.get_uuid(&row, "event_id")).transpose()?;
     }
+    if is_descending && filter.state.is_some() && last_scanned.is_some() {
+        // This redundant condition keeps PostgreSQL from scanning the whole queue for the view's join.
+        query.and_where(Expr::cust("(SELECT 1 FROM outbox_pending q WHERE q.event_id = s.event_id) IS NULL"));
+    }
     let last = last_scanned.map(|last| dialect.uuid(last));
     let range = range.add_option(last.map(|last| if is_descending { id().gte(last) } else { id().lte(last) }));
     query.cond_where(range).order_by_expr(id(), order()).limit(u64::from(limit));
@@ -301,10 +305,11 @@ pub(crate) async fn count_recent(db: &DatabaseConnection, limit: u64) -> Result<
     let cutoff = format!("{} - {}", dialect.now(), dialect.interval("60000"));
     // PostgreSQL's clock is volatile, so it can only bound an index scan from inside a subquery.
     let cutoff = if dialect == Dialect::Postgres { format!("(SELECT {cutoff})") } else { cutoff };
+    // With a join, PostgreSQL would scan the whole queue.
     let sql = format!(
-        "SELECT count(*) AS recorded, count(p.event_id) AS pending
-         FROM (SELECT event_id FROM outbox_events WHERE recorded_at > {cutoff} ORDER BY recorded_at DESC LIMIT $1) e
-         LEFT JOIN outbox_pending p ON p.event_id = e.event_id"
+        "SELECT count(*) AS recorded, count(pending_id) AS pending
+         FROM (SELECT (SELECT p.event_id FROM outbox_pending p WHERE p.event_id = e.event_id) AS pending_id
+               FROM outbox_events e WHERE recorded_at > {cutoff} ORDER BY recorded_at DESC LIMIT $1) recent"
     );
     let statement = dialect.statement(sql, [i64::try_from(limit).unwrap_or(i64::MAX).into()]);
     let row = autocommit::query_one(db, &statement).await?.ok_or(StoreError::NotMigrated)?;
