@@ -25,6 +25,11 @@ fn partitions() -> i32 {
     crate::drill::scale(3, 33)
 }
 
+/// Lets the library initialize OpenSSL before the fixture creates its own clients, so that exiting cannot crash them.
+fn init_openssl() {
+    drop(KafkaPublisher::new(ClientConfig::new()).unwrap());
+}
+
 pub struct Kafka {
     bootstrap_servers: String,
     topic: String,
@@ -62,6 +67,7 @@ impl Kafka {
     }
 
     pub async fn mock_with_topic(topic: &'static str) -> Self {
+        init_openssl();
         let (control, requests) = mpsc::channel::<(bool, oneshot::Sender<()>)>();
         let (started, address) = oneshot::channel();
         thread::spawn(move || {
@@ -78,6 +84,7 @@ impl Kafka {
 
     async fn create_topic(bootstrap_servers: String, cluster: Cluster) -> Self {
         let kafka = Self { bootstrap_servers, topic: format!("outbox-test-{}", Uuid::new_v4()), cluster };
+        init_openssl();
         let admin: AdminClient<DefaultClientContext> = kafka.config().create().unwrap();
         // -1 selects the cluster's default replication factor.
         let topic = NewTopic::new(&kafka.topic, partitions(), TopicReplication::Fixed(-1));

@@ -6,6 +6,7 @@ mod compression;
 mod conformance;
 mod cross_language;
 mod debezium;
+mod exit;
 mod foreign_events;
 mod foreign_messages;
 mod handover;

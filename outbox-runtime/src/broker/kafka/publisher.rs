@@ -92,6 +92,7 @@ impl KafkaPublisher {
             config.set("linger.ms", "0");
         }
         config.set("enable.idempotence", "true");
+        super::init_openssl();
         Ok(Self {
             producer: Mutex::new(Producer { generation: 0, client: config.create()? }),
             config,

@@ -110,6 +110,7 @@ impl KafkaSource {
         // Offsets are stored on acknowledgement, and librdkafka commits the stored offsets periodically.
         config.set("group.id", group).set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
         let offsets = Arc::new(OffsetTracker::default());
+        super::init_openssl();
         let consumer = config.create_with_context(RebalanceContext(Arc::clone(&offsets)))?;
         Ok(Self { client: Arc::new(Client { consumer: Some(consumer), offsets }), buffered: None })
     }
