@@ -1,9 +1,13 @@
 //! Handover from a stopping consumer instance to its successor.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, future::ready, time::Duration};
 
-use outbox_runtime::{Consumer, Delivery, NatsSource, Publisher as _, Tx, testing::conformance::Broker as _};
-use tokio::sync::oneshot;
+use futures_util::StreamExt as _;
+use outbox_runtime::{
+    Consumer, Delivery, NatsSource, Publisher as _, Source as _, Tx, async_nats::ConnectOptions,
+    testing::conformance::Broker as _,
+};
+use tokio::{sync::oneshot, time::timeout};
 
 use super::adapters::Nats;
 use crate::{
@@ -45,4 +49,40 @@ async fn stopped_nats_consumer_does_not_block_its_partition() {
     assert!(status.borrow_and_update().applied < 3);
     tokio::spawn(Consumer::builder(db.conn.clone(), "ledger").on(add::<1>).run(source()));
     db.until("SELECT count(*) FROM ledger", 3).await;
+}
+
+/// Resubscribing could drop a message that the leaving instance has just returned.
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
+    let nats = Nats::start().await;
+    let options = ConnectOptions::new().custom_inbox_prefix("staying");
+    let client = options.connect(format!("127.0.0.1:{}", nats.port())).await.unwrap();
+    // Each subscription has its own reply subject.
+    let requests = client.subscribe("$JS.API.CONSUMER.MSG.NEXT.>").await.unwrap();
+    let mut requests = requests.filter(|request| ready(request.reply.as_ref().unwrap().starts_with("staying")));
+    let join = async |client| {
+        let mut source = NatsSource::new(client, "ledger");
+        source.allow_reordering();
+        source.connect().await.unwrap();
+        source
+    };
+    let leaving = join(nats.client().await).await;
+    let mut staying = join(client).await;
+    tokio::spawn(async move { staying.next().await.map(drop) });
+    let (mut leaving, mut subjects, mut subscriptions) = (Some(leaving), BTreeSet::new(), BTreeSet::new());
+    loop {
+        let request = if subjects.len() < 32 {
+            within(requests.next()).await
+        } else {
+            timeout(Duration::from_secs(1), requests.next()).await.unwrap_or_default()
+        };
+        let Some(request) = request else { break };
+        subjects.insert(request.subject.to_string());
+        subscriptions.insert(request.reply.unwrap().to_string());
+        if subjects.len() == 16 {
+            drop(leaving.take());
+        }
+    }
+    assert_eq!(subscriptions.len(), 32);
 }

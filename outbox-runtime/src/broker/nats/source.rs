@@ -3,7 +3,9 @@
 use std::{
     collections::BTreeMap,
     fmt,
+    pin::Pin,
     sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll},
     time::Duration,
 };
 
@@ -17,7 +19,7 @@ use async_nats::{
 };
 use futures_util::{
     future::try_join_all,
-    stream::{SelectAll, StreamExt as _},
+    stream::{SelectAll, Stream, StreamExt as _},
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
@@ -69,7 +71,20 @@ type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
 /// The maximum number of unacknowledged messages per partition, if the consumer allows reordering.
 const MAX_IN_FLIGHT: i64 = 16;
 
-type Messages = SelectAll<pull::Stream>;
+type Messages = SelectAll<PartitionMessages>;
+
+struct PartitionMessages {
+    partition: usize,
+    messages: pull::Stream,
+}
+
+impl Stream for PartitionMessages {
+    type Item = <pull::Stream as Stream>::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.messages.poll_next_unpin(context)
+    }
+}
 
 struct Subscription {
     consumers: Vec<PullConsumer>,
@@ -80,16 +95,21 @@ struct Subscription {
 }
 
 impl Subscription {
-    /// Starts reading the partitions of the current share, after returning all prefetched messages.
+    /// Releases the partitions that left the share, and starts reading those that joined it.
+    ///
+    /// The other partitions stay subscribed, because a message that is sent while unsubscribing waits for `ack_wait`.
     async fn rebalance(mut self) -> Result<Self, SourceError> {
-        if !self.messages.is_empty() {
-            release(std::mem::take(&mut self.messages), Vec::new()).await;
-        }
         let share = *self.share.borrow_and_update();
-        for (_, consumer) in self.consumers.iter().enumerate().filter(|(partition, _)| share.contains(*partition)) {
-            let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
-            let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
-            self.messages.push(messages.map_err(SourceError::unavailable)?);
+        let (kept, revoked) = self.messages.into_iter().partition(|open| share.contains(open.partition));
+        self.messages = kept;
+        release(revoked, Vec::new()).await;
+        for (partition, consumer) in self.consumers.iter().enumerate() {
+            if share.contains(partition) && !self.messages.iter().any(|open| open.partition == partition) {
+                let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
+                let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
+                let messages = messages.map_err(SourceError::unavailable)?;
+                self.messages.push(PartitionMessages { partition, messages });
+            }
         }
         Ok(self)
     }

@@ -1,6 +1,6 @@
 //! Compares draining a prefilled broker with the same consumer on the in-process bus.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -31,6 +31,8 @@ pub(super) async fn measure<H: BrokerHarness>(
         let harness = H::start().await?;
         // Connecting creates RabbitMQ's queues.
         harness.source().await?.connect().await?;
+        // Wait until the dropped source has unsubscribed, so that it does not receive part of the backlog.
+        tokio::time::sleep(Duration::from_millis(500)).await;
         publish(&harness.publisher().await?, &log, aggregates).await?;
         let rate = drain(&db, harness.source().await?, events).await?;
         harness.teardown().await?;
