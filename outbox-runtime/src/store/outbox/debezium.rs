@@ -86,8 +86,10 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         );
         tx.execute_unprepared(&create).await?;
     }
+    // `ALWAYS` also covers sessions that set `session_replication_role`, such as data migrations.
     let trigger = "CREATE OR REPLACE TRIGGER outbox_skip_queue BEFORE INSERT ON outbox_pending
-                   FOR EACH ROW EXECUTE FUNCTION outbox_skip_queue()";
+                   FOR EACH ROW EXECUTE FUNCTION outbox_skip_queue();
+                   ALTER TABLE outbox_pending ENABLE ALWAYS TRIGGER outbox_skip_queue";
     tx.execute_unprepared(trigger).await?;
     tx.execute_raw(Dialect::Postgres.statement("UPDATE outbox_meta SET debezium_slot = $1", [slot.into()])).await?;
     tx.commit().await.map_err(TxError::Commit)?;
