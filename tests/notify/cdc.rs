@@ -296,6 +296,8 @@ async fn reader_never_releases_a_commit_that_waits_for_a_standby() {
     eventually(&db, "NOT EXISTS (SELECT FROM pg_stat_replication)").await;
     assert!(!commit.is_finished());
     assert!(matches!(start_error(cdc_relay(&db.conn, &recorder)).await, CdcError::SynchronousStandby(_)));
+    let findings = admin::examine_quickly(&db.conn).await.unwrap();
+    assert!(findings.iter().any(|finding| finding.found.starts_with("synchronous_standby_names")), "{findings:?}");
 
     set(&db, "synchronous_standby_names", "").await;
     within(commit).await.unwrap().unwrap();

@@ -274,6 +274,10 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>) -> Ve
             report_if(equals("fsync", "off"), Severity::Problem, "fsync is off", remedy);
             let remedy = "set it to `on` for producers; otherwise a server crash can lose recent commits";
             report_if(equals("synchronous_commit", "off"), Severity::Note, "synchronous_commit is off", remedy);
+            let accepts_any = settings.get("synchronous_standby_names").is_some_and(|names| names.contains('*'));
+            let found = "synchronous_standby_names contains `*`, which also matches logical replication clients";
+            let remedy = "list the standbys by name; otherwise CDC does not start, and commits can wait for Debezium";
+            report_if(accepts_any && equals("wal_level", "logical"), Severity::Warning, found, remedy);
             let found = "the server is a replica or is configured as read-only";
             report_if(equals("transaction_read_only", "on"), Severity::Problem, found, "use the URL of the primary");
             let found = "transactions are serializable by default";

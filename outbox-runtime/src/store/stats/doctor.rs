@@ -16,7 +16,8 @@ pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String,
     let sql = match Dialect::of(db)? {
         Dialect::Postgres => {
             "SELECT name, setting FROM pg_settings WHERE name IN ('autovacuum', 'track_counts', 'fsync',
-               'synchronous_commit', 'default_transaction_isolation', 'transaction_read_only')"
+               'synchronous_commit', 'default_transaction_isolation', 'transaction_read_only',
+               'synchronous_standby_names', 'wal_level')"
         }
         // MariaDB and MySQL name the isolation level differently.
         Dialect::MySql => {
