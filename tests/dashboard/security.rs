@@ -101,6 +101,7 @@ each_database! {
         for path in [format!("event?id={id}"), format!("dead-letter?id={id}"), "saga?name=a&key=b".into()] {
             site.get("reader", &path).await.assert(404, "");
         }
+        site.get("reader", "dead-letters?consumer=typo").await.assert(404, "no consumer named typo");
         for path in ["events?id=7", "events?from=yesterday", "events?aggregate_id=%00"] {
             site.get("reader", path).await.assert(422, "");
         }

@@ -49,6 +49,9 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(listing):
     if context.has(Schema::Inbox).await? {
         sources.extend(admin::consumers(&context.db).await?);
     }
+    if let Some(consumer) = listing.consumer.as_ref().filter(|name| !name.is_empty() && !sources.contains(name)) {
+        return Err(PageError::NotFound(format!("This database has no consumer named {consumer}.")));
+    }
     let mut sections = Vec::new();
     for consumer in sources.iter().filter(|name| listing.consumer.as_ref().is_none_or(|selected| selected == *name)) {
         let events = repair::list(&context.db, target(consumer), listing.after, EVENTS_PER_PAGE).await?;

@@ -101,7 +101,7 @@ pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
     }
 }
 
-/// Renders a message of the library. If it goes on to quote another error, that part is treated as a [`stored_error`].
+/// Renders a library message. Any error that it quotes is rendered as a [`stored_error`].
 pub(super) fn library_message(context: &Context, text: &str) -> Markup {
     const PRECEDE_AN_ERROR: [&str; 7] = [
         "skipped automatically:",
