@@ -82,7 +82,8 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 /// Saves several roots of the same type in one transaction and appends their events as one batch.
 ///
 /// Rows are written individually so that hooks run, and in a consistent key order so that concurrent calls do not
-/// deadlock. With `skip_hooks` on PostgreSQL, new rows that set the same columns are inserted together. The results are in the same order as `roots`.
+/// deadlock. With `skip_hooks` on PostgreSQL, new rows that set the same columns are inserted together. The results
+/// are in the same order as `roots`.
 ///
 /// # Errors
 ///

@@ -20,8 +20,8 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 /// - If several instances share a subscription, each aggregate must go to one instance at a time, for example by
 ///   partitioning on the [ordering key](crate::EventContext::ordering_key). An event that overtakes its predecessor is
 ///   parked until the predecessor arrives.
-/// - Acknowledgements run concurrently, and start in order only within an aggregate. If the broker tracks a single offset, it must not advance
-///   past an unacknowledged delivery.
+/// - Acknowledgements run concurrently, and start in order only within an aggregate. If the broker tracks a single
+///   offset, it must not advance past an unacknowledged delivery.
 ///
 /// # Examples
 ///
