@@ -132,6 +132,27 @@ async fn save_takes_one_statement_and_save_all_takes_four() {
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
+async fn key_replaced_by_a_trigger_is_never_used_for_events() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.create_table(wallet::Entity).await;
+    let mut stored = open(1);
+    stored.save(&db.conn).await.unwrap();
+    db.run("CREATE FUNCTION rekey() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.id = 1000; RETURN NEW; END'").await;
+    db.run("CREATE TRIGGER rekey BEFORE INSERT OR UPDATE ON wallets FOR EACH ROW EXECUTE FUNCTION rekey()").await;
+    fund(&mut stored, 1);
+    for mut wallet in [stored, open(0)] {
+        let result = wallet.save(&db.conn).await;
+        assert!(matches!(result, Err(SaveError::Key { .. })), "{result:?}");
+        wallet.discard();
+    }
+    assert_eq!(db.stored("wallets").await, [1, 1, 1, 1]);
+    let mut wallet = open(0);
+    wallet.id = NotSet;
+    assert_eq!(wallet.save(&db.conn).await.unwrap().aggregate_id, "1000");
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
 async fn saving_again_after_a_lost_reply_stores_the_event_once() {
     let db = TestDb::new(Kind::Postgres).await;
     db.create_table(wallet::Entity).await;

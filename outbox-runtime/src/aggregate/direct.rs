@@ -2,8 +2,8 @@
 
 use sea_orm::{
     ActiveModelTrait, ColumnTrait as _, ConnectionTrait, DbBackend, DbErr, EntityTrait, FromQueryResult as _,
-    Iterable as _, QueryFilter, QueryTrait as _, Statement, Value,
-    sea_query::{Query, ReturningClause},
+    Iterable as _, PrimaryKeyToColumn, QueryFilter, QueryTrait as _, Statement, Value,
+    sea_query::{Expr, ExprTrait as _, Query, ValueTuple},
 };
 
 use super::{
@@ -14,6 +14,9 @@ use crate::{db::ConnectionRef, event::is_stream};
 
 /// PostgreSQL's limit for one statement.
 const MAX_PARAMETERS: usize = u16::MAX as usize;
+
+/// The text in the database error of a statement whose row was stored under another key than its events.
+pub(super) const KEY_CHANGED: &str = "a trigger changed the key; leave the key `NotSet` or remove `skip_hooks`";
 
 pub(super) fn is_supported<A: Aggregate>(db: &impl ConnectionTrait) -> bool {
     A::__SKIPS_HOOKS && db.get_database_backend() == DbBackend::Postgres
@@ -35,15 +38,27 @@ pub(super) fn fits_one_statement<A: Aggregate>(root: &A, write: Write) -> bool {
 }
 
 /// Returns the statement that writes and returns the row, and whether it checks a version.
-pub(super) fn write_statement<A: Aggregate>(root: &A, write: Write) -> Result<(Statement, bool), WriteError> {
+///
+/// The statement fails with [`KEY_CHANGED`] unless the stored row has `key`.
+pub(super) fn write_statement<A: Aggregate>(
+    root: &A,
+    write: Write,
+    key: ValueTuple,
+) -> Result<(Statement, bool), WriteError> {
+    let key_columns = <A::Entity as EntityTrait>::PrimaryKey::iter().map(PrimaryKeyToColumn::into_column);
+    let has_key =
+        key_columns.zip(key).fold(Expr::Constant(true.into()), |all, (column, value)| all.and(column.eq(value)));
+    // The statement may commit by itself, so the server must raise the error. A failing cast does that in plain SQL.
+    let check = format!("CAST(CASE WHEN $1 THEN NULL ELSE '{KEY_CHANGED}' END AS integer) AS outbox_key_check");
+    let returning = Query::returning().exprs(all_columns::<A>().chain([Expr::cust_with_expr(check, has_key)]));
     let mut row = root.__parts().0.clone();
     let version_check = A::__advance_version(&mut row, write)?;
     let is_versioned = version_check.is_some();
     let statement = match write {
-        Write::Insert => DbBackend::Postgres.build(A::Entity::insert(row).into_query().returning(all_columns::<A>())),
+        Write::Insert => DbBackend::Postgres.build(A::Entity::insert(row).into_query().returning(returning)),
         Write::Update => {
             let update = A::Entity::update(row).validate()?.apply_if(version_check, QueryFilter::filter);
-            DbBackend::Postgres.build(update.into_query().returning(all_columns::<A>()))
+            DbBackend::Postgres.build(update.into_query().returning(returning))
         }
     };
     Ok((statement, is_versioned))
@@ -68,7 +83,8 @@ pub(super) async fn insert_all<A: Aggregate>(
     let (count, mut rows, mut models) = (rows.len(), rows.into_iter(), Vec::new());
     while rows.len() > 0 {
         let insert = A::Entity::insert_many::<A::Row, _>(rows.by_ref().take(per_statement));
-        let statement = DbBackend::Postgres.build(insert.into_query().returning(all_columns::<A>()));
+        let statement =
+            DbBackend::Postgres.build(insert.into_query().returning(Query::returning().exprs(all_columns::<A>())));
         for row in tx.query_all_raw(statement).await? {
             models.push(A::Model::from_query_result(&row, "")?);
         }
@@ -82,7 +98,7 @@ pub(super) fn to_row<A: Aggregate>(model: &A::Model) -> A::Row {
     A::from(model.clone()).__parts().0.clone()
 }
 
-fn all_columns<A: Aggregate>() -> ReturningClause {
+fn all_columns<A: Aggregate>() -> impl Iterator<Item = Expr> {
     let columns = <A::Entity as EntityTrait>::Column::iter();
-    Query::returning().exprs(columns.map(|column| column.select_as(column.into_returning_expr(DbBackend::Postgres))))
+    columns.map(|column| column.select_as(column.into_returning_expr(DbBackend::Postgres)))
 }

@@ -253,10 +253,13 @@ async fn write_in_one_statement<A: Aggregate>(
     let (row, state) = root.__parts();
     let failure = |error| SaveFailure::from_write::<A>(error, false);
     let key = row.get_primary_key_value().ok_or_else(|| failure(DbErr::UpdateGetPrimaryKey.into()))?;
-    let aggregate_id = key::encode(A::NAME, key)?;
+    let aggregate_id = key::encode(A::NAME, key.clone())?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
-    let (statement, is_versioned) = direct::write_statement(root, write).map_err(failure)?;
+    let (statement, is_versioned) = direct::write_statement(root, write, key).map_err(failure)?;
     let result = append_after(&tx, statement, &new_events).await;
+    if result.as_ref().is_err_and(|error| error.to_string().contains(direct::KEY_CHANGED)) {
+        return Err(SaveError::Key { aggregate: A::NAME, problem: direct::KEY_CHANGED.into() }.into());
+    }
     let Some((row, sequences)) = result.map_err(|source| append_failure(A::NAME, tx, &new_events, source))? else {
         return Err(failure(match write {
             Write::Insert => DbErr::RecordNotInserted.into(),
