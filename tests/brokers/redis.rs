@@ -122,3 +122,16 @@ async fn failed_batch_lets_no_later_event_through() {
     assert!(matches!(result, Err(PublishError::Rejected { .. })), "{result:?}");
     assert_eq!((acknowledged, query::<usize>(&redis, &format!("XLEN {stream}")).await), (2, 2));
 }
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn batch_is_stored_once_if_an_acl_denies_transactions() {
+    for denied in ["-multi", "-exec", "-@transaction"] {
+        let redis = Redis::start().await;
+        query::<()>(&redis, &format!("ACL SETUSER default {denied}")).await;
+        let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
+        let result = redis.publisher().await.unwrap().publish_batch(&events).await;
+        assert!(matches!(result, (3, Ok(()))), "{denied}: {result:?}");
+        assert_eq!(query::<u32>(&redis, &format!("XLEN {{outbox}}:{}", partition_of("a"))).await, 3);
+    }
+}

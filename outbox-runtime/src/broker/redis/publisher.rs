@@ -10,6 +10,7 @@ use redis::{
     Client, Cmd, RedisResult,
     aio::{ConnectionManager, ConnectionManagerConfig},
 };
+use tokio::sync::OnceCell;
 
 use super::keys::stream_key;
 use crate::{
@@ -30,7 +31,7 @@ const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
 /// The braces are a hash tag that keeps the streams in one cluster slot. Streams are not trimmed by default; see
 /// [`max_len`](Self::max_len).
 ///
-/// Up to 100 waiting events of one aggregate are added in one `MULTI` transaction.
+/// Up to 100 waiting events of one aggregate are added in one `MULTI` transaction, unless an ACL denies it.
 ///
 /// By default, an event is acknowledged once it is in the server's memory, so a crash or failover can lose it.
 /// Configure `appendfsync always` to wait for the disk, and [`min_replicas`](Self::min_replicas) to wait for
@@ -67,7 +68,7 @@ impl RedisPublisher {
     pub fn new(client: Client) -> Result<Self, BrokerError> {
         #[cfg(feature = "redis-tls")]
         crate::broker::tls::ensure_crypto_provider();
-        let connection = Arc::new(Mutex::new(VersionedConnection { generation: 0, connection: connect(&client)? }));
+        let connection = Arc::new(Mutex::new(connect(&client, 0)?));
         let (stream, format) = (Destination::default(), CloudEvents::default());
         Ok(Self {
             client,
@@ -91,9 +92,9 @@ impl RedisPublisher {
     fn reconnect_after_error(&self, generation: u64, error: impl Into<BoxError>) -> PublishError {
         let mut current = self.lock_connection();
         if current.generation == generation
-            && let Ok(connection) = connect(&self.client)
+            && let Ok(connection) = connect(&self.client, generation + 1)
         {
-            *current = VersionedConnection { generation: generation + 1, connection };
+            *current = connection;
         }
         PublishError::unavailable(error)
     }
@@ -157,6 +158,18 @@ impl RedisPublisher {
         Ok(xadd)
     }
 
+    /// Checks once per connection whether `MULTI` is permitted. If it is not, the server still executes the commands
+    /// that follow it, so a batch would not be atomic.
+    async fn permits_transactions(&self) -> Result<bool, PublishError> {
+        let VersionedConnection { generation, mut connection, permits_transactions } = self.lock_connection().clone();
+        let probe = async || match redis::pipe().cmd("MULTI").cmd("EXEC").exec_async(&mut connection).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.to_string().to_uppercase().contains("NOPERM") => Ok(false),
+            Err(error) => Err(self.reconnect_after_error(generation, error)),
+        };
+        permits_transactions.get_or_try_init(probe).await.copied()
+    }
+
     /// Stores all messages or none. They belong to one stream, so the server cannot fail only some of them.
     async fn send(&self, commands: Vec<Cmd>) -> Result<(), PublishError> {
         let mut pipeline = redis::pipe();
@@ -175,7 +188,7 @@ impl RedisPublisher {
             // `WAIT` covers only writes made on the same connection, and does not wait inside `MULTI`.
             pipeline.cmd("WAIT").arg(self.min_replicas).arg(u64::try_from(TIMEOUT.as_millis() / 2).unwrap_or(u64::MAX));
         }
-        let VersionedConnection { generation, mut connection } = self.lock_connection().clone();
+        let VersionedConnection { generation, mut connection, .. } = self.lock_connection().clone();
         let replies: Vec<redis::Value> = pipeline
             .query_async(&mut connection)
             .await
@@ -197,14 +210,16 @@ impl RedisPublisher {
 struct VersionedConnection {
     generation: u64,
     connection: ConnectionManager,
+    permits_transactions: Arc<OnceCell<bool>>,
 }
 
-fn connect(client: &Client) -> RedisResult<ConnectionManager> {
+fn connect(client: &Client, generation: u64) -> RedisResult<VersionedConnection> {
     let config = ConnectionManagerConfig::new()
         .set_connection_timeout(Some(TIMEOUT))
         .set_response_timeout(Some(TIMEOUT))
         .set_number_of_retries(0);
-    ConnectionManager::new_lazy_with_config(client.clone(), config)
+    let connection = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
+    Ok(VersionedConnection { generation, connection, permits_transactions: Arc::default() })
 }
 
 impl Publisher for RedisPublisher {
@@ -213,15 +228,30 @@ impl Publisher for RedisPublisher {
     }
 
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        let mut commands = Vec::with_capacity(events.len());
-        let encoded = events.iter().try_for_each(|event| self.encode(event).map(|command| commands.push(command)));
-        let count = commands.len();
-        if count > 0
-            && let Err(error) = self.send(commands).await
-        {
-            return (0, Err(error));
+        let size = match events.len() {
+            0 | 1 => 1,
+            count => match self.permits_transactions().await {
+                Ok(true) => count,
+                Ok(false) => 1,
+                Err(error) => return (0, Err(error)),
+            },
+        };
+        let mut acknowledged = 0;
+        for chunk in events.chunks(size) {
+            let mut commands = Vec::with_capacity(size);
+            let encoded = chunk.iter().try_for_each(|event| self.encode(event).map(|command| commands.push(command)));
+            let count = commands.len();
+            if count > 0
+                && let Err(error) = self.send(commands).await
+            {
+                return (acknowledged, Err(error));
+            }
+            acknowledged += count;
+            if encoded.is_err() {
+                return (acknowledged, encoded);
+            }
         }
-        (count, encoded)
+        (acknowledged, Ok(()))
     }
 
     fn max_batch_size(&self) -> usize {
