@@ -86,3 +86,21 @@ async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
     }
     assert_eq!(subscriptions.len(), 32);
 }
+
+/// A slow consumer would otherwise spend its time on redeliveries, which delays it further.
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn nats_source_returns_a_redelivery_only_if_the_first_delivery_was_dropped() {
+    let nats = Nats::start().await;
+    nats.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
+    let (ack_wait, quiet) = (Duration::from_millis(100), Duration::from_secs(1));
+    let mut source = NatsSource::new(nats.client().await, "ledger").ack_wait(ack_wait);
+    let first = within(source.next()).await.unwrap().unwrap();
+    assert!(timeout(quiet, source.next()).await.is_err());
+    drop(first);
+    let second = within(source.next()).await.unwrap().unwrap();
+    // Let copies accumulate in the client's buffer.
+    tokio::time::sleep(quiet).await;
+    second.acknowledge().await.unwrap();
+    assert!(timeout(quiet, source.next()).await.is_err());
+}

@@ -1,6 +1,7 @@
 //! The NATS JetStream adapter.
 
 mod connection;
+mod history;
 mod members;
 mod publisher;
 mod source;

@@ -23,7 +23,10 @@ use futures_util::{
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
-use super::members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share};
+use super::{
+    history::{History, MessageId, Progress},
+    members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share},
+};
 use crate::{
     broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, percent, resumable::ResumableFuture},
     event::{BoxError, Envelope},
@@ -92,6 +95,8 @@ struct Subscription {
     /// Closed if this instance reads all consumers.
     share: watch::Receiver<Share>,
     max_bytes: usize,
+    /// Ends with the subscription, because a JetStream consumer that was created again must start over.
+    history: Arc<History>,
 }
 
 impl Subscription {
@@ -172,7 +177,8 @@ impl NatsSource {
     /// Sets how long the server waits for an acknowledgement before redelivering, possibly to another instance.
     /// Defaults to 10 seconds.
     ///
-    /// A slower handler is not interrupted. The redelivery waits for it and is then discarded as a duplicate.
+    /// A slower handler is not interrupted. Its source ignores the redelivery, and another instance discards it as a
+    /// duplicate.
     pub fn ack_wait(mut self, timeout: Duration) -> Self {
         self.config.ack_wait = timeout;
         self
@@ -210,7 +216,9 @@ impl SubscriptionConfig {
         // Limits the prefetch buffer of each partition. The client asks for more once half of it is used, and the other
         // half must fit any message.
         let max_bytes = client.server_info().max_payload.saturating_add(64 << 10).saturating_mul(2);
-        Subscription { consumers, messages: SelectAll::new(), share, max_bytes }.rebalance().await
+        Subscription { consumers, messages: SelectAll::new(), share, max_bytes, history: Arc::default() }
+            .rebalance()
+            .await
     }
 }
 
@@ -248,7 +256,7 @@ impl Source for NatsSource {
         loop {
             self.config.idle.reset();
             self.connect().await?;
-            let Some(Subscription { messages, share, .. }) = &mut self.subscription else { continue };
+            let Some(Subscription { messages, share, history, .. }) = &mut self.subscription else { continue };
             // With more instances than partitions, some have nothing to read.
             let is_idle = messages.is_empty();
             let received = tokio::select! {
@@ -264,9 +272,26 @@ impl Source for NatsSource {
             };
             let error: BoxError = match received {
                 Some(Ok(message)) => {
+                    let info = message.info().ok();
+                    let id = info.as_ref().map(MessageId::from);
+                    let is_redelivery = info.is_some_and(|info| info.delivered > 1);
+                    match id.filter(|_| is_redelivery).and_then(|id| history.get(id)) {
+                        Some(Progress::Processing) => continue,
+                        Some(Progress::Acknowledged) => {
+                            // The first acknowledgement may have been lost. If this one is too, another copy follows.
+                            let _ = message.ack().await;
+                            continue;
+                        }
+                        Some(Progress::Abandoned) | None => {}
+                    }
                     let envelope = decode_message(&message);
-                    let handle =
-                        AckHandle { acker: Some(message.split().1), deferred_naks: Arc::clone(&self.deferred_naks) };
+                    let handle = AckHandle {
+                        acker: Some(message.split().1),
+                        deferred_naks: Arc::clone(&self.deferred_naks),
+                        id,
+                        history: Arc::clone(history),
+                    };
+                    handle.record(Progress::Processing);
                     return Ok(Some(Incoming::new(envelope, handle)));
                 }
                 Some(Err(error)) => error.into(),
@@ -335,10 +360,21 @@ fn spawn_nak(acker: Acker) {
 struct AckHandle {
     acker: Option<Acker>,
     deferred_naks: DeferredNaks,
+    id: Option<MessageId>,
+    history: Arc<History>,
+}
+
+impl AckHandle {
+    fn record(&self, progress: Progress) {
+        if let Some(id) = self.id {
+            self.history.set(id, progress);
+        }
+    }
 }
 
 impl Acknowledge for AckHandle {
     fn acknowledge(mut self: Box<Self>) -> AckFuture {
+        self.record(Progress::Acknowledged);
         let acker = self.acker.take();
         Box::pin(async move {
             match acker {
@@ -352,6 +388,7 @@ impl Acknowledge for AckHandle {
 impl Drop for AckHandle {
     fn drop(&mut self) {
         let Some(acker) = self.acker.take() else { return };
+        self.record(Progress::Abandoned);
         match &mut *self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(deferred_naks) => deferred_naks.push(acker),
             None => spawn_nak(acker),
