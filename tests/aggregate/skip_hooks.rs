@@ -141,8 +141,8 @@ async fn key_replaced_by_a_trigger_is_never_used_for_events() {
     db.run("CREATE TRIGGER rekey BEFORE INSERT OR UPDATE ON wallets FOR EACH ROW EXECUTE FUNCTION rekey()").await;
     fund(&mut stored, 1);
     for mut wallet in [stored, open(0)] {
-        let result = wallet.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Key { .. })), "{result:?}");
+        let error = format!("{:?}", wallet.save(&db.conn).await.unwrap_err());
+        assert!(error.contains("a trigger changed the key"), "{error}");
         wallet.discard();
     }
     assert_eq!(db.stored("wallets").await, [1, 1, 1, 1]);

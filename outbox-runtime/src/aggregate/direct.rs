@@ -16,7 +16,7 @@ use crate::{db::ConnectionRef, event::is_stream};
 const MAX_PARAMETERS: usize = u16::MAX as usize;
 
 /// The text in the database error of a statement whose row was stored under another key than its events.
-pub(super) const KEY_CHANGED: &str = "a trigger changed the key; leave the key `NotSet` or remove `skip_hooks`";
+const KEY_CHANGED: &str = "a trigger changed the key; leave the key `NotSet` or remove `skip_hooks`";
 
 pub(super) fn is_supported<A: Aggregate>(db: &impl ConnectionTrait) -> bool {
     A::__SKIPS_HOOKS && db.get_database_backend() == DbBackend::Postgres

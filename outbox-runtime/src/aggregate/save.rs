@@ -257,9 +257,6 @@ async fn write_in_one_statement<A: Aggregate>(
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let (statement, is_versioned) = direct::write_statement(root, write, key).map_err(failure)?;
     let result = append_after(&tx, statement, &new_events).await;
-    if result.as_ref().is_err_and(|error| error.to_string().contains(direct::KEY_CHANGED)) {
-        return Err(SaveError::Key { aggregate: A::NAME, problem: direct::KEY_CHANGED.into() }.into());
-    }
     let Some((row, sequences)) = result.map_err(|source| append_failure(A::NAME, tx, &new_events, source))? else {
         return Err(failure(match write {
             Write::Insert => DbErr::RecordNotInserted.into(),

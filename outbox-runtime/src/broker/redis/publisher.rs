@@ -7,7 +7,7 @@ use std::{
 };
 
 use redis::{
-    Client, Cmd, RedisResult,
+    Client, Cmd, RedisError, RedisResult,
     aio::{ConnectionManager, ConnectionManagerConfig},
 };
 use tokio::sync::OnceCell;
@@ -164,7 +164,7 @@ impl RedisPublisher {
         let VersionedConnection { generation, mut connection, permits_transactions } = self.lock_connection().clone();
         let probe = async || match redis::pipe().cmd("MULTI").cmd("EXEC").exec_async(&mut connection).await {
             Ok(()) => Ok(true),
-            Err(error) if error.to_string().to_uppercase().contains("NOPERM") => Ok(false),
+            Err(error) if is_transaction_denied(&error) => Ok(false),
             Err(error) => Err(self.reconnect_after_error(generation, error)),
         };
         permits_transactions.get_or_try_init(probe).await.copied()
@@ -204,6 +204,12 @@ impl RedisPublisher {
         }
         Ok(())
     }
+}
+
+/// The server aborts an empty transaction only if it refuses `EXEC`.
+fn is_transaction_denied(error: &RedisError) -> bool {
+    let replies = error.clone().into_server_errors();
+    replies.is_some_and(|replies| replies.iter().any(|(_, reply)| matches!(reply.code(), "NOPERM" | "EXECABORT")))
 }
 
 #[derive(Clone)]
