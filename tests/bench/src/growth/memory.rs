@@ -2,26 +2,24 @@
 
 use anyhow::Result;
 
-use super::{GrowthArguments, database_with_log, drain};
+use super::{GrowthArguments, drain};
 use crate::{
     database::{BenchDatabase, connect},
     machine::{child_peak_memory, print_peak_memory},
     report::{Case, Goal, Side},
 };
 
-pub(super) async fn run(arguments: &GrowthArguments) -> Result<()> {
-    let (large, small) = tokio::try_join!(database_with_log(arguments.large), database_with_log(arguments.small))?;
-    let name = format!("draining {} events vs. {}", arguments.large, arguments.small);
+pub(super) async fn compare(arguments: &GrowthArguments, large: &BenchDatabase, small: &BenchDatabase) -> Result<()> {
+    let name = format!("memory while draining {} events vs. {}", arguments.large, arguments.small);
     let (unit, goal) = ("peak RSS in kB", Goal::AtMost(1.2));
     let mut case = Case::pair("growth", name, unit, "long backlog", "short backlog", goal);
     let run_once = async |side| match side {
-        Side::Ours => peak(&large, arguments.large).await,
-        Side::Baseline => peak(&small, arguments.small).await,
+        Side::Ours => peak(large, arguments.large).await,
+        Side::Baseline => peak(small, arguments.small).await,
     };
     case.measure(&arguments.options, run_once).await?;
     case.print(&arguments.options);
-    large.drop().await?;
-    small.drop().await
+    Ok(())
 }
 
 /// Drains the queue in a child process and returns its peak resident memory in kB.

@@ -18,7 +18,7 @@ pub(crate) use self::{memory::drain_once, relays::drain_shared};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum GrowthCase {
-    /// Compares a long backlog with a short one.
+    /// Compares the throughput and peak memory use for a long and a short backlog.
     Backlog,
     /// Compares a log that retains millions of published events with one that has none.
     Kept,
@@ -28,8 +28,6 @@ pub(crate) enum GrowthCase {
     Lanes,
     /// Compares two relays with one.
     Relays,
-    /// Compares peak memory use for a long and a short backlog.
-    Memory,
     /// Measures the effect of a long transaction that prevents vacuum from removing dead rows.
     Pinned,
 }
@@ -51,7 +49,7 @@ pub(crate) struct GrowthArguments {
     /// Number of held aggregates in the `holds` case.
     #[arg(long, default_value_t = 1_000, default_value_if("quick", IS_SET, "20"))]
     held: u32,
-    /// Number of events to drain in all cases except `backlog` and `memory`.
+    /// Number of events to drain in all cases except `backlog`.
     #[arg(long, default_value_t = 100_000, default_value_if("quick", IS_SET, "1000"))]
     events: u32,
     /// Duration of the write load in the `pinned` case, in seconds.
@@ -80,7 +78,6 @@ pub(crate) async fn run(arguments: &GrowthArguments) -> Result<()> {
             GrowthCase::Holds => Box::pin(holds(arguments)).await?,
             GrowthCase::Lanes => Box::pin(lanes(arguments)).await?,
             GrowthCase::Relays => relays::run(arguments).await?,
-            GrowthCase::Memory => Box::pin(memory::run(arguments)).await?,
             GrowthCase::Pinned => long_transaction::run(arguments).await?,
         }
     }
@@ -98,6 +95,7 @@ async fn backlog(arguments: &GrowthArguments) -> Result<()> {
     let name = format!("draining {large} events vs. {small}");
     let case = throughput_case(name, "long backlog", "short backlog", 0.8);
     let (long, short) = try_join!(database_with_log(large), database_with_log(small))?;
+    memory::compare(arguments, &long, &short).await?;
     compare_drains(arguments, [(long, large), (short, small)], case).await
 }
 
