@@ -89,7 +89,7 @@ async fn single_events_use_indexes_after_the_log_has_grown() {
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
     db.until(RELAY_CONNECTIONS, 0).await;
-    // This includes the inserts, and may include the migration. A scan of the log takes about 1,000.
+    // This includes the inserts. A scan of the log takes about 1,000.
     let per_event = (db.buffers("outbox_events").await - before) / 100;
     assert!((1..=100).contains(&per_event), "{per_event} buffers per event");
 }
@@ -130,7 +130,7 @@ async fn drains_by_index(analyze_empty_queue: bool) {
         fill_queue(&db).await;
         db.run_and_flush(ANALYZE).await;
     }
-    let (before, buffers) = (scanned(&db).await, db.buffers("outbox_%").await);
+    let (buffers, before) = (db.buffers("outbox_%").await, scanned(&db).await);
     let pool = db.connect().await;
     let recorder = Recorder::new();
     let relay = fast_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();

@@ -56,8 +56,14 @@ impl TestDb {
 
     /// Returns how many table and index pages PostgreSQL has accessed in the tables that match a `SIMILAR TO` pattern.
     ///
-    /// Unlike `seq_tup_read`, this reveals a scan of the wrong index. A session reports its counts when it ends.
+    /// Unlike `seq_tup_read`, this reveals a scan of the wrong index. Includes the idle sessions of this pool. Other
+    /// sessions may delay their counts until they end.
     pub async fn buffers(&self, tables: &str) -> i64 {
+        // A session reports at most once per second, so the migration's counts could arrive during a measurement.
+        let pool = self.conn.get_postgres_connection_pool();
+        for mut session in std::iter::from_fn(|| pool.try_acquire()).collect::<Vec<_>>() {
+            sea_orm::sqlx::query("SELECT pg_stat_force_next_flush()").execute(&mut *session).await.unwrap();
+        }
         self.count(&format!(
             "SELECT CAST(sum(heap_blks_hit + heap_blks_read + idx_blks_hit + idx_blks_read) AS bigint)
              FROM pg_statio_user_tables WHERE relname SIMILAR TO '{tables}'"
