@@ -99,3 +99,27 @@ async fn duplicates_after_vacuum_of_empty_tables_use_the_primary_key() {
         assert!((1..=60).contains(&per_event), "{per_event} buffers of {tables} per event");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn polling_after_vacuum_of_empty_table_reads_only_scheduled_retries() {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    db.run("ALTER TABLE consumer_parked SET (autovacuum_enabled = false)").await;
+    db.run("VACUUM ANALYZE consumer_parked").await;
+    db.run(&format!(
+        "INSERT INTO consumer_parked (consumer_name, event_id, ordering_key, aggregate_type, aggregate_id,
+           aggregate_sequence, envelope, reason, retry_at)
+         SELECT 'billing', gen_random_uuid(), '/ledger/' || n, 'ledger', n::text, 1, '{{}}', 'failing',
+           CASE WHEN n <= 10 THEN now() + interval '1 hour' END
+         FROM generate_series(1, {PARKED}) n"
+    ))
+    .await;
+    let pool = db.connect_with(1).await;
+    let (_broker, source) = Broker::new();
+    let _run = tokio::spawn(Consumer::builder(pool, "billing").on(add::<1>).run(source));
+    let index = "FROM pg_stat_user_indexes WHERE indexrelname = 'consumer_parked_order'";
+    db.until(&format!("SELECT count(*) {index} AND idx_tup_read > 0"), 1).await;
+    let entries = db.count(&format!("SELECT idx_tup_read {index}")).await;
+    assert!(entries < PARKED, "{entries} index entries were read for 10 scheduled retries");
+}

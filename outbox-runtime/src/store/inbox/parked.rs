@@ -274,9 +274,11 @@ impl ParkedEvents {
     fn eligible_for_retry(&self) -> String {
         let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let no_rebuild = "NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)";
+        // PostgreSQL turns `NOT EXISTS` into a join. With the statistics of an empty table, that join reads all of the
+        // consumer's parked events for each scheduled retry.
         let is_head = format!(
-            "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked}
-               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id))"
+            "(SELECT 1 FROM consumer_parked q WHERE {parked}
+               AND (q.aggregate_sequence, q.event_id) < (p.aggregate_sequence, p.event_id) LIMIT 1) IS NULL"
         );
         match self.order {
             RetryOrder::Sequence => format!("{no_rebuild} AND {is_head}"),
