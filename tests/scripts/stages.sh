@@ -47,6 +47,7 @@ stage_lint() {
 
 # Builds the API documentation and the guide. Warnings and broken links are errors.
 stage_docs() {
+  tests/scripts/performance check
   RUSTDOCFLAGS=-Dwarnings cargo doc --quiet "${EVERYTHING[@]}" --lib --no-deps
   require_crate mdbook@0.5.4 --no-default-features --features search
   require_crate hyperlink@0.3.2

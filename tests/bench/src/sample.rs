@@ -41,8 +41,8 @@ pub(crate) async fn run(arguments: &SampleArguments) -> Result<()> {
         // Warm the caches.
         run_once(Side::Ours).await?;
         run_once(Side::Baseline).await?;
-        let name = format!("{} pending events", arguments.events);
         let ours = if only_backlog { "admin::backlog" } else { "all gauges" };
+        let name = format!("{ours}, {} pending events", arguments.events);
         let mut case = Case::pair("sample", name, "µs", ours, "SELECT count(*)", Goal::AtMost(1.0));
         case.measure(&arguments.options, run_once).await?;
         case.print(&arguments.options);

@@ -88,7 +88,7 @@ async fn measure(arguments: &RelayArguments, scenario: RelayCase) -> Result<()> 
     );
     let mut case = Case::new("relay", name, "events/s", Variant::Relay, "ours").against(
         Variant::Handwritten(Tables::Ours),
-        "handwritten, our tables",
+        "handwritten, same tables",
         Goal::AtLeast(0.9),
     );
     if is_postgres && scenario != RelayCase::Two {
