@@ -165,6 +165,8 @@ async fn saving_again_after_a_lost_reply_stores_the_event_once() {
     tap.withhold_replies(Some("outbox_events"));
     let (result, ()) = tokio::join!(wallet.save(&pool), async {
         db.until("SELECT count(*) FROM outbox_events", 3).await;
+        // The commit can be visible before the proxy has received its reply.
+        tap.wait_for_withheld(1).await;
         tap.lose_reply();
     });
     assert!(matches!(result, Err(SaveError::Tx(TxError::Commit(_)))), "{result:?}");
