@@ -79,3 +79,27 @@ async fn connection_recovers_from_auto_rollback_in_caller_transaction() {
         }
     }
 }
+
+/// After the first rollback, sqlx considers the transaction ended and no longer rolls it back.
+#[tokio::test]
+async fn connection_recovers_from_repeated_auto_rollback_in_caller_transaction() {
+    let (db, pool) = setup("INSERT ON tallies WHEN NEW.id < 0").await;
+    let tx = pool.begin().await.unwrap();
+    let savepoint = tx.begin().await.unwrap();
+    savepoint.execute_unprepared("INSERT INTO tallies VALUES (-1, 0, false)").await.unwrap_err();
+    drop(savepoint);
+    Tally::open(-2, 0).save(&tx).await.unwrap_err();
+    drop(tx);
+    assert_recovered(&db, &pool, 0).await;
+}
+
+#[tokio::test]
+async fn caller_transaction_fails_to_commit_after_auto_rollback_in_save() {
+    let (db, pool) = setup("INSERT ON tallies WHEN NEW.id < 0").await;
+    let tx = pool.begin().await.unwrap();
+    Tally::open(100, 0).save(&tx).await.unwrap();
+    Tally::open(-1, 0).save(&tx).await.unwrap_err();
+    tx.commit().await.unwrap_err();
+    assert_eq!(db.rows("tallies").await, 0);
+    assert_recovered(&db, &pool, 0).await;
+}

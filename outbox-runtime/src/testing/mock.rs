@@ -174,7 +174,9 @@ impl MockDatabaseTrait for Driver {
     fn execute(&mut self, _: usize, statement: Statement) -> Result<ExecResult, DbErr> {
         // `Liveness` expects these to fail while the transaction is open, and the probe once it is aborted.
         let sql = statement.sql.as_str();
-        if matches!(sql, "BEGIN" | "SET TRANSACTION READ WRITE") || (sql == PROBE && self.failed) {
+        if matches!(sql, "PRAGMA temp.synchronous = OFF" | "SET TRANSACTION READ WRITE")
+            || (sql == PROBE && self.failed)
+        {
             return Err(DbErr::Custom("a statement failed in the current transaction".into()));
         }
         if sql == PROBE || uses_outbox(sql) || SECTION_STATEMENTS.iter().any(|part| sql.contains(part)) {

@@ -7,7 +7,7 @@
 use futures_util::FutureExt as _;
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, TransactionSession, TransactionTrait as _};
 
-use super::{connection::ConnectionRef, liveness::detect_rollback};
+use super::connection::ConnectionRef;
 
 const SAVEPOINT: &str = "SAVEPOINT outbox_save";
 /// A deadlock may already have ended the transaction. `SAVEPOINT` is then ignored, but `ROLLBACK TO` fails.
@@ -90,14 +90,7 @@ impl<'t> AtomicSection<'t> {
             }
             Undo::Abort => Ok(()),
             Undo::FailingCursor => tx.execute_unprepared(CLOSE_CURSOR).await.map(drop),
-            Undo::Savepoint(guard) => {
-                let result = end_savepoint(tx, guard, roll_back).await;
-                if result.is_err() {
-                    // Called for its side effect, which lets sqlx end a rolled-back SQLite transaction.
-                    detect_rollback(tx).await;
-                }
-                result
-            }
+            Undo::Savepoint(guard) => end_savepoint(tx, guard, roll_back).await,
             Undo::DriverSavepoint(savepoint) => {
                 let result = if roll_back {
                     TransactionSession::rollback(savepoint).await

@@ -13,13 +13,11 @@ use super::{connection::ConnectionRef, sqlite};
 pub(crate) const PROBE: &str = "SELECT 1";
 
 /// Returns whether the database has rolled back `tx`.
-///
-/// On SQLite this also opens an empty replacement transaction for sqlx to end, so a second call returns `false`.
-pub(super) async fn detect_rollback(tx: ConnectionRef<'_>) -> bool {
+async fn detect_rollback(tx: ConnectionRef<'_>) -> bool {
     match tx.get_database_backend() {
         // This fails inside a transaction, whereas `BEGIN` would commit it.
         DbBackend::MySql => tx.execute_unprepared("SET TRANSACTION READ WRITE").await.is_ok(),
-        DbBackend::Sqlite => sqlite::reopen_if_rolled_back(&tx).await,
+        DbBackend::Sqlite => sqlite::is_rolled_back(&tx).await,
         _ => false,
     }
 }
