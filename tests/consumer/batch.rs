@@ -346,3 +346,42 @@ async fn slow_statement_cannot_keep_a_cancelled_batch_open() {
     within(consumer.run(source)).await.unwrap();
     assert_eq!((db.rows("ledger").await, status.borrow().failures), (2, 0));
 }
+
+/// The batch's statement cannot see the parked events, because it takes its snapshot before they are parked.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
+    let db = TestDb::new(Kind::Postgres).await;
+    make_ledger(&db.conn).await;
+    let source = prefilled_source(&[event("known", 1)], &Log::default()).await;
+    within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await.unwrap();
+    // Pauses the batch at its first aggregate, before it has locked any position.
+    db.run(
+        "CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           WHILE NEW.ordering_key LIKE '%/a' AND (SELECT count(*) FROM consumer_parked) < 2 LOOP
+             PERFORM pg_sleep(0.01);
+           END LOOP;
+           RETURN NEW;
+         END $$;
+         CREATE TRIGGER pause BEFORE INSERT ON consumer_positions FOR EACH ROW EXECUTE FUNCTION pause()",
+    )
+    .await;
+    let events = [event("a", 1), event("known", 2), event("new", 1)];
+    let source = prefilled_source(&events, &Log::default()).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(3).on(add::<1>);
+    let batch = tokio::spawn(consumer.run(source));
+    let sleeping =
+        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    db.until(sleeping, 1).await;
+
+    let source = prefilled_source(&events[1..], &Log::default()).await;
+    let failing = Consumer::builder(db.connect().await, "billing")
+        .batch(1)
+        .on(async |_: Added, _: Delivery, _: &Tx| Err(permanent("invalid amount")));
+    within(failing.run(source)).await.unwrap();
+    within(batch).await.unwrap().unwrap();
+    assert_eq!(effects(&db.conn, "a").await, [1]);
+    assert_eq!(effects(&db.conn, "known").await, [1]);
+    assert_eq!(effects(&db.conn, "new").await, [0; 0]);
+    assert_eq!(db.rows("consumer_parked").await, 2);
+}

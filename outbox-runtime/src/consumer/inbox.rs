@@ -4,7 +4,7 @@
 //! to apply. The entry points return boxed futures, so that this code is compiled once instead of in every crate that
 //! defines handlers.
 
-use std::{panic::AssertUnwindSafe, sync::Arc, time::Duration};
+use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 use sea_orm::{DbErr, SqlErr, TransactionSession as _};
@@ -29,10 +29,7 @@ use crate::{
     event::{Envelope, REPLAY_HEADER, RawEvent},
     fault::{Mutation, is_mutated},
     store::{
-        inbox::{
-            FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
-            batch::{AggregateProgress, KeyPosition},
-        },
+        inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange},
         migrations::{check_inbox, check_outbox},
     },
     telemetry::chain,
@@ -203,30 +200,34 @@ impl<'a> InboxTx<'a> {
         })
     }
 
-    /// Locks the aggregate of each non-empty group and returns its progress, or `None` during a rebuild.
-    pub(super) fn lock_batch(
-        self,
-        groups: &'a [Vec<Arc<RawEvent>>],
-    ) -> BoxFuture<'a, Result<Option<Vec<AggregateProgress>>, DbErr>> {
-        let keys: Vec<AggregateKey> =
-            groups.iter().filter_map(|events| events.first()).map(|event| key_of(event)).collect();
+    /// Records each group of consecutive events that continues its aggregate's sequence as processed, and clears the
+    /// other groups. Clears all groups during a rebuild.
+    pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), DbErr>> {
+        let range = |events: &Vec<Arc<RawEvent>>| {
+            let (first, last) = (events.first()?, events.last()?);
+            Some(EventRange {
+                key: key_of(first),
+                after: first.context.aggregate_sequence.saturating_sub(1),
+                last: last.context.aggregate_sequence,
+                event_ids: events.iter().map(|event| event.context.event_id).collect(),
+            })
+        };
+        let ranges: Vec<EventRange> = groups.iter().filter_map(range).collect();
         Box::pin(async move {
-            if !self.try_share_rebuild_lock().await? {
-                return Ok(None);
+            let mut recorded = HashSet::new();
+            if self.store.positions.has_fast_path() || self.try_share_rebuild_lock().await? {
+                recorded = self.store.batches.record(self.tx, &ranges).await?;
             }
-            self.store.batches.lock(self.tx, &keys).await.map(Some)
+            if !recorded.is_empty() {
+                self.instance.status.set_blocked_by_rebuild(None);
+            }
+            for (events, range) in groups.iter_mut().filter(|events| !events.is_empty()).zip(&ranges) {
+                if !recorded.contains(&range.key) {
+                    events.clear();
+                }
+            }
+            Ok(())
         })
-    }
-
-    /// Records all events as processed and advances each aggregate to the last event of its group.
-    pub(super) fn record_batch(self, groups: &'a [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), DbErr>> {
-        let event_ids: Vec<Uuid> = groups.iter().flatten().map(|event| event.context.event_id).collect();
-        let ends: Vec<KeyPosition> = groups
-            .iter()
-            .filter_map(|events| events.last())
-            .map(|event| (key_of(event), event.context.aggregate_sequence))
-            .collect();
-        Box::pin(async move { self.store.batches.record(self.tx, event_ids, &ends).await })
     }
 
     async fn plan_delivery(

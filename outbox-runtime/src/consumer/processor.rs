@@ -25,7 +25,6 @@ use crate::{
     db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
     event::{DecodeError, RawEvent, SKIPPED_EVENT},
     fault::{FaultPoint, reach},
-    store::inbox::batch::AggregateProgress,
     telemetry::span,
 };
 
@@ -296,14 +295,11 @@ impl<H: Dispatch> Processor<H> {
 
     /// Fails without details, which processing the events individually will reveal.
     async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchResult> {
-        let inbox = InboxTx::new(&self.instance, tx);
-        let progress = inbox.lock_batch(groups).await.ok().flatten().ok_or(BatchResult::Failed)?;
-        let prefixes: Vec<Vec<Arc<RawEvent>>> =
-            groups.iter().zip(progress).map(|(events, progress)| self.batchable_prefix(events, progress)).collect();
+        let mut prefixes: Vec<_> = groups.iter().map(|events| self.batchable_prefix(events)).collect();
+        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchResult::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
             return Err(BatchResult::Failed);
         }
-        inbox.record_batch(&prefixes).await.map_err(|_| BatchResult::Failed)?;
         timeout(BATCH_TIMEOUT, self.handle_batch(tx, prefixes)).await.unwrap_or(Err(BatchResult::Stalled))
     }
 
@@ -323,21 +319,15 @@ impl<H: Dispatch> Processor<H> {
         Ok(outcomes)
     }
 
-    /// Returns the leading events that continue the aggregate's sequence and have no external effects.
-    fn batchable_prefix(&self, events: &[Arc<RawEvent>], progress: AggregateProgress) -> Vec<Arc<RawEvent>> {
-        let (mut prefix, mut position) = (Vec::new(), progress.position);
-        for event in events {
+    /// Returns the leading events that are consecutive and have no external effects.
+    fn batchable_prefix(&self, events: &[Arc<RawEvent>]) -> Vec<Arc<RawEvent>> {
+        let mut previous = None;
+        let is_batchable = |event: &&Arc<RawEvent>| {
             let sequence = event.context.aggregate_sequence;
-            if progress.has_parked
-                || !ordering::is_next(position, sequence)
-                || !matches!(handler::effect_mode(&self.handlers, &self.decoder, event), Ok(EffectMode::None))
-            {
-                break;
-            }
-            prefix.push(Arc::clone(event));
-            position = sequence;
-        }
-        prefix
+            previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
+                && matches!(handler::effect_mode(&self.handlers, &self.decoder, event), Ok(EffectMode::None))
+        };
+        events.iter().take_while(is_batchable).cloned().collect()
     }
 }
 

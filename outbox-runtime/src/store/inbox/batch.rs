@@ -1,33 +1,32 @@
 //! Positions and processed events for a batch of deliveries, in a fixed number of statements.
 
-use sea_orm::{ConnectionTrait, DbErr, QueryResult, Value};
+use std::collections::HashSet;
+
+use sea_orm::{ConnectionTrait, DbErr, Value};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::scope::{ConsumerScope, parked_for};
+use super::scope::{ConsumerScope, parked_for, share_rebuild_lock};
 use crate::db::{
     Dialect,
-    dialect::{
-        json_list,
-        mysql::{BINARY, UUID},
-    },
+    dialect::{json_list, mysql::BINARY},
 };
 
 /// A batch locks rows in an order that no single handler would, so it could deadlock with other transactions. With a
 /// timeout far below PostgreSQL's `deadlock_timeout`, the batch is always the one to give way.
 const LOCK_TIMEOUT: &str = "25ms";
-/// A cancelled batch keeps its locks until its running statement ends. A lower setting of the connection is kept.
+/// A cancelled batch keeps its locks until a handler's statement ends. A lower setting of the connection is kept.
 const STATEMENT_TIMEOUT: &str = "2s";
 
-/// An ordering key and a sequence number.
-pub(crate) type KeyPosition = (String, i64);
-
-/// A consumer's progress on one aggregate.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AggregateProgress {
-    /// The last applied sequence, or 0 if the aggregate has no position.
-    pub(crate) position: i64,
-    pub(crate) has_parked: bool,
+/// Consecutive events of one aggregate.
+#[derive(Debug)]
+pub(crate) struct EventRange {
+    pub(crate) key: String,
+    /// The position that the first event follows.
+    pub(crate) after: i64,
+    /// The sequence of the last event.
+    pub(crate) last: i64,
+    pub(crate) event_ids: Vec<Uuid>,
 }
 
 /// The batch queries of one consumer.
@@ -41,107 +40,144 @@ impl Batches {
         Self { scope }
     }
 
-    /// Locks positions until the transaction ends and returns the progress of each aggregate, in the order of `keys`.
-    /// All callers must sort `keys` the same way to avoid deadlocks. Missing positions are created at 0.
+    /// Records each range that continues its aggregate's sequence as processed, and returns the keys of those ranges.
+    /// Their positions stay locked until the transaction ends. Fails if any of their events was already processed.
     ///
-    /// Aggregates with parked events are not locked: a retry in another instance would stall the whole batch.
+    /// All callers must sort `ranges` by key to avoid deadlocks. Aggregates with parked events are skipped without
+    /// waiting for their lock: a retry in another instance would stall the whole batch.
     ///
-    /// On PostgreSQL, this also sets the [lock timeout](LOCK_TIMEOUT) for the rest of the transaction.
-    pub(crate) async fn lock(
-        &self,
-        tx: &impl ConnectionTrait,
-        keys: &[String],
-    ) -> Result<Vec<AggregateProgress>, DbErr> {
-        let mut progress = self.progress(tx, keys).await?;
-        let lockable: Vec<String> =
-            keys.iter().zip(&progress).filter(|(_, entry)| !entry.has_parked).map(|(key, _)| key.clone()).collect();
-        if lockable.is_empty() {
-            return Ok(progress);
-        }
-        self.lock_positions(tx, &lockable).await?;
-        // Only a new statement sees the changes committed during the lock wait.
-        let current = self.progress(tx, &lockable).await?;
-        for (entry, current) in progress.iter_mut().filter(|entry| !entry.has_parked).zip(current) {
-            *entry = current;
-        }
-        Ok(progress)
-    }
-
-    /// Records events as processed and advances the locked positions. Fails if any event was already processed.
+    /// On PostgreSQL, this also shares the rebuild lock and sets the [lock timeout](LOCK_TIMEOUT) for the rest of the
+    /// transaction. On other databases, the caller must share the rebuild lock first.
     pub(crate) async fn record(
         &self,
         tx: &impl ConnectionTrait,
-        event_ids: Vec<Uuid>,
-        positions: &[KeyPosition],
-    ) -> Result<(), DbErr> {
-        let dialect = self.scope.dialect();
-        let ids = match dialect {
-            Dialect::Postgres => {
-                "CAST(j.value ->> 0 AS uuid) FROM json_array_elements($2::text::json) AS j (value)".to_owned()
-            }
-            Dialect::MySql => format!("j.event_id FROM JSON_TABLE($2, '$[*]' COLUMNS (event_id {UUID} PATH '$[0]')) j"),
-            Dialect::Sqlite => "(j.value ->> 0) FROM json_each($2) j".to_owned(),
-        };
-        let sql = format!("INSERT INTO processed_events (consumer_name, event_id) SELECT $1, {ids}");
-        let event_ids = json_list(event_ids.into_iter().map(|id| json!([id])));
-        tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
+        ranges: &[EventRange],
+    ) -> Result<HashSet<String>, DbErr> {
+        if self.scope.dialect() == Dialect::Postgres {
+            return self.record_postgres(tx, ranges).await;
+        }
+        let ranges = self.retain_next(tx, ranges.iter().collect()).await?;
+        if ranges.is_empty() {
+            return Ok(HashSet::new());
+        }
+        self.upsert_positions(tx, &ranges, |_| 0, "consumer_positions.last_sequence").await?;
+        // Only a new statement sees the changes committed during the lock wait.
+        let ranges = self.retain_next(tx, ranges).await?;
 
-        let PositionList { table, index, key, sequence } = PositionList::new(dialect);
-        let upsert = dialect.upsert("consumer_name, ordering_key", &["last_sequence"]);
-        let sql = format!(
-            "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
-             SELECT $1, {key}, {sequence} FROM {table} WHERE 1 = 1 ORDER BY {index}
-             {upsert}"
-        );
-        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(positions)])).await.map(drop)
+        let dialect = self.scope.dialect();
+        let ids = dialect.uuid_table("$2");
+        let sql = format!("INSERT INTO processed_events (consumer_name, event_id) SELECT $1, j.event_id FROM {ids} j");
+        let event_ids = dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied()));
+        tx.execute_raw(self.scope.statement(sql, [event_ids])).await?;
+        self.upsert_positions(tx, &ranges, |range| range.last, &dialect.excluded("last_sequence")).await?;
+        Ok(ranges.into_iter().map(|range| range.key.clone()).collect())
     }
 
-    async fn lock_positions(&self, tx: &impl ConnectionTrait, keys: &[String]) -> Result<(), DbErr> {
+    /// Uses one statement. See [`try_fast_path`](super::positions::Positions::try_fast_path) for why that is safe.
+    async fn record_postgres(
+        &self,
+        tx: &impl ConnectionTrait,
+        ranges: &[EventRange],
+    ) -> Result<HashSet<String>, DbErr> {
+        let dialect = Dialect::Postgres;
+        let rebuild_lock = share_rebuild_lock(&format!(
+            "{}, set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
+             set_config('statement_timeout', (1000 * extract(epoch FROM least(
+               nullif(current_setting('statement_timeout'), '0')::interval, '{STATEMENT_TIMEOUT}')))::int::text, true)",
+            self.scope.timeouts()
+        ));
+        let parked = parked_for(dialect, "r.key");
+        // Scalar subqueries do one index lookup per row. Those around the arrays hide their lengths, so that the
+        // server does not plan small batches anew.
+        let sql = format!(
+            "WITH {rebuild_lock}, advanced AS (
+               INSERT INTO consumer_positions AS p (consumer_name, ordering_key, last_sequence)
+               SELECT $1, r.key, r.last
+               FROM unnest((SELECT $2::text[]), (SELECT $3::bigint[]), (SELECT $4::bigint[]))
+                 WITH ORDINALITY AS r (key, after, last, ord)
+               WHERE EXISTS (SELECT 1 FROM rebuild_lock)
+                 AND (SELECT 1 FROM consumer_parked q WHERE {parked} LIMIT 1) IS NULL
+                 AND r.after = COALESCE((SELECT b.last_sequence FROM consumer_positions b
+                   WHERE b.consumer_name = $1 AND b.ordering_key = r.key), 0)
+               ORDER BY r.ord
+               ON CONFLICT (consumer_name, ordering_key)
+               DO UPDATE SET last_sequence = excluded.last_sequence
+               WHERE p.xmin = (SELECT b.xmin FROM consumer_positions b
+                 WHERE b.consumer_name = $1 AND b.ordering_key = excluded.ordering_key)
+               RETURNING ordering_key
+             ), recorded AS (
+               INSERT INTO processed_events (consumer_name, event_id)
+               SELECT $1, e.event_id FROM unnest((SELECT $5::uuid[]), (SELECT $6::text[])) AS e (event_id, key)
+               WHERE (e.key IN (SELECT ordering_key FROM advanced)) IS TRUE
+             )
+             SELECT ordering_key FROM advanced"
+        );
+        let values = [
+            dialect.list(ranges.iter().map(|range| range.key.clone())),
+            dialect.list(ranges.iter().map(|range| range.after)),
+            dialect.list(ranges.iter().map(|range| range.last)),
+            dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().copied())),
+            dialect.list(ranges.iter().flat_map(|range| range.event_ids.iter().map(|_| range.key.clone()))),
+        ];
+        let rows = tx.query_all_raw(self.scope.statement(sql, values)).await?;
+        rows.iter().map(|row| row.try_get_by_index(0)).collect()
+    }
+
+    /// Locks the positions. Creates missing ones at `sequence` and sets the others to the SQL expression `updated`.
+    async fn upsert_positions(
+        &self,
+        tx: &impl ConnectionTrait,
+        ranges: &[&EventRange],
+        sequence: fn(&EventRange) -> i64,
+        updated: &str,
+    ) -> Result<(), DbErr> {
         let dialect = self.scope.dialect();
-        let PositionList { table, index, key, .. } = PositionList::new(dialect);
-        let on_conflict = match dialect {
-            Dialect::Postgres | Dialect::Sqlite => "ON CONFLICT (consumer_name, ordering_key) DO UPDATE SET",
-            Dialect::MySql => "ON DUPLICATE KEY UPDATE",
+        let list = PositionList::new(dialect);
+        let on_conflict = if dialect == Dialect::MySql {
+            "ON DUPLICATE KEY UPDATE"
+        } else {
+            "ON CONFLICT (consumer_name, ordering_key) DO UPDATE SET"
         };
         // SQLite asks for a `WHERE` clause in an upsert's `SELECT`, so that `ON` is not parsed as a join condition.
         let sql = format!(
             "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
-             SELECT $1, {key}, 0 FROM {table} WHERE 1 = 1 ORDER BY {index}
-             {on_conflict} last_sequence = consumer_positions.last_sequence"
+             SELECT $1, {}, {} FROM {} WHERE 1 = 1 ORDER BY {}
+             {on_conflict} last_sequence = {updated}",
+            list.key, list.sequence, list.table, list.index
         );
-        tx.execute_raw(self.scope.statement(sql, [PositionList::encode_keys(keys)])).await.map(drop)
+        tx.execute_raw(self.scope.statement(sql, [PositionList::encode(ranges, sequence)])).await.map(drop)
     }
 
-    async fn progress(&self, tx: &impl ConnectionTrait, keys: &[String]) -> Result<Vec<AggregateProgress>, DbErr> {
+    /// Returns the ranges that follow the position of their aggregate, unless it has parked events.
+    async fn retain_next<'r>(
+        &self,
+        tx: &impl ConnectionTrait,
+        ranges: Vec<&'r EventRange>,
+    ) -> Result<Vec<&'r EventRange>, DbErr> {
         let PositionList { table, index, key, .. } = PositionList::new(self.scope.dialect());
         // Subqueries with a limit do one index lookup per row, regardless of the planner's estimate for the list.
         let parked = parked_for(self.scope.dialect(), key);
-        let timeouts = match self.scope.dialect() {
-            Dialect::Postgres => format!(
-                "(SELECT set_config('lock_timeout', '{LOCK_TIMEOUT}', true)),
-                 (SELECT set_config('statement_timeout', (1000 * extract(epoch FROM least(
-                   nullif(current_setting('statement_timeout'), '0')::interval, '{STATEMENT_TIMEOUT}')))::int::text, true)),"
-            ),
-            Dialect::MySql | Dialect::Sqlite => String::new(),
-        };
         let sql = format!(
-            "SELECT {timeouts}
+            "SELECT
                (SELECT p.last_sequence FROM consumer_positions p
                 WHERE p.consumer_name = $1 AND p.ordering_key = {key}
                 LIMIT 1) AS last_sequence,
                (SELECT q.event_id FROM consumer_parked q WHERE {parked} LIMIT 1) IS NOT NULL AS has_parked
              FROM {table} ORDER BY {index}"
         );
-        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode_keys(keys)])).await?;
-        let decode = |row: &QueryResult| {
+        let rows = tx.query_all_raw(self.scope.statement(sql, [PositionList::encode(&ranges, |_| 0)])).await?;
+        let mut next = Vec::new();
+        for (range, row) in ranges.into_iter().zip(&rows) {
             let position: Option<i64> = row.try_get("", "last_sequence")?;
-            Ok(AggregateProgress { position: position.unwrap_or(0), has_parked: row.try_get("", "has_parked")? })
-        };
-        rows.iter().map(decode).collect()
+            if position.unwrap_or(0) == range.after && !row.try_get::<bool>("", "has_parked")? {
+                next.push(range);
+            }
+        }
+        Ok(next)
     }
 }
 
-/// SQL fragments that read an [encoded](Self::encode) list of positions from `$2` as a table.
+/// SQL fragments that read an [encoded](Self::encode) list of positions from `$2` as a table, on MySQL or SQLite.
 struct PositionList {
     table: String,
     index: &'static str,
@@ -151,37 +187,19 @@ struct PositionList {
 
 impl PositionList {
     fn new(dialect: Dialect) -> Self {
-        match dialect {
-            Dialect::Postgres => Self {
-                table: "json_array_elements($2::text::json) WITH ORDINALITY AS j (value, ord)".into(),
-                index: "j.ord",
-                key: "(j.value ->> 0)",
-                sequence: "CAST(j.value ->> 1 AS bigint)",
-            },
-            Dialect::MySql => Self {
-                table: format!(
-                    "JSON_TABLE($2, '$[*]' COLUMNS (ord FOR ORDINALITY,
-                       ordering_key varchar(385) {BINARY} PATH '$[0]',
-                       aggregate_sequence bigint PATH '$[1]')) j"
-                ),
-                index: "j.ord",
-                key: "j.ordering_key",
-                sequence: "j.aggregate_sequence",
-            },
-            Dialect::Sqlite => Self {
-                table: "json_each($2) j".into(),
-                index: "j.key",
-                key: "(j.value ->> 0)",
-                sequence: "(j.value ->> 1)",
-            },
+        if dialect != Dialect::MySql {
+            let table = "json_each($2) j".into();
+            return Self { table, index: "j.key", key: "(j.value ->> 0)", sequence: "(j.value ->> 1)" };
         }
+        let table = format!(
+            "JSON_TABLE($2, '$[*]' COLUMNS (ord FOR ORDINALITY,
+               ordering_key varchar(385) {BINARY} PATH '$[0]',
+               aggregate_sequence bigint PATH '$[1]')) j"
+        );
+        Self { table, index: "j.ord", key: "j.ordering_key", sequence: "j.aggregate_sequence" }
     }
 
-    fn encode(positions: &[KeyPosition]) -> Value {
-        json_list(positions.iter().map(|(key, sequence)| json!([key, sequence])))
-    }
-
-    fn encode_keys(keys: &[String]) -> Value {
-        json_list(keys.iter().map(|key| json!([key, 0])))
+    fn encode(ranges: &[&EventRange], sequence: fn(&EventRange) -> i64) -> Value {
+        json_list(ranges.iter().map(|range| json!([range.key, sequence(range)])))
     }
 }

@@ -5,7 +5,7 @@
 use sea_orm::{ConnectionTrait, DbErr};
 use uuid::Uuid;
 
-use super::scope::{ConsumerScope, parked_for};
+use super::scope::{ConsumerScope, parked_for, share_rebuild_lock};
 use crate::db::Dialect;
 
 /// The result of [`Positions::try_lock`].
@@ -51,7 +51,7 @@ impl Positions {
             return i64::try_from(position)
                 .map_err(|_| DbErr::Custom(format!("invalid position in `consumer_positions`: {position}")));
         }
-        // The update leaves the value unchanged but gives the row a new `xmin`, which `try_fast_path` relies on.
+        // The update leaves the value unchanged but gives the row a new `xmin`. The fast path and batches rely on that.
         let sql = "INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
              VALUES ($1, $2, 0)
              ON CONFLICT (consumer_name, ordering_key)
@@ -102,19 +102,13 @@ impl Positions {
             return Ok(FastPath::NotTaken);
         }
         let parked = parked_for(self.scope.dialect(), "$2");
-        let timeouts = self.scope.timeouts();
+        let rebuild_lock = share_rebuild_lock(self.scope.timeouts());
         // All checks use the snapshot from the start of the statement, which is stale after a lock wait. So the
         // statement skips a contended rebuild lock, and it skips a position whose `xmin` has changed, because parking
         // an event writes the position first. Without a position row there is no `xmin` to compare, and only
         // sequence 1 is next.
         let sql = format!(
-            "WITH timeouts AS MATERIALIZED (SELECT {timeouts}),
-             rebuild_lock AS MATERIALIZED (
-               SELECT l.consumer_name FROM timeouts CROSS JOIN consumer_rebuild_locks l
-               WHERE l.consumer_name = $1 AND l.locked_by IS NULL
-                 AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
-               FOR SHARE OF l SKIP LOCKED
-             ), advanced AS (
+            "WITH {rebuild_lock}, advanced AS (
                INSERT INTO consumer_positions AS p (consumer_name, ordering_key, last_sequence)
                SELECT $1, $2, $3 FROM rebuild_lock
                WHERE NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked})

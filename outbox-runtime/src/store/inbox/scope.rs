@@ -97,6 +97,20 @@ fn timeouts_sql(limit: Option<Duration>) -> String {
     }
 }
 
+/// Returns PostgreSQL CTEs that evaluate the select list `timeouts` and then share the rebuild lock without waiting.
+/// `rebuild_lock` has one row if events may be applied.
+pub(super) fn share_rebuild_lock(timeouts: &str) -> String {
+    format!(
+        "timeouts AS MATERIALIZED (SELECT {timeouts}),
+         rebuild_lock AS MATERIALIZED (
+           SELECT l.consumer_name FROM timeouts CROSS JOIN consumer_rebuild_locks l
+           WHERE l.consumer_name = $1 AND l.locked_by IS NULL
+             AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)
+           FOR SHARE OF l SKIP LOCKED
+         )"
+    )
+}
+
 /// Returns the condition that row `q` of `consumer_parked` belongs to the consumer and has the ordering key `key`,
 /// an SQL expression. On PostgreSQL, the collation selects the `consumer_parked_order` index.
 pub(super) fn parked_for(dialect: Dialect, key: &str) -> String {
