@@ -137,7 +137,7 @@ pub(crate) async fn run_child(url: &str, sagas: u32) -> Result<()> {
 async fn measure(url: &str, count: u32, is_handwritten: bool) -> Result<f64> {
     let db = connect_with(url, CONCURRENCY + 2).await?;
     let ids: Vec<Uuid> = (0..count).map(|_| Uuid::now_v7()).collect();
-    let replies = [events::<FirstDone>(&ids), events::<SecondDone>(&ids)].concat();
+    let replies = [events::<FirstDone>(&ids, "worker", 1), events::<SecondDone>(&ids, "worker", 2)].concat();
     // The consumer polls deadlines after two idle seconds. Those polls are part of the cost.
     let warm_up = Duration::from_millis(2_200);
     let rate = if is_handwritten {
@@ -153,21 +153,21 @@ async fn measure(url: &str, count: u32, is_handwritten: bool) -> Result<f64> {
 }
 
 async fn start(db: &DatabaseConnection, ids: &[Uuid]) -> Result<()> {
-    consume(consumer(db).saga(saga()?), events::<Started>(ids), Duration::ZERO).await.map(drop)
+    consume(consumer(db).saga(saga()?), events::<Started>(ids, "request", 1), Duration::ZERO).await.map(drop)
 }
 
 fn consumer(db: &DatabaseConnection) -> Consumer {
     Consumer::builder(db.clone(), "bench").concurrency(CONCURRENCY as usize)
 }
 
-/// Returns one event per job, each from an aggregate of its own.
-fn events<E: Payload>(ids: &[Uuid]) -> Vec<Envelope> {
+/// Returns one event per job. A job's replies must share an aggregate, or the second could overtake the first.
+fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<Envelope> {
     let event = |id: &Uuid| {
         let mut event = RawEvent::new(E::TYPE, E::VERSION, serde_json::json!({ "id": id }));
         event.context.event_id = Uuid::now_v7();
-        event.context.aggregate_type = E::TYPE.into();
+        event.context.aggregate_type = aggregate_type.into();
         event.context.aggregate_id = id.to_string();
-        event.context.aggregate_sequence = 1;
+        event.context.aggregate_sequence = sequence;
         event.context.occurred_at = chrono::Utc::now();
         event.into()
     };

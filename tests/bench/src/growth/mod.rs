@@ -125,7 +125,12 @@ async fn lanes(arguments: &GrowthArguments) -> Result<()> {
     for database in [&many, &few] {
         database.fill_log(arguments.events, arguments.events.div_ceil(EVENTS_PER_AGGREGATE)).await?;
     }
-    let case = throughput_case(format!("draining {} events", arguments.events), "1,024 lanes", "16 lanes", 0.8);
+    let case = throughput_case(
+        format!("draining {} events from 1,024 lanes", arguments.events),
+        "1,024 lanes",
+        "16 lanes",
+        0.8,
+    );
     compare_drains(arguments, [(many, arguments.events), (few, arguments.events)], case).await
 }
 
