@@ -11,6 +11,9 @@ use tokio::runtime::Handle;
 
 use crate::{db::database_error, telemetry::quiet};
 
+/// The result code of an invalid statement, as opposed to a locked database or an I/O error.
+const SQLITE_ERROR: &str = "1";
+
 /// Commits `tx`, or rolls it back if that fails. Not cancel safe.
 pub(super) async fn commit(tx: DatabaseTransaction) -> Result<(), DbErr> {
     let result = tx.execute_unprepared("COMMIT").await.map(drop);
@@ -42,6 +45,6 @@ pub(super) async fn is_rolled_back(tx: &impl ConnectionTrait) -> bool {
     // never end.
     match tx.execute_unprepared("PRAGMA temp.synchronous = OFF").await {
         Ok(_) => true,
-        Err(error) => database_error(&error).is_some_and(|error| !error.message().contains("inside a transaction")),
+        Err(error) => database_error(&error).is_some_and(|error| error.code().as_deref() != Some(SQLITE_ERROR)),
     }
 }
