@@ -30,3 +30,21 @@ fn contracts_need_at_most_50_crates_and_no_database_or_tokio() {
         assert!(crates.len() <= 50, "{selection} includes {} crates: {crates:#?}", crates.len());
     }
 }
+
+/// Cargo selects one compatible version per build, so a cap conflicts with applications that need a later one.
+#[test]
+fn published_crates_have_no_upper_bounds() {
+    let output = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+        .args(["metadata", "--no-deps", "--format-version=1"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output();
+    let metadata: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
+    let published = metadata["packages"].as_array().unwrap().iter().filter(|package| package["publish"].is_null());
+    let dependencies: Vec<_> = published.flat_map(|package| package["dependencies"].as_array().unwrap()).collect();
+    assert!(dependencies.iter().any(|dependency| dependency["name"] == "inventory"));
+    // The macros generate code for exactly one version of the runtime.
+    for dependency in dependencies.into_iter().filter(|dependency| dependency["name"] != "outbox-macros") {
+        let requirement = dependency["req"].as_str().unwrap();
+        assert!(requirement.starts_with('^') && !requirement.contains(','), "{} {requirement}", dependency["name"]);
+    }
+}
