@@ -13,10 +13,11 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// Both bounds saturate at ten years, so that a delay can be added to any clock.
+    /// Both bounds saturate at ten years, so that a delay can be added to any clock. Zero would never double, so the
+    /// first delay is at least a millisecond unless `max` is lower.
     pub(crate) fn new(min: Duration, max: Duration) -> Self {
         const TEN_YEARS: Duration = Duration::from_hours(10 * 365 * 24);
-        let (min, max) = (min.min(TEN_YEARS), max.min(TEN_YEARS));
+        let (min, max) = (min.clamp(Duration::from_millis(1), TEN_YEARS), max.min(TEN_YEARS));
         let delays = ExponentialBuilder::new()
             .with_min_delay(min)
             // Jitter can double a delay.

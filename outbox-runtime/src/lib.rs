@@ -98,8 +98,8 @@ pub use admin::migrations::{MigrateOptions, migrate};
 #[cfg(feature = "_database")]
 pub use aggregate::{
     Aggregate, Append, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE,
-    OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent, TxPolicy, save_all,
-    transact, transact_once,
+    NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent,
+    TxPolicy, save_all, transact, transact_once,
 };
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
@@ -231,7 +231,7 @@ pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
 pub use telemetry::{Health, correlated, with_headers};
 #[cfg(feature = "_database")]
 pub use transport::{
-    AckFuture, Acknowledge, BoxPublisher, Incoming, PublishError, Publisher, Router, Source, SourceError,
+    AckFuture, Acknowledge, BoxPublisher, ConsumerInfo, Incoming, PublishError, Publisher, Router, Source, SourceError,
 };
 
 /// Asserts that all event schemas match their lock files. Requires the `testing` feature.

@@ -2,7 +2,10 @@
 
 use std::process::ExitCode;
 
-use outbox_runtime::admin::{self, ProducerIdError, producer_id, set_producer_id};
+use outbox_runtime::{
+    NotCancelSafe,
+    admin::{self, ProducerIdError, producer_id, set_producer_id},
+};
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 
 use crate::{
@@ -54,7 +57,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let (other, statements) = db.connect_recording().await;
         let txn = db.conn.begin().await.unwrap();
-        Order::place(1).save(&txn).await.unwrap();
+        Order::place(1).save(&NotCancelSafe(&txn)).await.unwrap();
         let commit_after_unlocked_check = async {
             while !statements.try_iter().any(|statement| statement.sql.contains("outbox_sequences")) {
                 tokio::task::yield_now().await;
@@ -78,7 +81,7 @@ each_database! {
             let txn = db.conn.begin_with_config((db.kind != Kind::Sqlite).then_some(level), None).await.unwrap();
             txn.execute_unprepared("SELECT count(*) FROM orders").await.unwrap();
             set_producer_id(&other, id).await.unwrap();
-            let is_saved = Order::place(1).save(&txn).await.is_ok();
+            let is_saved = Order::place(1).save(&NotCancelSafe(&txn)).await.is_ok();
             if is_saved {
                 txn.commit().await.unwrap();
             } else {

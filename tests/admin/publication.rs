@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Envelope, PublishError,
+    Envelope, NotCancelSafe, PublishError,
     admin::{
         Publication::{Pending, Published, Unknown},
         repair::{self, Audit, Target},
@@ -70,7 +70,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         assert_eq!(wait_for_publication(&db.conn, Uuid::now_v7(), TIMEOUT).await.unwrap(), Unknown);
         let tx = db.conn.begin().await.unwrap();
-        let event_id = Order::place(1).save(&tx).await.unwrap().events[0].event_id;
+        let event_id = Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap().events[0].event_id;
         tx.rollback().await.unwrap();
         assert_eq!(wait_for_publication(&db.conn, event_id, TIMEOUT).await.unwrap(), Unknown);
     }

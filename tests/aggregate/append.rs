@@ -1,6 +1,6 @@
 //! Events that are stored without a root.
 
-use outbox_runtime::{CORRELATION_HEADER, SaveError, TxError, correlated, lane_of, prelude::*};
+use outbox_runtime::{CORRELATION_HEADER, NotCancelSafe, SaveError, TxError, correlated, lane_of, prelude::*};
 use sea_orm::{
     ConnectionTrait as _, DbErr, EntityTrait as _, Set, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
 };
@@ -44,7 +44,7 @@ each_database! {
         score.save(&db.conn).await.unwrap();
         for commit in [false, true] {
             let tx = db.begin().await;
-            assert_eq!(Score::append(&tx, 1, Paid { total: 2 }).await.unwrap().aggregate_sequence, 2);
+            assert_eq!(Score::append(&NotCancelSafe(&tx), 1, Paid { total: 2 }).await.unwrap().aggregate_sequence, 2);
             let ended = if commit { tx.commit().await } else { tx.rollback().await };
             ended.unwrap();
         }
@@ -55,8 +55,8 @@ each_database! {
         assert!(db.log().await.iter().all(|event| event.aggregate_type == "score" && event.lane == lane));
 
         let tx = db.begin().await;
-        Seat::take("a/b", 7, "Ada").save(&tx).await.unwrap();
-        let stored = Seat::append(&tx, ("a/b".to_owned(), 7), SeatTaken { by: "Bo".into() }).await.unwrap();
+        Seat::take("a/b", 7, "Ada").save(&NotCancelSafe(&tx)).await.unwrap();
+        let stored = Seat::append(&NotCancelSafe(&tx), ("a/b".to_owned(), 7), SeatTaken { by: "Bo".into() }).await.unwrap();
         assert_eq!(stored.aggregate_sequence, 2);
     }
 }
@@ -83,7 +83,7 @@ each_database! {
 each_database! {
     async fn event_without_entity_is_stored_with_headers(db: TestDb) {
         let tx = db.begin().await;
-        correlated("request-1", Login::append(&tx, "ada", failed("password"))).await.unwrap();
+        correlated("request-1", Login::append(&NotCancelSafe(&tx), "ada", failed("password"))).await.unwrap();
         tx.commit().await.unwrap();
         let event = db.log().await.remove(0);
         assert_eq!((&*event.aggregate_type, &*event.aggregate_id, event.sequence), ("login", "ada", 1));

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{IdempotencyKey, Tx, TxError, admin, prelude::*, transact_once};
+use outbox_runtime::{IdempotencyKey, NotCancelSafe, Tx, TxError, admin, prelude::*, transact_once};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;
@@ -169,11 +169,7 @@ each_database! {
 /// Cancels a save after `polls` polls, and then does `next` with its transaction. Returns whether the save finished.
 async fn cancel_in_caller_transaction(db: &TestDb, id: i64, polls: usize, next: &str) -> bool {
     let pool = cold_pool(db).await;
-    let tx = match db.kind {
-        // Gap locks would make the concurrent cases wait for each other.
-        Kind::MariaDb => pool.begin_with_config(Some(sea_orm::IsolationLevel::ReadCommitted), None).await.unwrap(),
-        _ => begin_writing(&pool).await.unwrap(),
-    };
+    let tx = begin_writing(&pool).await.unwrap();
     let saved = drop_after(polls, false, Box::pin(Tally::open(id, 0).save(&tx))).await.transpose().unwrap();
     let end = async move {
         match next {
@@ -191,39 +187,23 @@ async fn cancel_in_caller_transaction(db: &TestDb, id: i64, polls: usize, next: 
     saved.is_some()
 }
 
-each_database! {
-    async fn caller_transaction_never_commits_part_of_cancelled_save(db: TestDb) {
+/// MariaDB refuses a plain transaction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn caller_transaction_never_commits_part_of_cancelled_save() {
+    for kind in [Kind::Sqlite, Kind::Postgres] {
+        let db = TestDb::new(kind).await;
         fixtures::create_tables(&db).await;
-        // On MariaDB, some cases wait for the server's idle timeout.
-        let concurrency = if db.kind == Kind::MariaDb { 24 } else { 1 };
         let mut ids = 1..;
         for next in ["commit", "statement", "second cancellation", "drop"] {
-            for first in (1..200).step_by(concurrency) {
-                let cases = (first..first + concurrency).zip(&mut ids);
-                let cases = cases.map(|(polls, id)| cancel_in_caller_transaction(&db, id, polls, next));
-                let finished = futures_util::future::join_all(cases).await;
+            for (polls, id) in (1..200).zip(&mut ids) {
+                let is_finished = cancel_in_caller_transaction(&db, id, polls, next).await;
                 assert_atomic(&db).await;
-                if finished.contains(&true) {
+                if is_finished {
                     break;
                 }
             }
         }
-    }
-}
-
-#[tokio::test]
-#[ignore = "requires MariaDB"]
-async fn save_restores_the_idle_timeout_of_a_mariadb_session() {
-    let db = TestDb::new(Kind::MariaDb).await;
-    fixtures::create_tables(&db).await;
-    let tx = db.begin().await;
-    tx.execute_unprepared("SET SESSION wait_timeout = 1234").await.unwrap();
-    // The second save fails with a duplicate key.
-    for succeeds in [true, false] {
-        assert_eq!(Tally::open(1, 0).save(&tx).await.is_ok(), succeeds);
-        let select =
-            Statement::from_string(tx.get_database_backend(), "SELECT 1 FROM DUAL WHERE @@wait_timeout = 1234");
-        assert!(tx.query_one_raw(select).await.unwrap().is_some());
     }
 }
 
@@ -234,15 +214,12 @@ each_database! {
         for id in 1..=100 {
             let tx = begin_writing(&pool).await.unwrap();
             let started = Instant::now();
-            Tally::open(-id, 0).save(&tx).await.unwrap();
+            Tally::open(-id, 0).save(&NotCancelSafe(&tx)).await.unwrap();
             let limit = started.elapsed().mul_f64(rand::rng().random());
             let _ = timeout(limit, Tally::open(id, 0).save(&tx)).await;
             let committed = timeout(HANG, tx.commit()).await.expect("the commit hangs").is_ok();
             assert_atomic(&db).await;
-            // On MariaDB, cancelling the creation of a savepoint rolls back the whole transaction.
-            if db.kind != Kind::MariaDb {
-                assert_eq!(has_tally(&db, -id).await, committed);
-            }
+            assert_eq!(has_tally(&db, -id).await, committed);
         }
         assert_pool_usable(pool, 1).await;
     }
@@ -345,4 +322,26 @@ async fn failed_nested_savepoint_keeps_outer_writes() {
         assert!(outcome.is_ok(), "{ending}: {outcome:?}");
         assert_eq!(db.stored("tallies").await, [3, 2, 2, 2], "{ending}");
     }
+}
+
+#[tokio::test]
+#[ignore = "requires MariaDB"]
+async fn plain_transaction_is_refused_on_mariadb_and_keeps_its_other_writes() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    fixtures::create_tables(&db).await;
+    let pool = db.connect_with(1).await;
+    for id in 1..=300 {
+        let tx = pool.begin().await.unwrap();
+        tx.execute_unprepared(&format!("INSERT INTO tallies VALUES ({}, 0, false)", -id)).await.unwrap();
+        let mut tally = Tally::open(1_000 + id, 0);
+        let saved = drop_after(rand::rng().random_range(1..6), false, Box::pin(tally.save(&tx))).await;
+        tx.execute_unprepared(&format!("INSERT INTO tallies VALUES ({id}, 0, false)")).await.unwrap();
+        tx.commit().await.unwrap();
+        assert!(has_tally(&db, -id).await && has_tally(&db, id).await, "run {id}");
+        assert!(saved.unwrap().unwrap_err().to_string().contains("`transact`"));
+    }
+    assert_eq!(db.stored("tallies").await, [600, 0, 0, 0]);
+    let changed =
+        Statement::from_string(db.conn.get_database_backend(), "SELECT 1 FROM DUAL WHERE @@wait_timeout = 10");
+    assert!(pool.query_one_raw(changed).await.unwrap().is_none());
 }

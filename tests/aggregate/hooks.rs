@@ -3,7 +3,7 @@
 
 use outbox_runtime::{
     __private::{delete, save},
-    OutboxConnection, SaveError, Tx, TxError,
+    NotCancelSafe, OutboxConnection, SaveError, Tx, TxError,
     prelude::*,
 };
 use sea_orm::DbErr;
@@ -88,7 +88,7 @@ async fn assert_hook_errors_roll_back<A: Guarded>(db: TestDb) {
             assert_untouched::<A>(&db, case).await;
 
             let tx = db.begin().await;
-            assert_hook_error(run_failing(op, directive, &stored, &tx).await);
+            assert_hook_error(run_failing(op, directive, &stored, &NotCancelSafe(&tx)).await);
             tx.commit().await.unwrap();
             assert_untouched::<A>(&db, case).await;
         }
@@ -128,7 +128,7 @@ async fn assert_missing_row_rolls_back_hook_writes<A: Guarded>(db: TestDb) {
         assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{op:?}: {outcome:?}");
         assert_untouched::<A>(&db, directive).await;
         let tx = db.begin().await;
-        run_failing(op, directive, &missing, &tx).await;
+        run_failing(op, directive, &missing, &NotCancelSafe(&tx)).await;
         tx.commit().await.unwrap();
         assert_untouched::<A>(&db, directive).await;
     }

@@ -243,3 +243,24 @@ each_database! {
         assert_eq!(db.stored("orders").await, [3; 4]);
     }
 }
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn request_that_selects_another_outbox_fails_instead_of_repeating() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let tenant = db.schema("tenant", 2).await;
+    tenant.run("CREATE TABLE runs (id integer)").await;
+    let key = || IdempotencyKey::new("key", "body");
+    let work = async |tx: &Tx| -> Result<i32, Failed> {
+        tx.execute_unprepared("SET LOCAL search_path = tenant; INSERT INTO runs VALUES (1)").await?;
+        Ok(1)
+    };
+    for _ in 0..3 {
+        let error = transact_once(&db.conn, key(), TxPolicy::default(), work).await.unwrap_err();
+        assert!(format!("{:#}", anyhow::Error::from(error)).contains("search_path"));
+        // From now on, the other table has a row with the same key.
+        let other = transact_once(&tenant.conn, key(), TxPolicy::default(), async |_: &Tx| Ok::<_, Failed>(2));
+        assert_eq!(other.await.unwrap(), 2);
+    }
+    assert_eq!((tenant.rows("runs").await, db.rows("outbox_idempotency_keys").await), (0, 0));
+}

@@ -1,6 +1,6 @@
 //! Compatibility with common SeaORM code: `DbErr`, generic connections and `MockDatabase`.
 
-use outbox_runtime::{OutboxConnection, prelude::*, testing::MockOutbox};
+use outbox_runtime::{NotCancelSafe, OutboxConnection, prelude::*, testing::MockOutbox};
 use sea_orm::{
     ConnectionTrait, DatabaseExecutor, DbBackend, DbErr, EntityTrait as _, MockDatabase, MockExecResult, SqlErr,
     TransactionTrait as _,
@@ -42,10 +42,13 @@ each_database! {
         db.create_table(tally::Entity).await;
         open(&DatabaseExecutor::from(&db.conn), 1).await.unwrap();
         let tx = db.begin().await;
-        open(&DatabaseExecutor::from(&tx), 2).await.unwrap();
+        let borrowed = open(&DatabaseExecutor::from(&tx), 2).await;
         let owned = DatabaseExecutor::OwnedTransaction(tx);
-        open(&owned, 3).await.unwrap();
-        assert_eq!(count(&owned).await.unwrap(), 3);
+        let is_refused = db.kind == crate::support::Kind::MariaDb;
+        for result in [borrowed, open(&owned, 3).await] {
+            assert_eq!(result.err().map(|error| error.to_string().contains("`transact`")), is_refused.then_some(true));
+        }
+        assert_eq!(count(&owned).await.unwrap(), if is_refused { 1 } else { 3 });
         drop(owned);
         assert_eq!(db.stored("tallies").await, [1; 4]);
     }
@@ -68,7 +71,7 @@ async fn mock_outbox_records_committed_events() {
         let (db, outbox) = MockOutbox::connect(mock);
         open(&db, 1).await.unwrap();
         let tx = db.begin().await.unwrap();
-        open(&tx, 2).await.unwrap();
+        open(&NotCancelSafe(&tx), 2).await.unwrap();
         assert_eq!(outbox.events().len(), 1);
         tx.commit().await.unwrap();
         for fail in [true, false] {

@@ -10,6 +10,7 @@ mod ignored_errors;
 mod keys;
 mod lifecycle;
 mod model;
+mod outside_transaction;
 mod partial_save;
 mod pending_events;
 mod retry;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Aggregate, SaveError, TxError, prelude::*};
+use outbox_runtime::{Aggregate, NotCancelSafe, SaveError, TxError, prelude::*};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{DatabaseConnection, DbBackend, EntityTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::sync::watch;
@@ -198,12 +198,12 @@ impl Plan {
                 let mut tally = Tally::load(&tx, self.first).await?;
                 tally.raise(self.by);
                 attempt.record(&tally);
-                tally.save(&tx).await?;
+                tally.save(&NotCancelSafe(&tx)).await?;
                 if self.second != self.first {
                     let mut other = Tally::load(&tx, self.second).await?;
                     other.pay();
                     attempt.record(&other);
-                    other.save(&tx).await?;
+                    other.save(&NotCancelSafe(&tx)).await?;
                 }
                 self.end(&tx).await?;
                 tx.commit().await.map_err(TxError::Commit)?;

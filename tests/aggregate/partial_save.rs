@@ -1,7 +1,7 @@
 //! Saves that stop between writing the row and appending the events, in a transaction that the caller still tries to
 //! commit.
 
-use outbox_runtime::{OutboxTransaction, PayloadError, SaveError, Tx, TxError, prelude::*};
+use outbox_runtime::{NotCancelSafe, OutboxTransaction, PayloadError, SaveError, Tx, TxError, prelude::*};
 
 use crate::{
     fixtures,
@@ -115,7 +115,7 @@ each_database! {
         let stored = root_with_stored_event(&db).await;
         for mode in FAILURE_MODES {
             let tx = db.begin().await;
-            fail_after_row_write(mode, &tx, &stored).await;
+            fail_after_row_write(mode, &NotCancelSafe(&tx), &stored).await;
             // On PostgreSQL this COMMIT reports success but rolls back.
             tx.commit().await.unwrap();
             assert_unchanged(&db, mode).await;

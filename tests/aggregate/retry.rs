@@ -1,6 +1,6 @@
 //! A failed save can be retried, and a retry never stores an event twice.
 
-use outbox_runtime::{SaveError, TxError, prelude::*};
+use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
 use uuid::Uuid;
 
@@ -158,10 +158,10 @@ each_database! {
         assert!(matches!(missing.save(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
         assert!(matches!(missing.delete(&db.conn).await, Err(SaveError::NotFound { aggregate: "order", .. })));
         let tx = db.begin().await;
-        assert!(matches!(missing.save(&tx).await, Err(SaveError::NotFound { .. })));
-        assert!(matches!(missing.delete(&tx).await, Err(SaveError::NotFound { .. })));
+        assert!(matches!(missing.save(&NotCancelSafe(&tx)).await, Err(SaveError::NotFound { .. })));
+        assert!(matches!(missing.delete(&NotCancelSafe(&tx)).await, Err(SaveError::NotFound { .. })));
         // Nothing was written, so the transaction is still usable.
-        Order::place(1).save(&tx).await.unwrap();
+        Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
         tx.commit().await.unwrap();
         transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
             let mut missing = missing.clone();

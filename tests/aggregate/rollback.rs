@@ -1,6 +1,6 @@
 //! Rollbacks and failed commits discard rows, events and sequence numbers together.
 
-use outbox_runtime::{SaveError, TxError, prelude::*};
+use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
 
@@ -32,7 +32,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         for by_drop in [false, true] {
             let tx = db.begin().await;
-            Order::place(1).save(&tx).await.unwrap();
+            Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
             if by_drop { drop(tx) } else { tx.rollback().await.unwrap() }
         }
         let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
@@ -49,7 +49,7 @@ each_database! {
         let tx = db.begin().await;
         let mut rolled_back = Tally::load(&tx, 1).await.unwrap();
         rolled_back.raise(5);
-        assert_eq!(rolled_back.save(&tx).await.unwrap().events[0].aggregate_sequence, 2);
+        assert_eq!(rolled_back.save(&NotCancelSafe(&tx)).await.unwrap().events[0].aggregate_sequence, 2);
         tx.rollback().await.unwrap();
         tally.raise(7);
         assert_eq!(tally.save(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
@@ -84,10 +84,10 @@ each_database! {
         // Repeat in a caller-managed transaction.
         let tx = db.begin().await;
         let savepoint = tx.begin().await.unwrap();
-        Tally::open(4, 0).save(&savepoint).await.unwrap();
+        Tally::open(4, 0).save(&NotCancelSafe(&savepoint)).await.unwrap();
         savepoint.rollback().await.unwrap();
         let savepoint = tx.begin().await.unwrap();
-        Tally::open(5, 0).save(&savepoint).await.unwrap();
+        Tally::open(5, 0).save(&NotCancelSafe(&savepoint)).await.unwrap();
         savepoint.commit().await.unwrap();
         tx.commit().await.unwrap();
         assert_eq!(db.stored("tallies").await, [3, 4, 4, 3]);
@@ -102,7 +102,7 @@ each_database! {
         let mut order = Order::place(99);
         let event = order.pending()[0].event_id();
         let result = order.save(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::Tx(TxError::Commit(_)))), "{result:?}");
+        assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         assert_eq!(order.pending()[0].event_id(), event);
         db.run("INSERT INTO allowed VALUES (99)").await;
@@ -111,7 +111,7 @@ each_database! {
 
         // An update can be retried too.
         order.raise(1_000);
-        assert!(matches!(order.save(&db.conn).await, Err(SaveError::Tx(TxError::Commit(_)))));
+        assert!(matches!(order.save(&db.conn).await, Err(SaveError::Db { .. })));
         assert_eq!(db.stored("orders").await, [1, 1, 1, 1]);
         db.run("INSERT INTO allowed VALUES (1099)").await;
         order.save(&db.conn).await.unwrap();
@@ -133,7 +133,7 @@ each_database! {
             Ok(())
         })
         .await;
-        assert!(matches!(result, Err(Failed::Tx(TxError::Commit(_)))), "{result:?}");
+        assert!(matches!(result, Err(Failed::Tx(TxError::Rejected(_)))), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         let mut order = kept.into_inner().unwrap().unwrap();
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { aggregate: "order" })));
@@ -156,11 +156,24 @@ each_database! {
         }
         let tx = db.begin().await;
         let mut order = Order::place(97);
-        order.save(&tx).await.unwrap();
+        order.save(&NotCancelSafe(&tx)).await.unwrap();
         assert!(tx.commit().await.is_err());
         assert_eq!(db.stored("orders").await, [0; 4]);
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { .. })));
         Order::place(100).save(&db.conn).await.unwrap();
         assert_eq!(db.stored("orders").await, [1, 1, 1, 1]);
+    }
+}
+
+each_database! {
+    async fn deferred_constraint_is_reported_as_a_rollback(db: TestDb) {
+        if !create_orders_with_deferred_constraint(&db).await {
+            return;
+        }
+        let error = Order::place(98).save(&db.conn).await.unwrap_err();
+        assert!(matches!(&error, SaveError::Db { source, .. } if source.sql_err().is_some()), "{error:?}");
+        let error = transact(&db.conn, TxPolicy::default(), async |tx| Order::place(98).save(tx).await).await.unwrap_err();
+        assert!(error.to_string().contains("rolled back"), "{error}");
+        assert!(sea_orm::DbErr::from(error).sql_err().is_some());
     }
 }

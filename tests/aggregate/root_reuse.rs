@@ -1,7 +1,7 @@
 //! A root saved in a transaction can be reused only in the same scope or once the transaction is known to have
 //! committed. Otherwise it is spent.
 
-use outbox_runtime::{SaveError, Tx, prelude::*};
+use outbox_runtime::{NotCancelSafe, SaveError, Tx, prelude::*};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 
 use crate::{
@@ -19,12 +19,12 @@ each_database! {
         fixtures::create_tables(&db).await;
         let tx = db.begin().await;
         let mut tally = Tally::open(1, 0);
-        tally.save(&tx).await.unwrap();
+        tally.save(&NotCancelSafe(&tx)).await.unwrap();
         let mut clone = tally.clone();
-        assert!(is_spent(tally.save(&tx).await));
+        assert!(is_spent(tally.save(&NotCancelSafe(&tx)).await));
         tally.raise(1);
-        assert!(is_spent(tally.save(&tx).await));
-        assert!(is_spent(tally.delete(&tx).await));
+        assert!(is_spent(tally.save(&NotCancelSafe(&tx)).await));
+        assert!(is_spent(tally.delete(&NotCancelSafe(&tx)).await));
         assert!(is_spent(save_all(std::slice::from_mut(&mut clone), &tx).await));
         tx.commit().await.unwrap();
         assert!(is_spent(tally.save(&db.conn).await));

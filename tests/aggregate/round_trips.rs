@@ -1,6 +1,6 @@
 //! Statement counts of saves. PostgreSQL only, because the proxy decodes its wire protocol.
 
-use outbox_runtime::{Tx, prelude::*};
+use outbox_runtime::{NotCancelSafe, Tx, prelude::*};
 use sea_orm::TransactionTrait as _;
 
 use crate::{
@@ -66,7 +66,7 @@ async fn save_in_transaction_needs_no_savepoint() {
     let (tap, pool) = Wiretap::on(&db).await;
     let tx = pool.begin().await.unwrap();
     tap.take();
-    let saved = Order::place(1).save(&tx).await.unwrap();
+    let saved = Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
     // The cursor makes the commit fail if the save is cancelled.
     assert_eq!(kinds(&tap.take()), ["DECLARE", "insert orders", "append", "CLOSE"]);
     tx.commit().await.unwrap();

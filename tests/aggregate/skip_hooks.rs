@@ -1,7 +1,7 @@
 //! Aggregates with `skip_hooks`, which PostgreSQL saves in one statement.
 
 use futures_util::future::join_all;
-use outbox_runtime::{SaveError, TxError, prelude::*};
+use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
 use sea_orm::{EntityTrait as _, NotSet, Set, TransactionTrait as _};
 
 use self::wallet::{Funded, Wallet};
@@ -87,7 +87,7 @@ each_database! {
         let mut duplicate = open(7);
         duplicate.save(&db.conn).await.unwrap_err();
         let tx = db.conn.begin().await.unwrap();
-        open(8).save(&tx).await.unwrap();
+        open(8).save(&NotCancelSafe(&tx)).await.unwrap();
         tx.rollback().await.unwrap();
         assert_eq!(db.stored("wallets").await, [1, 2, 2, 1]);
         copies.into_iter().chain([duplicate]).for_each(Wallet::discard);
@@ -173,4 +173,26 @@ async fn saving_again_after_a_lost_reply_stores_the_event_once() {
     drop(wallet.save(&pool).await);
     assert_eq!(db.stored("wallets").await, [1, 3, 3, 1]);
     wallet.discard();
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn undecodable_row_is_reported_as_committed() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.run("CREATE TABLE wallets (id bigint PRIMARY KEY, cents bigint, revision integer)").await;
+    let without_cents = |id| {
+        let mut wallet = Wallet::new(wallet::ActiveModel { id: Set(id), cents: NotSet, revision: NotSet });
+        wallet.emit(Funded { cents: 1 });
+        wallet
+    };
+    let mut wallet = without_cents(1);
+    let error = format!("{:#}", anyhow::Error::from(wallet.save(&db.conn).await.unwrap_err()));
+    assert!(error.contains("was committed") && error.contains("cents"), "{error}");
+    assert!(matches!(wallet.save(&db.conn).await, Err(SaveError::AlreadyCommitted { .. })));
+    assert_eq!(db.stored("wallets").await, [1; 4]);
+
+    let tx = db.begin().await;
+    assert!(matches!(without_cents(2).save(&tx).await, Err(SaveError::Db { .. })));
+    let _ = tx.commit().await;
+    assert_eq!(db.stored("wallets").await, [1; 4]);
 }

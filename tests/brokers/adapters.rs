@@ -66,7 +66,7 @@ impl Broker for Nats {
     }
 
     async fn source(&self, group: &str) -> Result<NatsSource, BoxError> {
-        Ok(NatsSource::new(self.client().await, group).ack_wait(Duration::from_secs(2)))
+        Ok(NatsSource::new(self.client().await).group(group).ack_wait(Duration::from_secs(2)))
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
@@ -125,7 +125,7 @@ impl Broker for Redis {
     }
 
     async fn source(&self, group: &str) -> Result<RedisSource, BoxError> {
-        Ok(RedisSource::new(self.client(), group).lease(Duration::from_secs(2)))
+        Ok(RedisSource::new(self.client()).group(group).lease(Duration::from_secs(2)))
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {
@@ -205,7 +205,9 @@ impl Rabbit {
             let queue = format!("{}.{partition}", self.exchange);
             channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await.unwrap();
         }
-        channel.exchange_delete(self.exchange.as_str().into(), ExchangeDeleteOptions::default()).await.unwrap();
+        for exchange in [self.exchange.clone(), format!("{}.consumer", self.exchange)] {
+            channel.exchange_delete(exchange.as_str().into(), ExchangeDeleteOptions::default()).await.unwrap();
+        }
     }
 }
 
@@ -219,7 +221,7 @@ impl Broker for Rabbit {
     }
 
     async fn source(&self, _: &str) -> Result<RabbitSource, BoxError> {
-        let source = RabbitSource::new(self.connector(), &self.exchange).exchange(&self.exchange);
+        let source = RabbitSource::new(self.connector()).group(&self.exchange).exchange(&self.exchange);
         Ok(if self.quorum_queues { source.quorum_queues() } else { source })
     }
 

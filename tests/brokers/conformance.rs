@@ -24,6 +24,14 @@ macro_rules! each_case {
                 check(&kafka, Case::$case).await.unwrap();
             })*
         }
+        mod kafka_subscribe {
+            use super::*;
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "requires a broker"]
+            async fn $name() {
+                check(&Kafka::mock().await.subscribing(), Case::$case).await.unwrap();
+            })*
+        }
         mod nats {
             use super::*;
             $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]

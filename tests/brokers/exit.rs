@@ -2,8 +2,8 @@
 
 use std::{env, thread, time::Duration};
 
-use futures_util::{StreamExt as _, stream};
-use outbox_runtime::{KafkaSource, rdkafka::ClientConfig};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use outbox_runtime::{ConsumerInfo, KafkaSource, Source as _, rdkafka::ClientConfig};
 use tokio::process::Command;
 
 #[tokio::test]
@@ -26,8 +26,11 @@ async fn another_program() {
     let Ok(delay) = env::var("OUTBOX_TEST_EXIT_DELAY") else { return };
     let mut config = ClientConfig::new();
     config.set("bootstrap.servers", "127.0.0.1:1");
-    let sources: Vec<_> =
-        (0..16).map(|_| KafkaSource::assign(config.clone(), "billing", "outbox", [0]).unwrap()).collect();
+    let mut sources: Vec<_> = (0..16).map(|_| KafkaSource::assign(config.clone(), "outbox", [0]).unwrap()).collect();
+    for source in &mut sources {
+        // The first poll creates the client.
+        drop(source.connect(&ConsumerInfo::new("billing")).now_or_never());
+    }
     drop(sources);
     thread::sleep(Duration::from_millis(delay.parse().unwrap()));
 }

@@ -31,7 +31,7 @@ async fn stopped_nats_consumer_does_not_block_its_partition() {
     }
     let client = nats.client().await;
     // `ack_wait` exceeds the test's timeout, so its expiry cannot make the test pass.
-    let source = || NatsSource::new(client.clone(), "ledger").ack_wait(Duration::from_mins(5));
+    let source = || NatsSource::new(client.clone()).ack_wait(Duration::from_mins(5));
     let gate = Gate::new(|_| true);
     let handler_gate = gate.clone();
     let first =
@@ -62,9 +62,8 @@ async fn nats_rebalance_keeps_the_subscriptions_of_retained_partitions() {
     let requests = client.subscribe("$JS.API.CONSUMER.MSG.NEXT.>").await.unwrap();
     let mut requests = requests.filter(|request| ready(request.reply.as_ref().unwrap().starts_with("staying")));
     let join = async |client| {
-        let mut source = NatsSource::new(client, "ledger");
-        source.allow_reordering();
-        source.connect().await.unwrap();
+        let mut source = NatsSource::new(client);
+        source.connect(&super::reordering("ledger")).await.unwrap();
         source
     };
     let leaving = join(nats.client().await).await;
@@ -94,7 +93,7 @@ async fn nats_source_returns_a_redelivery_only_if_the_first_delivery_was_dropped
     let nats = Nats::start().await;
     nats.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
     let (ack_wait, quiet) = (Duration::from_millis(100), Duration::from_secs(1));
-    let mut source = NatsSource::new(nats.client().await, "ledger").ack_wait(ack_wait);
+    let mut source = NatsSource::new(nats.client().await).group("ledger").ack_wait(ack_wait);
     let first = within(source.next()).await.unwrap().unwrap();
     assert!(timeout(quiet, source.next()).await.is_err());
     drop(first);

@@ -34,6 +34,8 @@ pub struct Kafka {
     bootstrap_servers: String,
     topic: String,
     cluster: Cluster,
+    /// Whether sources join their group instead of being assigned all partitions.
+    subscribes: bool,
 }
 
 enum Cluster {
@@ -79,11 +81,17 @@ impl Kafka {
                 done.send(()).unwrap();
             }
         });
-        Self { bootstrap_servers: address.await.unwrap(), topic: topic.into(), cluster: Cluster::Mock(control) }
+        Self {
+            bootstrap_servers: address.await.unwrap(),
+            topic: topic.into(),
+            cluster: Cluster::Mock(control),
+            subscribes: false,
+        }
     }
 
     async fn create_topic(bootstrap_servers: String, cluster: Cluster) -> Self {
-        let kafka = Self { bootstrap_servers, topic: format!("outbox-test-{}", Uuid::new_v4()), cluster };
+        let kafka =
+            Self { bootstrap_servers, topic: format!("outbox-test-{}", Uuid::new_v4()), cluster, subscribes: false };
         init_openssl();
         let admin: AdminClient<DefaultClientContext> = kafka.config().create().unwrap();
         // -1 selects the cluster's default replication factor.
@@ -97,7 +105,11 @@ impl Kafka {
     /// Connects a child process to the [`destination`](Self::destination) of its parent.
     pub fn at(destination: &str) -> Self {
         let (servers, topic) = destination.rsplit_once('/').unwrap();
-        Self { bootstrap_servers: servers.into(), topic: topic.into(), cluster: Cluster::External }
+        Self { bootstrap_servers: servers.into(), topic: topic.into(), cluster: Cluster::External, subscribes: false }
+    }
+
+    pub fn subscribing(self) -> Self {
+        Self { subscribes: true, ..self }
     }
 
     /// Returns `bootstrap_servers/topic`.
@@ -112,13 +124,9 @@ impl Kafka {
     /// Returns the source of consumer instance 0 or 1. Together they cover all partitions.
     pub fn instance_source(&self, instance: usize) -> KafkaSource {
         let split = partitions() * 2 / 3;
-        KafkaSource::assign(
-            self.config(),
-            "orders",
-            &self.topic,
-            if instance == 0 { 0..split } else { split..partitions() },
-        )
-        .unwrap()
+        KafkaSource::assign(self.config(), &self.topic, if instance == 0 { 0..split } else { split..partitions() })
+            .map(|source| source.group("orders"))
+            .unwrap()
     }
 
     pub fn config(&self) -> ClientConfig {
@@ -143,6 +151,33 @@ impl Kafka {
     }
 }
 
+/// A new cluster answers `NotCoordinator` until it has created its offsets topic.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn source_recovers_when_the_group_coordinator_is_not_ready() {
+    use outbox_runtime::{
+        Consumer, Delivery, Publisher as _, Tx,
+        rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr},
+    };
+
+    use crate::{
+        consumer::fixture::{Added, event, until},
+        support::{Kind, TestDb},
+    };
+
+    init_openssl();
+    let db = TestDb::new(Kind::Sqlite).await;
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("outbox", partitions(), 1).unwrap();
+    let kafka = Kafka::at(&format!("{}/outbox", cluster.bootstrap_servers()));
+    kafka.publisher().await.unwrap().publish(&event("a", 1)).await.unwrap();
+    cluster.request_errors(RDKafkaApiKey::OffsetFetch, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR; 6]);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let mut status = consumer.status();
+    tokio::spawn(consumer.run(kafka.source("billing").await.unwrap()));
+    until(&mut status, |status| status.applied == 1).await;
+}
+
 impl Broker for Kafka {
     type Publisher = KafkaPublisher;
     type Source = KafkaSource;
@@ -161,8 +196,14 @@ impl Broker for Kafka {
     }
 
     async fn source(&self, group: &str) -> Result<KafkaSource, BoxError> {
+        if self.subscribes {
+            // The mock cluster takes almost a session timeout to rebalance.
+            let mut config = self.config();
+            config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "1000");
+            return Ok(KafkaSource::subscribe(config, &[&self.topic])?.group(group));
+        }
         // Assign the partitions directly, because joining a group takes 30 seconds on tansu.
-        Ok(KafkaSource::assign(self.config(), group, &self.topic, 0..partitions())?)
+        Ok(KafkaSource::assign(self.config(), &self.topic, 0..partitions()).map(|source| source.group(group))?)
     }
 
     async fn interrupt(&self) -> Result<bool, BoxError> {

@@ -9,6 +9,7 @@ mod debezium;
 mod exit;
 mod foreign_events;
 mod foreign_messages;
+mod groups;
 mod handover;
 mod http;
 mod kafka;
@@ -24,3 +25,10 @@ mod sharing;
 mod standalone;
 mod tls;
 mod upcasting;
+
+/// Describes a consumer with the default order policy.
+fn reordering(name: &str) -> outbox_runtime::ConsumerInfo {
+    let mut consumer = outbox_runtime::ConsumerInfo::new(name);
+    consumer.allows_reordering = true;
+    consumer
+}

@@ -31,13 +31,13 @@ async fn assert_readiness(source: impl Source + 'static, is_reachable: bool) {
 
 #[tokio::test]
 async fn source_that_never_connected_is_not_ready() {
-    assert_readiness(RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:1"), "billing"), false).await;
-    assert_readiness(RedisSource::new(Client::open("redis://127.0.0.1:1").unwrap(), "billing"), false).await;
+    assert_readiness(RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:1")), false).await;
+    assert_readiness(RedisSource::new(Client::open("redis://127.0.0.1:1").unwrap()), false).await;
     let nats = ConnectOptions::new().retry_on_initial_connect().connect("127.0.0.1:1").await.unwrap();
-    assert_readiness(NatsSource::new(nats, "billing"), false).await;
+    assert_readiness(NatsSource::new(nats), false).await;
     let mut kafka = ClientConfig::new();
     kafka.set("bootstrap.servers", "127.0.0.1:1");
-    assert_readiness(KafkaSource::subscribe(kafka, "billing", &["outbox"]).unwrap(), false).await;
+    assert_readiness(KafkaSource::subscribe(kafka, &["outbox"]).unwrap(), false).await;
 }
 
 #[tokio::test]

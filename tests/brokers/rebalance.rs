@@ -28,7 +28,8 @@ struct Member {
 
 impl Member {
     fn join(config: ClientConfig, topic: &str, db: &TestDb, handled: watch::Sender<i64>) -> Self {
-        let source = KafkaSource::subscribe(config, &format!("{topic}-ledger"), &[topic]).unwrap();
+        let source =
+            KafkaSource::subscribe(config, &[topic]).map(|source| source.group(format!("{topic}-ledger"))).unwrap();
         let consumer =
             Consumer::builder(db.conn.clone(), "ledger").on(async move |added: Added, delivery: Delivery, tx: &Tx| {
                 add(added, delivery, tx).await?;

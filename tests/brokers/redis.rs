@@ -54,7 +54,7 @@ async fn busy_consumer_renews_lease_and_keeps_streams() {
     for aggregate in 0..100 {
         publisher.publish(&event(&aggregate.to_string(), 1)).await.unwrap();
     }
-    let source = || RedisSource::new(redis.client(), "orders");
+    let source = || RedisSource::new(redis.client()).group("orders");
     let (mut busy, mut idle) = (source(), source());
     // The source buffers further messages, but is not polled again.
     let first = busy.next().await.unwrap().unwrap();
@@ -88,7 +88,7 @@ async fn source_limits_the_bytes_of_a_read() {
         large.payload["note"] = "x".repeat(500_000).into();
         publisher.publish(&large).await.unwrap();
     }
-    let mut source = RedisSource::new(redis.client(), "orders");
+    let mut source = RedisSource::new(redis.client()).group("orders");
     source.next().await.unwrap().unwrap();
     let mut fetched = 0;
     for partition in 0..32 {

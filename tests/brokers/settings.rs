@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    BrokerError, KafkaPublisher, KafkaSource, RabbitConnector, RabbitSource, Source as _, SourceError,
+    BrokerError, ConsumerInfo, KafkaPublisher, KafkaSource, RabbitConnector, RabbitSource, Source as _, SourceError,
     lapin::{Connection, ConnectionProperties},
     rdkafka::ClientConfig,
 };
@@ -39,7 +39,7 @@ fn kafka_publisher_rejects_settings_that_could_lose_events() {
 #[tokio::test]
 async fn kafka_source_rejects_settings_that_could_skip_events() {
     for value in ["latest", "error"] {
-        let result = KafkaSource::subscribe(kafka("auto.offset.reset", value), "billing", &["outbox"]);
+        let result = KafkaSource::subscribe(kafka("auto.offset.reset", value), &["outbox"]);
         assert!(
             matches!(result, Err(BrokerError::InvalidConfig { name: "auto.offset.reset", .. })),
             "{value}: {result:?}"
@@ -49,14 +49,27 @@ async fn kafka_source_rejects_settings_that_could_skip_events() {
 
 #[tokio::test]
 async fn kafka_source_accepts_long_session_timeout() {
-    KafkaSource::subscribe(kafka("session.timeout.ms", "120000"), "billing", &["outbox"]).unwrap();
+    let mut source = KafkaSource::subscribe(kafka("session.timeout.ms", "120000"), &["outbox"]).unwrap();
+    let error = source.connect(&ConsumerInfo::new("billing")).await.unwrap_err();
+    assert!(matches!(error, SourceError::Unavailable { .. }), "{error:?}");
+}
+
+#[tokio::test]
+async fn source_without_a_valid_group_fails() {
+    let result = KafkaSource::subscribe(kafka("group.id", "mail"), &["outbox"]);
+    assert!(matches!(result, Err(BrokerError::InvalidConfig { name: "group.id", .. })), "{result:?}");
+    let mut unconnected = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:1"));
+    assert!(matches!(unconnected.next().await, Err(SourceError::Fatal { .. })));
+    let options = outbox_runtime::async_nats::ConnectOptions::new().retry_on_initial_connect();
+    let mut nats = outbox_runtime::NatsSource::new(options.connect("127.0.0.1:1").await.unwrap());
+    assert!(matches!(nats.connect(&ConsumerInfo::new("billing.v2")).await, Err(SourceError::Fatal { .. })));
 }
 
 #[tokio::test]
 async fn rabbitmq_source_rejects_long_names() {
-    for (group, exchange, is_fatal) in [(252, 255, false), (253, 255, true), (252, 256, true)] {
+    for (group, exchange, is_fatal) in [(246, 255, false), (247, 255, true), (246, 256, true)] {
         let connector = RabbitConnector::new("amqp://127.0.0.1:1");
-        let mut source = RabbitSource::new(connector, "g".repeat(group)).exchange("e".repeat(exchange));
+        let mut source = RabbitSource::new(connector).group("g".repeat(group)).exchange("e".repeat(exchange));
         let error = source.next().await.unwrap_err();
         assert_eq!(matches!(error, SourceError::Fatal { .. }), is_fatal, "{group}, {exchange}: {error:?}");
     }
@@ -75,7 +88,7 @@ async fn rabbitmq_source_times_out_if_server_stalls_after_connecting() {
             connection
         }
     });
-    let mut source = RabbitSource::new(connector, "stalled");
+    let mut source = RabbitSource::new(connector).group("stalled");
     let error = timeout(Duration::from_secs(45), source.next()).await.unwrap().unwrap_err();
     assert!(format!("{error:?}").contains("TimedOut"), "{error:?}");
 }

@@ -108,7 +108,7 @@ async fn three_instances_share_kafka() {
     let kafka = Kafka::mock().await;
     let mut config = kafka.config();
     config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
-    let source = async |_| KafkaSource::subscribe(config.clone(), "ledger", &["outbox"]).unwrap();
+    let source = async |_| KafkaSource::subscribe(config.clone(), &["outbox"]).unwrap();
     Group::new(kafka.publisher().await.unwrap()).await.share(source).await;
 }
 
@@ -133,7 +133,7 @@ async fn nats_cluster_continues_after_its_stream_leader_is_killed() {
     while context.create_stream(config.clone()).await.is_err() {
         sleep(Duration::from_millis(200)).await;
     }
-    let source = async |node| NatsSource::new(connect(node).await, "ledger").ack_wait(Duration::from_secs(2));
+    let source = async |node| NatsSource::new(connect(node).await).ack_wait(Duration::from_secs(2));
     let mut group = Group::new(NatsPublisher::new(connect(0).await)).await;
     group.share(source).await;
 
@@ -156,7 +156,7 @@ async fn nats_source_reads_a_backlog_of_maximum_size_messages() {
         large.payload["note"] = "x".repeat(if sequence % 3 == 0 { 10 } else { 1_040_000 }).into();
         group.publisher.publish(&large).await.unwrap();
     }
-    group.join(NatsSource::new(nats.client().await, "ledger").ack_wait(Duration::from_mins(5)));
+    group.join(NatsSource::new(nats.client().await).ack_wait(Duration::from_mins(5)));
     group.db.until("SELECT count(*) FROM ledger", 20).await;
 }
 
@@ -166,8 +166,7 @@ async fn nats_source_reads_a_backlog_of_maximum_size_messages() {
 async fn nats_instance_that_stops_reading_loses_its_partitions() {
     let nats = Nats::start().await;
     let mut stuck = nats.source("ledger").await.unwrap();
-    stuck.allow_reordering();
-    stuck.connect().await.unwrap();
+    stuck.connect(&super::reordering("ledger")).await.unwrap();
     let mut group = Group::new(nats.publisher().await.unwrap()).await;
     group.join(nats.source("ledger").await.unwrap());
     group.round().await;

@@ -131,7 +131,7 @@ async fn nats_authenticates_and_rejects_untrusted_certificate() {
     let stream =
         jetstream::stream::Config { name: "outbox".into(), subjects: vec!["outbox.*".into()], ..Default::default() };
     jetstream::new(client.clone()).create_stream(stream).await.unwrap();
-    assert_delivers(NatsPublisher::new(client.clone()), NatsSource::new(client, "billing"), &address, dir).await;
+    assert_delivers(NatsPublisher::new(client.clone()), NatsSource::new(client).group("billing"), &address, dir).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +147,7 @@ async fn redis_authenticates_and_rejects_untrusted_certificate() {
     assert_unavailable(publisher(wrong_password), "WRONGPASS").await;
 
     let client = trusted(dir).redis_client(&address).unwrap();
-    assert_delivers(publisher(client.clone()), RedisSource::new(client, "billing"), &address, dir).await;
+    assert_delivers(publisher(client.clone()), RedisSource::new(client).group("billing"), &address, dir).await;
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn redis_authenticates_and_rejects_untrusted_certificate() {
 async fn redis_source_rejects_untrusted_certificate_without_default_provider() {
     let server = Server::start_tls(Software::Redis).await;
     let client = redis::Client::open(url("rediss", PASSWORD, server.port)).unwrap();
-    assert_fails(RedisSource::new(client, "billing").next().await, UNTRUSTED);
+    assert_fails(RedisSource::new(client).group("billing").next().await, UNTRUSTED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,7 +164,7 @@ async fn rabbitmq_authenticates_and_rejects_untrusted_certificate() {
     let server = Server::start_tls(Software::RabbitMq).await;
     let (dir, address) = (server.dir(), url("amqps", PASSWORD, server.port));
     let connector = RabbitConnector::with_tls(&address, &trusted(dir)).unwrap();
-    let source = RabbitSource::new(connector.clone(), "billing");
+    let source = RabbitSource::new(connector.clone()).group("billing");
     assert_delivers(RabbitPublisher::new(connector), source, &address, dir).await;
 
     for (connector, cause) in [

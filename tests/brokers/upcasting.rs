@@ -40,7 +40,7 @@ async fn v6_consumer_upcasts_event_from_broker() {
             sender.send((price, delivery.schema_version()))?;
             Ok(())
         });
-    let running = tokio::spawn(consumer.run(NatsSource::new(nats.client().await, "shop")));
+    let running = tokio::spawn(consumer.run(NatsSource::new(nats.client().await)));
     let price = PriceSet { cents: 4_200, currency: "INR".into() };
     assert_eq!(receiver.recv().await, Some((price, 1)));
     running.abort();

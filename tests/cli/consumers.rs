@@ -224,3 +224,55 @@ each_database! {
         relay.stop().await.unwrap();
     }
 }
+
+/// Runs its arguments on a terminal. Prints a line once they prompt, and confirms when its own input closes.
+const CONFIRM_LATER: &str = r"
+import os, pty, sys
+pid, terminal = pty.fork()
+if pid == 0:
+    os.execv(sys.argv[1], sys.argv[1:])
+output = b''
+while b'[y/N]' not in output:
+    output += os.read(terminal, 4096)
+print(flush=True)
+sys.stdin.read()
+os.write(terminal, b'y')
+try:
+    while chunk := os.read(terminal, 4096):
+        sys.stdout.buffer.write(chunk)
+except OSError:
+    pass
+";
+
+each_database! {
+    ignore = "requires Python";
+    async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
+        use outbox_runtime::admin::repair::{self, Target};
+        use tokio::io::AsyncReadExt as _;
+
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .on(async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::permanent("too little")));
+        let ((mut broker, source), bad) = (Broker::new(), event("a", 1));
+        let run = tokio::spawn(consumer.run(source));
+        broker.settle(&bad).await;
+        drop(broker);
+        run.await.unwrap().unwrap();
+
+        let id = bad.context.event_id;
+        let mut skip = tokio::process::Command::new("python3")
+            .args(["-c", CONFIRM_LATER, env!("CARGO_BIN_EXE_outbox-cli"), "--database-url", &db.url])
+            .args(["quarantine", "skip", &id.to_string(), "--consumer", "billing"])
+            .args(&AUDIT[..4])
+            .stdin(std::process::Stdio::piped())
+            .stdout(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
+        within(skip.stdout.as_mut().unwrap().read_u8()).await.unwrap();
+        let (target, payload) = (Target::Consumer("billing"), serde_json::json!({ "amount": 7 }));
+        let replacement = repair::Replacement::new("ledger.added", 1, &payload).unwrap();
+        repair::replace_unchecked(&db.conn, target, id, replacement, crate::support::RETRY).await.unwrap();
+        let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();
+        assert_eq!(repair::find(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
+        assert!(output.contains("changed"), "{output}");
+    }
+}

@@ -29,6 +29,15 @@ async fn prefilled_source(events: &[Envelope], log: &Log) -> mpsc::Receiver<Inco
     source
 }
 
+/// Raises PostgreSQL's time limit for a batch, which a loaded machine could otherwise reach.
+async fn with_patient_batches(mut db: TestDb) -> TestDb {
+    if db.kind == Kind::Postgres {
+        db.url.push_str("?options[deadlock_timeout]=1min");
+        db.conn = db.connect().await;
+    }
+    db
+}
+
 fn name(event: &Envelope) -> String {
     format!("{}{}", event.context.aggregate_id, event.context.aggregate_sequence)
 }
@@ -45,6 +54,7 @@ fn counts(log: &Log) -> HashMap<String, usize> {
 
 each_database! {
     async fn batch_commits_in_one_transaction_before_acknowledging(db: TestDb) {
+        let db = with_patient_batches(db).await;
         make_ledger(&db.conn).await;
         let mut events: Vec<_> = (1..=4).flat_map(|sequence| ["b", "a", "c"].map(|id| event(id, sequence))).collect();
         // A duplicate within the batch.
@@ -78,6 +88,7 @@ each_database! {
 
 each_database! {
     async fn failed_batch_falls_back_to_individual_deliveries(db: TestDb) {
+        let db = with_patient_batches(db).await;
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
         let log = Log::default();
@@ -203,6 +214,7 @@ each_database! {
 
 each_database! {
     async fn cancelled_batch_acknowledges_nothing(db: TestDb) {
+        let db = with_patient_batches(db).await;
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=3).map(|sequence| event("a", sequence)).collect();
         let log = Log::default();
@@ -254,7 +266,7 @@ each_database! {
 
 /// Returns the number of transactions, and the number of those that applied events of both tenants.
 async fn count_transactions(configure: impl FnOnce(Consumer) -> Consumer) -> (i64, i64) {
-    let db = TestDb::new(Kind::Postgres).await;
+    let db = with_patient_batches(TestDb::new(Kind::Postgres).await).await;
     make_ledger(&db.conn).await;
     let events: Vec<_> = (0..400).map(|id| event(&format!("{}{id}", ["a", "b"][id % 2]), 1)).collect();
     let consumer = configure(Consumer::builder(db.conn.clone(), "billing").concurrency(2)).on(add::<1>);
@@ -267,19 +279,23 @@ async fn count_transactions(configure: impl FnOnce(Consumer) -> Consumer) -> (i6
 
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn batching_is_on_by_default_and_respects_the_key_and_the_opt_out() {
-    let (all, mixed) = count_transactions(|consumer| consumer).await;
+async fn batching_is_opt_in_and_respects_the_key() {
+    let (all, mixed) = count_transactions(|consumer| consumer.batch(16)).await;
     assert!(all < 400 && mixed > 0, "{all} transactions, {mixed} mixed");
-    let by_tenant = |consumer: Consumer| consumer.batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
+    let by_tenant = |consumer: Consumer| consumer.batch(16).batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
     let (all, mixed) = count_transactions(by_tenant).await;
     assert!(all < 400 && mixed == 0, "{all} transactions, {mixed} mixed");
-    assert_eq!(count_transactions(|consumer| consumer.batch(1)).await, (400, 0));
-    assert_eq!(count_transactions(|consumer| consumer.batch_key(|_| None)).await, (400, 0));
-    assert_eq!(count_transactions(|consumer| consumer.batch_key(|_| panic!("injected panic"))).await, (400, 0));
+    assert_eq!(count_transactions(|consumer| consumer).await, (400, 0));
+    assert_eq!(count_transactions(|consumer| consumer.batch(16).batch_key(|_| None)).await, (400, 0));
+    assert_eq!(
+        count_transactions(|consumer| consumer.batch(16).batch_key(|_| panic!("injected panic"))).await,
+        (400, 0)
+    );
 }
 
 each_database! {
     async fn hanging_handler_costs_the_rest_of_its_batch_no_attempt(db: TestDb) {
+        let db = with_patient_batches(db).await;
         make_ledger(&db.conn).await;
         let events = ["a", "b", "c", "d"].map(|id| event(id, 1));
         let (log, source) = (Log::default(), prefilled_source(&events, &Log::default()).await);
@@ -337,8 +353,9 @@ async fn slow_statement_cannot_keep_a_cancelled_batch_open() {
     let consumer =
         consumer.handler_timeout(Duration::from_hours(1)).on(async |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "b" {
-                // Only a batch has a lock timeout.
-                tx.execute_unprepared("SELECT pg_sleep(600) WHERE current_setting('lock_timeout') <> '0'").await?;
+                // Only a batch has written the row of the other event in this transaction.
+                let sleep = "SELECT pg_sleep(600) FROM ledger WHERE xmin = pg_current_xact_id()::xid";
+                tx.execute_unprepared(sleep).await?;
             }
             add(event, delivery, tx).await
         });
@@ -376,7 +393,6 @@ async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
 
     let source = prefilled_source(&events[1..], &Log::default()).await;
     let failing = Consumer::builder(db.connect().await, "billing")
-        .batch(1)
         .on(async |_: Added, _: Delivery, _: &Tx| Err(permanent("invalid amount")));
     within(failing.run(source)).await.unwrap();
     within(batch).await.unwrap().unwrap();

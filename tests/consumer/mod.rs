@@ -8,6 +8,7 @@ pub mod concurrency;
 pub mod delivery;
 pub mod effect_journal;
 pub mod effects;
+pub mod environment;
 pub mod foreign;
 pub mod handler_errors;
 pub mod handler_types;

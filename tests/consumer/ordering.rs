@@ -250,3 +250,26 @@ each_database! {
         assert_eq!(db.texts(sql).await, (1..=12).map(|nth| nth.to_string()).collect::<Vec<_>>());
     }
 }
+
+each_database! {
+    async fn gap_from_a_split_router_names_its_cause_and_ends_with_the_order_policy(db: TestDb) {
+        use outbox_runtime::{OrderPolicy, Publisher as _, Router};
+
+        make_ledger(&db.conn).await;
+        let (bus, elsewhere) = (outbox_runtime::LocalBus::new(["billing"]).unwrap(), crate::support::publisher::Recorder::new());
+        let router = Router::new(bus.clone()).split_unordered(|event| event.context.aggregate_sequence == 1, elsewhere);
+        let ordered = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(std::time::Duration::ZERO).on(add::<1>);
+        let (mut status, run) = (ordered.status(), tokio::spawn(ordered.run(bus.source("billing").unwrap())));
+        for sequence in 1..=2 {
+            router.publish(&event("a", sequence)).await.unwrap();
+        }
+        until(&mut status, |status| status.overdue_gaps == 1).await;
+        assert!(last_errors(&db.conn, "a").await[0].contains("`OrderPolicy::Ignore`"));
+        run.abort();
+        let _ = run.await;
+
+        let unordered = Consumer::builder(db.conn.clone(), "billing").order(OrderPolicy::Ignore).on(add::<1>);
+        tokio::spawn(unordered.run(bus.source("billing").unwrap()));
+        db.until("SELECT count(*) FROM ledger", 1).await;
+    }
+}

@@ -174,3 +174,96 @@ each_database! {
         }
     }
 }
+
+/// Each consumer starts after the previous one has taken every connection that it can get.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn consumer_gets_a_connection_next_to_two_that_hang() {
+    for kind in [Kind::Postgres, Kind::MariaDb] {
+        let db = TestDb::new(kind).await;
+        make_ledger(&db.conn).await;
+        let (pool, mut brokers) = (db.connect_with(10).await, Vec::new());
+        for (name, handlers) in [("billing", 7), ("loyalty", 1)] {
+            let gate = Gate::new(|_| true);
+            let handler_gate = gate.clone();
+            let consumer = Consumer::builder(pool.clone(), name).handler_timeout(Duration::MAX).on(
+                async move |_: Added, delivery: Delivery, _: &Tx| {
+                    handler_gate.pass(&delivery).await;
+                    Ok(())
+                },
+            );
+            let (broker, source) = Broker::new();
+            for aggregate in 0..20 {
+                broker.deliver(&event(&aggregate.to_string(), 1)).await;
+            }
+            tokio::spawn(consumer.run(source));
+            within(gate.wait_for_arrivals(handlers)).await;
+            brokers.push(broker);
+        }
+        let consumer = Consumer::builder(pool.clone(), "search").on(add::<1>);
+        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        for aggregate in 0..100 {
+            broker.deliver(&event(&aggregate.to_string(), 1)).await;
+        }
+        until(&mut status, |status| status.applied == 100).await;
+        within(pool.execute_unprepared("SELECT 1")).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn consumer_is_not_ready_while_others_hold_a_pool_that_is_too_small() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let pool = db.connect_with(2).await;
+    let [(_idle, mut waiting), (hanging, _)] = ["search", "billing"].map(|name| {
+        let consumer = Consumer::builder(pool.clone(), name).handler_timeout(Duration::MAX);
+        let consumer = consumer.on(async |_: Added, _: Delivery, _: &Tx| std::future::pending().await);
+        let ((broker, source), status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        (broker, status)
+    });
+    until(&mut waiting, |status| status.health().ready).await;
+    hanging.deliver(&event("a", 1)).await;
+    until(&mut waiting, |status| status.blocked_by_handler).await;
+}
+
+#[tokio::test]
+async fn excessive_concurrency_is_a_configuration_error() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(usize::MAX).on(add::<1>);
+    let error = consumer.run(Broker::new().1).await.unwrap_err();
+    assert!(matches!(&error, outbox_runtime::ConsumeError::InvalidConfig(text) if text.contains("concurrency")));
+}
+
+/// Nine of the ten connections are idle. The consumer must either use one or report that it is blocked.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn one_hung_handler_does_not_silently_stop_a_consumer_among_idle_ones() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let pool = db.connect_with(10).await;
+    let started = std::sync::Arc::new(tokio::sync::Notify::new());
+    let mut consumers = Vec::new();
+    for index in 0..9 {
+        let started = std::sync::Arc::clone(&started);
+        let consumer = Consumer::builder(pool.clone(), format!("consumer-{index}")).on(
+            async move |_: Added, delivery: Delivery, _: &Tx| {
+                if delivery.aggregate_id() == "hung" {
+                    started.notify_one();
+                    std::future::pending::<()>().await;
+                }
+                Ok(())
+            },
+        );
+        let ((mut broker, source), status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        broker.settle(&event("warm", 1)).await;
+        consumers.push((broker, status));
+    }
+    let (broker, status) = &mut consumers[0];
+    broker.deliver(&event("hung", 1)).await;
+    within(started.notified()).await;
+    broker.deliver(&event("other", 1)).await;
+    let noticed = until(status, |status| status.applied == 2 || status.blocked_by_handler);
+    tokio::time::timeout(Duration::from_secs(20), noticed).await.expect("neither applied nor reported as blocked");
+}

@@ -1,7 +1,7 @@
 //! Consumers whose types and versions differ from the producer's.
 
 use outbox_runtime::{
-    COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError, OlderVersions, RawEvent, UnknownTypes,
+    COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError, NotCancelSafe, OlderVersions, RawEvent, UnknownTypes,
     admin::repair::{self, Audit, Target},
     prelude::*,
 };
@@ -181,7 +181,7 @@ each_database! {
     async fn published_header_matches_version_after_repair(db: TestDb) {
         let tx = db.begin().await;
         let rejected = ["a", "b", "c"].map(|till| (till, Paid { amount: 13, ..Paid::default() }));
-        let stored = Till::append_all(&tx, rejected).await.unwrap();
+        let stored = Till::append_all(&NotCancelSafe(&tx), rejected).await.unwrap();
         tx.commit().await.unwrap();
         let recorder = Recorder::new();
         let decide = |event: &Envelope| match event.payload["amount"].as_i64() {

@@ -2,7 +2,7 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use outbox_runtime::{TxPolicy, transact};
+use outbox_runtime::{NotCancelSafe, TxPolicy, transact};
 use rand::Rng as _;
 
 use super::{assert_once_and_in_order, scale};
@@ -85,7 +85,7 @@ async fn assert_published_after_long_transaction(kind: Kind) {
     let tx = db.begin().await;
     let mut late = Order::place(0);
     late.raise(1);
-    let late = late.save(&tx).await.unwrap().id.to_string();
+    let late = late.save(&NotCancelSafe(&tx)).await.unwrap().id.to_string();
     // The open transaction does not block later events of other aggregates.
     save_orders(&db, 20, 2).await;
     recorder.wait_for(40).await;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, Envelope, LocalBus, Publisher as _, RawEvent, Relay, Tx, TxPolicy, transact};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, LocalBus, NotCancelSafe, Publisher as _, RawEvent, Relay, Tx, TxPolicy, transact,
+};
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -26,7 +28,7 @@ async fn full_pool(url: &str) -> DatabaseConnection {
 
 async fn save_in_plain_transaction(db: &DatabaseConnection) -> Result<(), DbErr> {
     let tx = db.begin().await?;
-    Order::place(4).save(&tx).await?;
+    Order::place(4).save(&NotCancelSafe(&tx)).await?;
     tx.commit().await
 }
 

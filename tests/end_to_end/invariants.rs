@@ -75,6 +75,7 @@ fn start_consumers(db: &DatabaseConnection, bus: &LocalBus) -> [RunningConsumer;
             .concurrency(4)
             // Reordering in the consumer would hide ordering bugs in the relay.
             .order(OrderPolicy::Reject)
+            .batch(16)
             .on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
                 record_effect(name, &delivery, tx).await?;
                 // Every seventh event fails its first attempt after writing its effect.

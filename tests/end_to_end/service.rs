@@ -173,7 +173,7 @@ async fn relay_only_and_consumer_only_services_are_independent() {
 struct LateSource(CancellationToken);
 
 impl Source for LateSource {
-    async fn connect(&mut self) -> Result<(), SourceError> {
+    async fn connect(&mut self, _: &outbox_runtime::ConsumerInfo) -> Result<(), SourceError> {
         if self.0.is_cancelled() { Ok(()) } else { Err(SourceError::unavailable("down")) }
     }
 

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use outbox_runtime::{
-    SaveError,
+    NotCancelSafe, SaveError,
     admin::{
         self, Severity,
         events::{self, EventFilter},
@@ -73,7 +73,7 @@ each_database! {
     async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
         let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
         let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
-        let consumer = Consumer::builder(inbox.conn.clone(), "audit").on(async move |_: Booked, event: Delivery, _: &Tx| {
+        let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch(16).on(async move |_: Booked, event: Delivery, _: &Tx| {
             assert!(event.aggregate_type() == "wallet" && event.aggregate_id().parse::<i64>().is_ok());
             journal.lock().unwrap().push((event.aggregate_sequence(), event.event_id().to_string()));
             Ok(())
@@ -99,7 +99,7 @@ async fn fill(db: &TestDb) {
     }
     save_all(&mut wallets, &db.conn).await.unwrap();
     let tx = db.begin().await;
-    Fee::append(&tx, 1, Booked { cents: -1 }).await.unwrap();
+    Fee::append(&NotCancelSafe(&tx), 1, Booked { cents: -1 }).await.unwrap();
     tx.commit().await.unwrap();
     wallets[0].book(-5).delete(&db.conn).await.unwrap();
     Tally::open(1, 0).save(&db.conn).await.unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outbox_runtime::{MAX_PAYLOAD_DEPTH, PayloadError, SaveError, prelude::*};
+use outbox_runtime::{MAX_PAYLOAD_DEPTH, NotCancelSafe, PayloadError, SaveError, prelude::*};
 use serde_json::json;
 
 use super::round_trip::nest;
@@ -92,7 +92,7 @@ each_database! {
             }
             // The transaction is still usable, and so is the root once the invalid event is retracted.
             assert!(root.retract(bad));
-            root.save(&tx).await.unwrap();
+            root.save(&NotCancelSafe(&tx)).await.unwrap();
             tx.commit().await.unwrap();
             assert_eq!(db.stored("oddities").await, [id + 1; 4]);
         }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_runtime::{BoxError, TxPolicy, transact};
+use outbox_runtime::{BoxError, NotCancelSafe, TxPolicy, transact};
 use sea_orm::TransactionTrait as _;
 
 use crate::{
@@ -50,7 +50,7 @@ each_database! {
         relay.status().wait_for(|status| status.caught_up).await.unwrap();
         for round in 1..=5 {
             let tx = db.conn.begin().await.unwrap();
-            Order::place(1).save(&tx).await.unwrap();
+            Order::place(1).save(&NotCancelSafe(&tx)).await.unwrap();
             tx.commit().await.unwrap();
             recorder.wait_for(round).await;
         }

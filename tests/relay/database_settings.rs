@@ -150,3 +150,105 @@ async fn outboxes_in_separate_schemas_are_independent() {
     }
     assert_eq!(db.rows("outbox_events").await, 0, "the outbox in `public` must stay empty");
 }
+
+/// Runs `test` with the administrator's database and a pool whose role has every privilege but does not own the tables.
+async fn with_ordinary_role(test: impl AsyncFnOnce(&TestDb, sea_orm::DatabaseConnection)) {
+    let db = TestDb::new(Kind::Postgres).await;
+    fixtures::create_tables(&db).await;
+    let role = format!("outbox_test_{}", uuid::Uuid::new_v4().simple());
+    db.run(&format!(
+        "CREATE ROLE {role}; GRANT ALL ON ALL TABLES IN SCHEMA public TO {role};
+         GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {role}"
+    ))
+    .await;
+    let mut options = sea_orm::ConnectOptions::new(format!("{}?options[role]={role}", db.url));
+    options.sqlx_logging(false);
+    test(&db, sea_orm::Database::connect(options).await.unwrap()).await;
+    db.run(&format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn relay_is_not_ready_while_row_level_security_hides_events() {
+    with_ordinary_role(async |db, pool| {
+        super::save_orders(db, 10, 1).await;
+        db.run("ALTER TABLE outbox_pending ENABLE ROW LEVEL SECURITY").await;
+        let publisher = Recorder::new();
+        let relay = fast_relay(&pool, publisher.clone()).start().await.unwrap();
+        let status = relay.status().borrow().clone();
+        let reason = status.health().reason.unwrap_or_default();
+        assert!(reason.contains("row-level security") && reason.contains("outbox_pending"), "{status:?}");
+        assert!(!status.caught_up);
+        let findings = outbox_runtime::admin::examine(&pool).await.unwrap();
+        assert!(findings.iter().any(|finding| finding.found.contains("row-level security")), "{findings:?}");
+
+        db.run("CREATE POLICY everything ON outbox_pending USING (true)").await;
+        publisher.wait_for(10).await;
+        relay.status().wait_for(|status| status.health().ready).await.unwrap();
+        // A policy can also appear while the relay is running.
+        db.run("CREATE POLICY nothing ON outbox_pending AS RESTRICTIVE USING (false)").await;
+        relay.status().wait_for(|status| !status.health().ready).await.unwrap();
+        relay.stop().await.unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn row_level_security_stops_cleanup_replays_and_consumers() {
+    use outbox_runtime::replay::{Replay, Selection};
+
+    with_ordinary_role(async |db, pool| {
+        let assert_refused = |result: anyhow::Result<()>| {
+            let error = format!("{:#}", result.unwrap_err());
+            assert!(error.contains("row-level security"), "{error}");
+        };
+        super::save_orders(db, 10, 1).await;
+        // To this role, every event now appears published.
+        db.run("ALTER TABLE outbox_pending ENABLE ROW LEVEL SECURITY").await;
+        let cleanup = outbox_runtime::admin::Cleanup::older_than(Duration::ZERO).run(&pool).await;
+        assert_eq!(db.rows("outbox_events").await, 10);
+        assert_refused(cleanup.map(drop).map_err(Into::into));
+
+        let consumer =
+            || Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+        db.run("ALTER TABLE outbox_events ENABLE ROW LEVEL SECURITY").await;
+        let rebuild = Replay::rebuild(pool.clone(), Selection::all(), consumer(), async |_: &Tx| Ok(()));
+        assert_refused(Box::pin(rebuild.run()).await.map(drop).map_err(Into::into));
+
+        for table in ["consumer_parked", "consumer_meta"] {
+            db.run(&format!("ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")).await;
+            assert_refused(consumer().run(crate::consumer::fixture::Broker::new().1).await.map_err(Into::into));
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn consumer_that_cannot_record_events_does_not_start() {
+    with_ordinary_role(async |db, pool| {
+        let current = sea_orm::Statement::from_string(pool.get_database_backend(), "SELECT CAST(current_user AS text)");
+        let role: String = pool.query_one_raw(current).await.unwrap().unwrap().try_get_by_index(0).unwrap();
+        db.run(&format!("REVOKE INSERT ON processed_events FROM {role}")).await;
+        let consumer = Consumer::builder(pool, "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+        let error = consumer.run(crate::consumer::fixture::Broker::new().1).await.unwrap_err();
+        assert!(format!("{:#}", anyhow::Error::from(error)).contains("processed_events"));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn relay_and_consumer_report_disabled_autocommit() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    let pool = sea_orm::sqlx::mysql::MySqlPoolOptions::new().max_connections(3).after_connect(|connection, _| {
+        Box::pin(async move { sea_orm::sqlx::Executor::execute(connection, "SET autocommit = 0").await.map(drop) })
+    });
+    let pool = sea_orm::SqlxMySqlConnector::from_sqlx_mysql_pool(pool.connect(&db.url).await.unwrap());
+    let consumer = Consumer::builder(pool.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
+    let error = consumer.run(crate::consumer::fixture::Broker::new().1).await.unwrap_err();
+    assert!(format!("{:#}", anyhow::Error::from(error)).contains("autocommit"));
+    let relay = fast_relay(&pool, Recorder::new()).start().await.unwrap();
+    assert!(relay.health().reason.unwrap().contains("autocommit"));
+}

@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    CleanupConfig, Envelope, PublishError, Retention, RetryPolicy,
+    CleanupConfig, Envelope, NotCancelSafe, PublishError, Retention, RetryPolicy,
     admin::repair::{self, Audit, Target},
 };
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
@@ -38,10 +38,10 @@ async fn save_uncommitted(db: &TestDb, existing: Uuid) -> DatabaseTransaction {
     let tx = db.conn.begin().await.unwrap();
     let mut new = Order::place(1);
     new.raise(2);
-    new.save(&tx).await.unwrap();
+    new.save(&NotCancelSafe(&tx)).await.unwrap();
     let mut order = Order::load(&tx, existing).await.unwrap();
     order.raise(77);
-    order.save(&tx).await.unwrap();
+    order.save(&NotCancelSafe(&tx)).await.unwrap();
     tx
 }
 

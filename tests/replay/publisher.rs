@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
+    Envelope, NotCancelSafe, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
     admin::{
         Cleanup,
         repair::{self, Audit, Target},
@@ -291,7 +291,7 @@ each_database! {
         save_orders(&db, 2, 3).await;
         publish_all(&db).await;
         let open = db.begin().await;
-        Order::place(1).save(&open).await.unwrap();
+        Order::place(1).save(&NotCancelSafe(&open)).await.unwrap();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new());
         // Well below MariaDB's lock wait timeout of 50 s.
         let outcome =

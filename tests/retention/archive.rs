@@ -218,3 +218,33 @@ each_database! {
         assert_eq!(sink.batches().concat().len(), 2);
     }
 }
+
+each_database! {
+    async fn cleanup_without_the_relays_archive_is_refused(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 10, 1).await;
+        published_long_ago(&db).await;
+        let sink = RecordingSink::new(SinkMode::Fail);
+        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).archive(sink);
+        // The refusal must not depend on the relay running.
+        relay.start().await.unwrap().stop().await.unwrap();
+        let cleanup = ["cleanup", "--older-than", "1h", "--yes"];
+        let refused = crate::cli::outbox::outbox(&db, &cleanup).await;
+        assert!(refused.stderr.contains("--without-archive"), "{refused:?}");
+
+        let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR)).start().await.unwrap();
+        let mut status = relay.status();
+        let paused = status.wait_for(|status| status.cleanup.last_error.is_some()).await.unwrap().clone();
+        assert!(paused.cleanup.last_error.unwrap().contains("archive"));
+        relay.stop().await.unwrap();
+        let error = relay_with_retention(&db, Recorder::new(), Retention::None).start().await.unwrap_err();
+        assert!(error.to_string().contains("archive"), "{error}");
+        assert_eq!(db.rows("outbox_events").await, 10);
+
+        for (flag, is_refused_afterwards) in [("--without-archive", true), ("--stop-archiving", false)] {
+            crate::cli::outbox::outbox_ok(&db, &[&cleanup[..], &[flag]].concat()).await;
+            assert_eq!(db.rows("outbox_events").await, 0);
+            assert_eq!(Cleanup::older_than(HOUR).run(&db.conn).await.is_err(), is_refused_afterwards);
+        }
+    }
+}

@@ -83,9 +83,9 @@ stage_crash() {
 
 stage_doctests() { cargo test --quiet --profile dev "${EVERYTHING[@]}" --doc; }
 
-# Usage: quickstart sqlite|postgres|mysql [--uninterrupted]
+# Usage: quickstart sqlite|postgres|mysql BATCH_SIZE [--uninterrupted]
 quickstart() {
-  local database=outbox_test_${BASHPID}_0 url
+  local database=outbox_test_${BASHPID}_$2 url
   case $1 in
     sqlite) url='sqlite://quickstart.db?mode=rwc' ;;
     postgres) postgres_sql -c "CREATE DATABASE $database"; url=$OUTBOX_TEST_POSTGRES/$database ;;
@@ -110,7 +110,7 @@ stage_examples() {
     run_quietly "$CARGO_TARGET_DIR/debug/$example"
   done
   local status=0
-  quickstart sqlite &
+  quickstart sqlite 1 &
   tests/scripts/orders || status=$?
   run_checkout
   wait $!
@@ -135,7 +135,10 @@ stage_quickstart() {
   select_recent_versions
   stage_build
   require_databases
-  for database in sqlite postgres mysql; do quickstart "$database" --uninterrupted; done
+  for database in sqlite postgres mysql; do
+    quickstart "$database" 1 --uninterrupted
+    quickstart "$database" 64
+  done
 }
 
 stage_kafka() {

@@ -1,6 +1,6 @@
 //! Contents of the event log, the pending queue and the status view.
 
-use outbox_runtime::{Tx, prelude::*};
+use outbox_runtime::{NotCancelSafe, Tx, prelude::*};
 use sea_orm::{Database, EntityTrait as _};
 
 use crate::{
@@ -38,7 +38,7 @@ async fn o1_late_commit_is_not_skipped() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let slow = db.begin().await;
-    Tally::open(1, 0).save(&slow).await.unwrap();
+    Tally::open(1, 0).save(&NotCancelSafe(&slow)).await.unwrap();
     let recorder = Recorder::new();
     let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();
     Tally::open(2, 0).save(&db.conn).await.unwrap();

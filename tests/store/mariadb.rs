@@ -1,6 +1,6 @@
 //! MariaDB specifics: no `RETURNING`, non-transactional DDL, case-insensitive collations and deadlock rollbacks.
 
-use outbox_runtime::{SaveError, Tx, prelude::*};
+use outbox_runtime::{NotCancelSafe, SaveError, Tx, prelude::*};
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::oneshot;
 
@@ -177,7 +177,7 @@ async fn save_in_caller_transaction_fails_after_ignored_deadlock() {
         tx.execute_unprepared("UPDATE tallies SET total = 5 WHERE id = 2").await.unwrap();
         proceed.send(()).unwrap();
         assert!(tx.execute_unprepared("UPDATE tallies SET total = 5 WHERE id = 1").await.is_err());
-        assert!(matches!(Tally::open(3, 0).save(&tx).await, Err(SaveError::Db { .. })));
+        assert!(matches!(Tally::open(3, 0).save(&NotCancelSafe(&tx)).await, Err(SaveError::Db { .. })));
         tx.commit().await.unwrap();
     };
     let winner = async { win_deadlock(&db, locked, proceed_rx).await.rollback().await.unwrap() };

@@ -144,7 +144,7 @@ async fn update_status(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(),
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("ordering", Entity).await?, service::nats().await?);
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status).run(NatsSource::new(nats, "ordering"));
+    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status).run(NatsSource::new(nats));
     let app = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

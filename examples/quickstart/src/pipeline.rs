@@ -39,13 +39,14 @@ pub async fn run(
     db: &DatabaseConnection,
     remaining: &[Purchase],
     missing: MissingEvents,
+    batch: usize,
     counter: &PurchaseCounter,
     bar: &ProgressBar,
 ) -> Result<()> {
     let bus = LocalBus::new([revenue::NAME, loyalty::NAME, tiers::NAME])?;
-    let revenue = Consumer::builder(db.clone(), revenue::NAME).on(revenue::handle);
-    let loyalty = Consumer::builder(db.clone(), loyalty::NAME).on(loyalty::handle);
-    let tiers = Consumer::builder(db.clone(), tiers::NAME).on(tiers::handle);
+    let revenue = Consumer::builder(db.clone(), revenue::NAME).batch(batch).on(revenue::handle);
+    let loyalty = Consumer::builder(db.clone(), loyalty::NAME).batch(batch).on(loyalty::handle);
+    let tiers = Consumer::builder(db.clone(), tiers::NAME).batch(batch).on(tiers::handle);
     let waits = [
         wait_for_consumer(revenue.status(), missing.revenue, bar),
         wait_for_consumer(loyalty.status(), missing.loyalty, bar),

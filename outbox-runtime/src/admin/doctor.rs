@@ -125,14 +125,22 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
     tables.retain(|table| Schema::ALL.iter().any(|schema| schema.tables().contains(&table.as_str())));
 
     let mut findings = Vec::new();
+    let mut blocking = Vec::new();
     for schema in schemas {
         findings.extend(check_version(db, schema).await?);
+        match schema.check_settings(db).await {
+            Err(StoreError::Setting { problem, remedy }) => {
+                blocking.push(finding("settings", Severity::Problem, problem, remedy));
+            }
+            result => result?,
+        }
     }
+    blocking.dedup();
     if findings.is_empty() {
         findings.push(passed("tables", format!("{} present", tables.len())));
     }
     findings.push(check_indexes(db, &tables).await?);
-    findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?));
+    findings.extend(check_settings(db.get_database_backend(), &doctor::settings(db).await?, blocking));
     findings.push(check_clock(doctor::clock_skew(db).await?));
     findings.extend(check_transactions(db).await?);
 
@@ -188,6 +196,12 @@ async fn check_version(db: &DatabaseConnection, schema: Schema) -> Result<Option
             let found = format!("this role cannot read the {name} schema version");
             finding("tables", Severity::Note, found, "use a role with the privileges of `outbox_operator`")
         }
+        Err(StoreError::Setting { .. }) => finding(
+            "tables",
+            Severity::Problem,
+            format!("the {name} schema version is not visible"),
+            "fix the settings",
+        ),
         Err(StoreError::NotMigrated) => {
             finding("tables", Severity::Problem, format!("the {name} migration has not finished"), migrate)
         }
@@ -253,10 +267,10 @@ async fn check_transactions(db: &DatabaseConnection) -> Result<Vec<Finding>, Sto
     Ok(findings)
 }
 
-fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>) -> Vec<Finding> {
+/// Adds the findings about the server's settings to `findings`.
+fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>, mut findings: Vec<Finding>) -> Vec<Finding> {
     let equals =
         |name: &str, expected: &str| settings.get(name).is_some_and(|value| value.eq_ignore_ascii_case(expected));
-    let mut findings = Vec::new();
     let mut report_if = |condition: bool, severity, found: &str, remedy| {
         if condition {
             findings.push(finding("settings", severity, found, remedy));
@@ -285,10 +299,6 @@ fn check_settings(backend: DbBackend, settings: &BTreeMap<String, String>) -> Ve
             report_if(serializable("default_transaction_isolation"), Severity::Note, found, remedy);
         }
         DbBackend::MySql => {
-            let logs_statements = equals("log_bin", "ON") && equals("binlog_format", "STATEMENT");
-            let found = "binlog_format is STATEMENT, which InnoDB rejects in the READ COMMITTED transactions of \
-                repairs";
-            report_if(logs_statements, Severity::Problem, found, "SET GLOBAL binlog_format = 'ROW' (or MIXED)");
             let defers_flush = settings.get("innodb_flush_log_at_trx_commit").is_some_and(|value| value != "1");
             let remedy = "set it to 1; otherwise a crash can lose recent commits";
             report_if(defers_flush, Severity::Note, "innodb_flush_log_at_trx_commit is not 1", remedy);

@@ -7,7 +7,7 @@ use tracing::Instrument as _;
 use super::{
     connection::{OutboxTransaction, sealed::ConnectionKind},
     error::SaveError,
-    key,
+    key, locks,
     pending::PendingEvent,
     root::Aggregate,
     save::{StoredEvent, append_events, build_events},
@@ -119,7 +119,15 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
         return Err(SaveError::SavepointOpen { aggregate });
     }
     let span = span::save(aggregate, events.len());
-    let events = build(aggregate, sequence_name, events);
+    let events = build(aggregate, sequence_name, events).and_then(|events| {
+        for event in &events {
+            if locks::would_wait_forever(tx, sequence_name, || event.aggregate_id.clone()) {
+                return Err(SaveError::OutsideTransaction { aggregate });
+            }
+            locks::record(tx, sequence_name, &event.aggregate_id);
+        }
+        Ok(events)
+    });
     let ids = EventIds::appended(events.as_deref().unwrap_or_default());
     let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
         // The caller may already have written the rows, so invalid input must fail the transaction like a partial save.

@@ -1,6 +1,10 @@
 //! The connection types on which roots can be loaded and saved.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DatabaseExecutor, DatabaseTransaction};
+use async_trait::async_trait;
+use sea_orm::{
+    ConnectionTrait, DatabaseConnection, DatabaseExecutor, DatabaseTransaction, DbBackend, DbErr, ExecResult,
+    QueryResult, Statement,
+};
 
 use crate::db::Tx;
 
@@ -13,12 +17,14 @@ use crate::db::Tx;
 ///
 /// # Using `DatabaseTransaction`
 ///
+/// On MySQL and MariaDB, saving on a `DatabaseTransaction` fails with
+/// [`SaveError::PlainTransaction`](crate::SaveError::PlainTransaction). Use [`transact`](crate::transact), or see
+/// [`NotCancelSafe`].
+///
 /// Always roll back a `DatabaseTransaction` after a failed or cancelled `save`. Unlike [`Tx`], it does not protect
 /// against these cases:
 ///
 /// - PostgreSQL reports success for the `COMMIT` of an aborted transaction, but stores nothing.
-/// - On MySQL and MariaDB, a cancelled `save` can roll back the whole transaction. Later writes then commit without
-///   the earlier ones. Cancelling any other statement, including `load`, can make the connection hang.
 /// - SQLite can roll back automatically, for example when the disk is full. Later writes then commit without the
 ///   earlier ones.
 /// - A `save` on the outer transaction while a savepoint is open is rolled back with that savepoint.
@@ -27,7 +33,8 @@ use crate::db::Tx;
 ///
 /// A cancelled `save` or `delete` never commits a row without its events, and the root keeps its events.
 ///
-/// - On a `DatabaseConnection`, it is rolled back unless the commit has started.
+/// - On a `DatabaseConnection`, it is rolled back unless the commit has started. With `skip_hooks` on PostgreSQL, the
+///   commit starts with the save's only statement, which may still be waiting for a lock.
 /// - A [`Tx`] refuses to commit.
 /// - On a `DatabaseTransaction`, the commit stores all of the save or none of it, or fails.
 ///
@@ -73,6 +80,55 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 )]
 pub trait OutboxTransaction: OutboxConnection {}
 
+/// Allows saving on a plain `DatabaseTransaction` on MySQL and MariaDB, **provided that the save is never cancelled**.
+///
+/// If a timeout or `select!` drops such a save, the transaction can commit the row without its events, and its
+/// connection can hang. Web servers cancel a request's future when the client disconnects, so run the whole transaction
+/// in a spawned task. Prefer [`transact`](crate::transact), which has none of these problems. On other databases, this
+/// wrapper changes nothing.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::{BoxError, NotCancelSafe};
+/// use sea_orm::{DbErr, TransactionTrait as _};
+///
+/// async fn place(db: sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+///     let task = tokio::spawn(async move {
+///         let tx = db.begin().await?;
+///         Order::place(4_200).save(&NotCancelSafe(&tx)).await.map_err(DbErr::from)?;
+///         tx.commit().await
+///     });
+///     Ok(task.await??)
+/// }
+/// # fn main() {}
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct NotCancelSafe<'t>(pub &'t DatabaseTransaction);
+
+#[async_trait]
+impl ConnectionTrait for NotCancelSafe<'_> {
+    fn get_database_backend(&self) -> DbBackend {
+        self.0.get_database_backend()
+    }
+    async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+        self.0.execute_raw(statement).await
+    }
+    async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+        self.0.execute_unprepared(sql).await
+    }
+    async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+        self.0.query_one_raw(statement).await
+    }
+    async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        self.0.query_all_raw(statement).await
+    }
+}
+
+// The compiler must not suggest this wrapper as the remedy for a wrong argument.
+#[diagnostic::do_not_recommend]
+impl OutboxConnection for NotCancelSafe<'_> {}
+#[diagnostic::do_not_recommend]
+impl OutboxTransaction for NotCancelSafe<'_> {}
 impl OutboxConnection for DatabaseConnection {}
 impl OutboxConnection for DatabaseTransaction {}
 impl OutboxConnection for DatabaseExecutor<'_> {}
@@ -81,13 +137,14 @@ impl OutboxTransaction for DatabaseTransaction {}
 impl OutboxTransaction for Tx {}
 
 pub(super) mod sealed {
-    use super::{DatabaseConnection, DatabaseExecutor, DatabaseTransaction, Tx};
+    use super::{DatabaseConnection, DatabaseExecutor, DatabaseTransaction, NotCancelSafe, Tx};
 
     /// The concrete type of an `OutboxConnection`.
     #[derive(Debug)]
     pub enum ConnectionKind<'c> {
         Pool(&'c DatabaseConnection),
         Transaction(&'c DatabaseTransaction),
+        NotCancelSafe(&'c DatabaseTransaction),
         Tx(&'c Tx),
     }
 
@@ -111,6 +168,11 @@ pub(super) mod sealed {
                 Self::Transaction(tx) => ConnectionKind::Transaction(tx),
                 Self::OwnedTransaction(tx) => ConnectionKind::Transaction(tx),
             }
+        }
+    }
+    impl Sealed for NotCancelSafe<'_> {
+        fn connection_kind(&self) -> ConnectionKind<'_> {
+            ConnectionKind::NotCancelSafe(self.0)
         }
     }
     impl Sealed for Tx {

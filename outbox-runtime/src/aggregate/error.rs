@@ -29,7 +29,7 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SaveError {
-    /// A statement or entity hook failed, or the database was unreachable.
+    /// A statement, deferred constraint or entity hook failed, or the database was unreachable.
     #[error("failed to save aggregate `{aggregate}`{}{}", reason(.source), hint(.source))]
     Db {
         /// The aggregate's name.
@@ -40,7 +40,7 @@ pub enum SaveError {
     },
     /// The transaction could not begin or commit.
     ///
-    /// After a failed `COMMIT` the outcome is unknown. Saving again returns [`SaveError::AlreadyCommitted`] if the
+    /// After [`TxError::Commit`] the outcome is unknown. Saving again returns [`SaveError::AlreadyCommitted`] if the
     /// commit succeeded and its events are still in the log. With [`Retention::None`](crate::Retention::None), they
     /// remain only until they are published.
     #[error(transparent)]
@@ -110,6 +110,38 @@ pub enum SaveError {
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
+    },
+    /// The save used a plain `DatabaseTransaction` on MySQL or MariaDB, where a cancellation could commit only part of
+    /// it. No statement was sent. See also [`NotCancelSafe`](crate::NotCancelSafe).
+    #[error(
+        "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on MySQL and \
+         MariaDB; use `transact`"
+    )]
+    PlainTransaction {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// The `transact` closure or handler that awaits this save has loaded, saved or appended to the aggregate or its
+    /// stream, but the save uses another connection of the pool. It would wait forever.
+    ///
+    /// A lock taken with a plain query is not detected. A save that waits for one logs a warning after 5 seconds.
+    #[error("cannot save aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
+    OutsideTransaction {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
+    /// **The row and its events were committed**, but the row does not match the entity. Saving the root again returns
+    /// [`SaveError::AlreadyCommitted`].
+    ///
+    /// Only a `skip_hooks` save on a `DatabaseConnection` can fail this way, because it commits before it returns the
+    /// row.
+    #[error("aggregate `{aggregate}` was committed with its events, but its row cannot be decoded")]
+    CommittedUndecodable {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The decoding error.
+        #[source]
+        source: DbErr,
     },
     /// The root was deleted.
     #[error("cannot save aggregate `{aggregate}` after it was deleted")]
@@ -227,6 +259,13 @@ pub enum LoadError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// An enclosing `transact` closure or handler has locked the aggregate or its stream in another transaction. The
+    /// load would wait forever.
+    #[error("cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
+    OutsideTransaction {
+        /// The aggregate's name.
+        aggregate: &'static str,
+    },
     /// The query failed, or the database was unreachable.
     #[error("failed to load aggregate `{aggregate}`")]
     Db {
@@ -244,7 +283,7 @@ impl From<LoadError> for DbErr {
         match error {
             LoadError::Db { source, .. } => source,
             LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
-            LoadError::SavepointOpen { .. } => Self::Custom(error.to_string()),
+            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } => Self::Custom(error.to_string()),
         }
     }
 }

@@ -67,6 +67,9 @@ impl IdempotencyKey {
 /// - An `Err` from `work` rolls back and is not stored, so a retry runs `work` again. To store a rejection, return it
 ///   as the response, for example `Ok(Err(rejection))`.
 ///
+/// If `work` changes `search_path` or the current database, it must restore it. Otherwise the response cannot be
+/// stored, and the call fails and rolls back.
+///
 /// PostgreSQL ends the transaction if it is idle for one minute, so that an unresponsive host cannot block retries.
 ///
 /// Every caller, including the first, receives the response deserialized from its stored JSON, which is limited to
@@ -135,7 +138,10 @@ where
         }
         // In an aborted transaction, the next statement would fail with a less helpful error.
         tx.check_committable().await.map_err(IdempotencyError::Tx)?;
+        // MySQL does not undo `USE`, so the next request could otherwise claim its key in another database.
+        let failed = tx.discard_on_interrupt();
         idempotency::store_response(tx, &key, &response).await.map_err(IdempotencyError::Store)?;
+        failed.disarm();
         Ok(serde_json::from_str(&response).map_err(IdempotencyError::Response)?)
     };
     transact(db, policy, attempt).await.map_err(|WorkError(error)| error)

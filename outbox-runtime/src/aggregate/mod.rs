@@ -8,6 +8,7 @@ mod hook_connection;
 mod idempotency;
 mod key;
 mod load;
+mod locks;
 mod pending;
 mod root;
 mod row;
@@ -16,7 +17,7 @@ mod save_transaction;
 mod transact;
 
 pub use append::Append;
-pub use connection::{OutboxConnection, OutboxTransaction};
+pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use error::{LoadError, SaveError};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use pending::PendingEvent;

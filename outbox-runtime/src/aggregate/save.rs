@@ -10,7 +10,7 @@ use super::{
     connection::{OutboxConnection, sealed::ConnectionKind},
     direct,
     error::SaveError,
-    key,
+    key, locks,
     pending::PendingEvent,
     root::{Aggregate, RowStatus},
     row::{Write, has_unchanged_key, no_match_error},
@@ -126,10 +126,12 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
         _ => write_all(shared, writes, tx).await,
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
+    let _warning = locks::warn_if_slow(db, A::NAME);
     let (written, commit_status) =
         save_transaction::run(A::NAME, db, events, statements, work).instrument(span).await?;
     let mut results = Vec::with_capacity(roots.len());
     for (root, (row, saved)) in roots.iter_mut().zip(written) {
+        locks::record(db, A::SEQUENCE_NAME, &saved.aggregate_id);
         let (old, state) = root.__parts_mut();
         *old = row;
         state.mark_saved(RowStatus::Stored, commit_status.clone());
@@ -163,8 +165,10 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     };
     let events = EventIds::of(std::slice::from_ref(root));
     let span = span::save(A::NAME, state.pending().len());
+    let _warning = locks::warn_if_slow(db, A::NAME);
     let (deleted, commit_status) =
         save_transaction::run(A::NAME, db, events, Statements::Several, work).instrument(span).await?;
+    locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
     root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
     Ok(deleted)
 }
@@ -188,9 +192,12 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
             return Err(SaveError::SavepointOpen { aggregate: A::NAME });
         }
         ConnectionKind::Tx(tx) => Some(tx.scope()),
-        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) => None,
+        ConnectionKind::Pool(_) | ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) => None,
     };
+    let aggregate_id = || row.get_primary_key_value().and_then(|id| key::encode(A::NAME, id).ok()).unwrap_or_default();
+    let is_blocked = locks::would_wait_forever(db, A::SEQUENCE_NAME, aggregate_id);
     match state.row_status(scope) {
+        Some(_) if is_blocked => Err(SaveError::OutsideTransaction { aggregate: A::NAME }),
         Some(RowStatus::New) if !has_unchanged_key(&*row) => Ok(Write::Insert),
         Some(RowStatus::New | RowStatus::Stored) => Ok(Write::Update),
         Some(RowStatus::Deleted) => Err(SaveError::Deleted { aggregate: A::NAME }),
@@ -263,7 +270,7 @@ async fn write_in_one_statement<A: Aggregate>(
             Write::Update => no_match_error(is_versioned, false),
         }));
     };
-    let model = A::Model::from_query_result(&row, "").map_err(|error| failure(error.into()))?;
+    let model = A::Model::from_query_result(&row, "").map_err(|error| SaveFailure::undecodable(A::NAME, error))?;
     Ok((direct::to_row::<A>(&model), Saved { model, aggregate_id, events: stored_events(&new_events, sequences) }))
 }
 

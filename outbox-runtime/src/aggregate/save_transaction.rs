@@ -1,6 +1,6 @@
 //! Makes a save atomic, either in a new transaction or within the caller's.
 
-use sea_orm::{DatabaseConnection, DbErr};
+use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
 use uuid::Uuid;
 
 use super::{
@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     db::{
-        AtomicSection, ConnectionRef, TxError, begin, default_options, failover::reconnect_if_read_only,
-        is_behind_pooler, is_connection_lost,
+        AtomicSection, ConnectionRef, TransactionGuard, TxError, begin, default_options,
+        failover::reconnect_if_read_only, is_behind_pooler, is_outage, is_rolled_back,
     },
     fault::{FaultPoint, reach},
     notify::signal,
@@ -48,6 +48,8 @@ pub(super) struct SaveFailure {
     /// The save's first event, if the append failed because an event ID already exists.
     duplicate: Option<Uuid>,
     transaction_lost: bool,
+    /// The save's only statement succeeded, but its row cannot be decoded.
+    is_undecodable: bool,
 }
 
 impl SaveFailure {
@@ -73,6 +75,10 @@ impl SaveFailure {
         Self { duplicate, ..Self::from(SaveError::Db { aggregate, source }) }
     }
 
+    pub(super) fn undecodable(aggregate: &'static str, source: DbErr) -> Self {
+        Self { is_undecodable: true, ..Self::from(SaveError::Db { aggregate, source }) }
+    }
+
     /// Returns the error for a joined transaction. A failed transaction cannot query the log, so only the error from
     /// the append can reveal an earlier commit.
     fn into_joined_error(self, aggregate: &'static str) -> SaveError {
@@ -85,7 +91,7 @@ impl SaveFailure {
 
 impl From<SaveError> for SaveFailure {
     fn from(error: SaveError) -> Self {
-        Self { error, may_have_written: true, duplicate: None, transaction_lost: false }
+        Self { error, may_have_written: true, duplicate: None, transaction_lost: false, is_undecodable: false }
     }
 }
 
@@ -118,6 +124,10 @@ where
                     signal::committed();
                     return Ok((value, CommitStatus::Committed));
                 }
+                Err(SaveFailure { is_undecodable: true, error: SaveError::Db { source, .. }, .. }) => {
+                    signal::committed();
+                    return Err(SaveError::CommittedUndecodable { aggregate, source });
+                }
                 Err(failure) => failure.error,
             };
             if let SaveError::Db { source, .. } = &error {
@@ -125,7 +135,9 @@ where
                 match source {
                     DbErr::ConnectionAcquire(_) => return Err(TxError::Begin(source.clone()).into()),
                     // The statement may have committed.
-                    _ if is_connection_lost(source) => return Err(TxError::Commit(source.clone()).into()),
+                    _ if is_outage(source) && !is_rolled_back(source) => {
+                        return Err(TxError::Commit(source.clone()).into());
+                    }
                     _ => {}
                 }
             }
@@ -136,11 +148,11 @@ where
             match work(ConnectionRef::transaction(&tx)).await {
                 Ok(value) => {
                     if events.ids.is_empty() {
-                        tx.commit().await.map_err(TxError::Commit)?;
+                        commit(aggregate, tx).await?;
                         return Ok((value, CommitStatus::Committed));
                     }
                     reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;
-                    tx.commit().await.map_err(TxError::Commit)?;
+                    commit(aggregate, tx).await?;
                     reach(FaultPoint::AfterCommit).await.map_err(TxError::Commit)?;
                     signal::committed();
                     Ok((value, CommitStatus::Committed))
@@ -154,7 +166,10 @@ where
                 }
             }
         }
-        ConnectionKind::Transaction(tx) => {
+        ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
+            Err(SaveError::PlainTransaction { aggregate })
+        }
+        ConnectionKind::Transaction(tx) | ConnectionKind::NotCancelSafe(tx) => {
             let section = AtomicSection::begin_unguarded(tx).await;
             let value =
                 run_joined(aggregate, section, work).await.map_err(|failure| failure.into_joined_error(aggregate))?;
@@ -203,6 +218,14 @@ where
     }
 }
 
+/// Commits, and reports a deferred constraint like an immediate one.
+async fn commit(aggregate: &'static str, tx: TransactionGuard) -> Result<(), SaveError> {
+    tx.commit().await.map_err(|error| match TxError::from_commit(error) {
+        TxError::Rejected(source) => SaveError::Db { aggregate, source },
+        error => error.into(),
+    })
+}
+
 /// Runs `work` in an open transaction, so that a caller that ignores its error cannot commit a partial save.
 async fn run_joined<T, F>(
     aggregate: &'static str,
@@ -247,7 +270,7 @@ async fn detect_earlier_commit(
         return error;
     };
     // A mock would answer the lookup with an unrelated row.
-    if sea_orm::ConnectionTrait::is_mock_connection(db) {
+    if db.is_mock_connection() {
         return error;
     }
     for event_id in &events.ids {

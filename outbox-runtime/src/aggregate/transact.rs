@@ -120,13 +120,14 @@ where
                 let retry = error.is_transient(db);
                 (E::from(error), retry)
             }
-            Ok(tx) => match work.clone()(&tx).await {
+            Ok(tx) => match tx.locks().enclose(work.clone()(&tx)).await {
                 Ok(value) => {
                     let transient = tx.saw_transient_failure();
                     match commit(tx).await {
                         Ok(()) => return Ok(value),
                         Err(error) => {
-                            let retry = error.is_transient(db) || (transient && !matches!(error, TxError::Commit(_)));
+                            let retry = error.is_transient(db)
+                                || (transient && !matches!(error, TxError::Commit(_) | TxError::Rejected(_)));
                             (E::from(error), retry)
                         }
                     }

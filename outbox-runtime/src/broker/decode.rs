@@ -13,10 +13,14 @@ use crate::{
     telemetry::chain,
 };
 
+// Limits for the attributes that are stored with an unreadable message.
+const MAX_ATTRIBUTES: usize = 64;
+const MAX_ATTRIBUTE_CHARS: usize = 1024;
+
 /// Decodes a CloudEvents message. The names in `attributes` must not include the protocol's prefix.
 ///
-/// An invalid message becomes an [unreadable event](Envelope::unreadable) that preserves the body and attributes. Its
-/// ID is derived from `location`, which must identify the message and stay the same on redelivery.
+/// An invalid message becomes an [unreadable event](Envelope::unreadable) with the start of its body and attributes.
+/// Its ID is derived from `location`, which must identify the message and stay the same on redelivery.
 pub(super) fn envelope(
     attributes: BTreeMap<String, String>,
     content_type: &str,
@@ -30,23 +34,22 @@ pub(super) fn envelope(
         },
         Err(error) => chain(&error),
     };
-    // PostgreSQL cannot store U+0000 in text.
-    let text = std::str::from_utf8(body).ok().filter(|text| !text.contains('\0'));
-    let stored_body = text.map_or_else(|| json!({ "bytes": body }), |text| json!(text));
-    let attributes: BTreeMap<String, String> = attributes
-        .into_iter()
-        .map(|(name, value)| (name.replace('\0', "\u{fffd}"), value.replace('\0', "\u{fffd}")))
-        .collect();
+    let attributes: BTreeMap<String, String> =
+        attributes.into_iter().take(MAX_ATTRIBUTES).map(|(name, value)| (storable(&name), storable(&value))).collect();
     let payload = json!({
         "problem": problem,
-        "place": location,
-        "content_type": content_type.replace('\0', "\u{fffd}"),
+        "place": storable(location),
+        "content_type": storable(content_type),
         "attributes": attributes,
-        "body": stored_body,
     });
     // Hash the body too, because locations are reused when a topic or stream is recreated.
     let event_id = Uuid::from_u128(xxh3_128_with_seed(body, xxh3_64(location.as_bytes())));
-    Envelope::unreadable(event_id, payload)
+    Envelope::unreadable(event_id, payload, body)
+}
+
+/// Truncates `text` and replaces U+0000, which PostgreSQL cannot store.
+fn storable(text: &str) -> String {
+    text.chars().take(MAX_ATTRIBUTE_CHARS).map(|c| if c == '\0' { '\u{fffd}' } else { c }).collect()
 }
 
 /// Returns the reason why the consumer's database could not store the envelope, if any.

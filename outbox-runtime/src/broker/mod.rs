@@ -5,6 +5,8 @@ mod decode;
 #[cfg(feature = "_broker")]
 mod destination;
 mod error;
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
+mod group;
 #[cfg(feature = "http")]
 mod http;
 #[cfg(feature = "kafka")]
@@ -19,7 +21,7 @@ mod percent;
 mod rabbitmq;
 #[cfg(feature = "redis")]
 mod redis;
-#[cfg(any(feature = "nats", feature = "rabbitmq", feature = "redis"))]
+#[cfg(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
 mod resumable;
 mod tls;
 

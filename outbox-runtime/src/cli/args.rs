@@ -170,21 +170,30 @@ pub(super) enum DatabaseCommand {
     /// Publish logged events again, to all subscribers
     Replay(Box<ReplayArgs>),
     /// Delete old published events from the log
-    Cleanup {
-        /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
-        #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
-        older_than: Duration,
-        /// Do not prompt for confirmation
-        #[arg(long, short)]
-        yes: bool,
-        #[command(flatten)]
-        mode: ModeArgs,
-    },
+    Cleanup(CleanupArgs),
     /// Serve a web dashboard on this machine until Ctrl-C
     #[cfg(feature = "dashboard")]
     Dashboard(DashboardArgs),
     /// Diagnose problems with the database, relays and consumers
     Doctor,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct CleanupArgs {
+    /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
+    #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
+    pub(super) older_than: Duration,
+    /// Delete the events even if a relay was started with an archive. They are not archived
+    #[arg(long)]
+    pub(super) without_archive: bool,
+    /// Like --without-archive, and also let later cleanups and relays delete events without an archive
+    #[arg(long)]
+    pub(super) stop_archiving: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -1,27 +1,26 @@
 //! `outbox cleanup`.
 
-use std::time::Duration;
-
 use indicatif::ProgressBar;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{
+    args::CleanupArgs,
     error::{CliError, error_chain},
     output::{Output, plural},
     prompt::confirm,
 };
 use crate::admin::Cleanup;
 
-pub(super) async fn run(
-    db: &DatabaseConnection,
-    older_than: Duration,
-    yes: bool,
-    dry_run: bool,
-) -> Result<Output, CliError> {
-    let cleanup = Cleanup::older_than(older_than);
+pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<Output, CliError> {
+    let CleanupArgs { older_than, yes, .. } = *args;
+    let cleanup = match Cleanup::older_than(older_than) {
+        cleanup if args.stop_archiving => cleanup.stop_archiving(),
+        cleanup if args.without_archive => cleanup.without_archive(),
+        cleanup => cleanup,
+    };
     let total = cleanup.count(db).await?;
-    if dry_run {
+    if args.mode.dry_run {
         let text = format!("{} would be deleted.", plural(total, "published event", "published events"));
         return Ok(Output::new(text, json!({ "deleted": total, "dry_run": true })));
     }

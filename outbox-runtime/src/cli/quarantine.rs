@@ -15,7 +15,7 @@ use super::{
 };
 use crate::admin::{
     self,
-    repair::{self, Action, Audit, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+    repair::{self, Action, Audit, Change, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
@@ -119,7 +119,7 @@ async fn retry(
     if dry_run {
         repair::check(db, target, event_id, Action::Retry).await?;
     } else {
-        repair::retry(db, target, event_id, audit).await?;
+        repair::apply(db, target, event_id, event.revision, Change::Retry, audit).await?;
     }
     Ok(report(&event, "retry", "scheduled for retry", dry_run))
 }
@@ -177,7 +177,7 @@ async fn replace(
     let replacement = Replacement::new(&event.event_type, version, &payload)?;
     if !args.mode.dry_run {
         confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
-        repair::replace_unchecked(db, target, event_id, replacement, args.audit()).await?;
+        repair::apply(db, target, event_id, event.revision, Change::Replace(replacement), args.audit()).await?;
     }
     Ok(report(&event, "replace", "replaced", args.mode.dry_run))
 }
@@ -193,7 +193,7 @@ async fn skip(
     repair::check(db, target, event_id, Action::Skip).await?;
     if !args.mode.dry_run {
         confirm(&format!("Skip {}? Its payload will not be processed.", describe(&event)), args.yes)?;
-        repair::skip(db, target, event_id, args.audit()).await?;
+        repair::apply(db, target, event_id, event.revision, Change::Skip, args.audit()).await?;
     }
     Ok(report(&event, "skip", "skipped", args.mode.dry_run))
 }
@@ -212,7 +212,7 @@ async fn accept_gap(
     } else {
         let cause = explain(&event).unwrap_or_else(|| "no event is missing".to_owned());
         confirm(&format!("Accept the gap before {} ({cause})?", describe(&event)), args.yes)?;
-        repair::accept_gap(db, consumer, event_id, args.audit()).await?;
+        repair::apply(db, target, event_id, event.revision, Change::AcceptGap, args.audit()).await?;
     }
     Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
 }

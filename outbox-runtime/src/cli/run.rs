@@ -153,7 +153,7 @@ async fn execute_on(
         DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
         DatabaseCommand::Saga(command) => saga::run(db, command).await?,
         DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
-        DatabaseCommand::Cleanup { older_than, yes, mode } => cleanup::run(db, *older_than, *yes, mode.dry_run).await?,
+        DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
         #[cfg(feature = "dashboard")]
         DatabaseCommand::Dashboard(args) => {
             super::dashboard::run(db, args, cli.json, out).await?;

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    config::{Config, OlderVersions, OrderPolicy, UnknownTypes},
+    config::{Config, MAX_CONCURRENCY, OlderVersions, OrderPolicy, UnknownTypes},
     delivery::Delivery,
     effects::Effects,
     error::{ConsumeError, HandlerError},
@@ -97,8 +97,8 @@ pub struct Consumer<H = NoHandlers> {
 impl Consumer {
     /// Creates a consumer without handlers.
     ///
-    /// The name identifies the consumer's inbox in `db` and must not change. Under a new name, redelivered events would
-    /// be applied again.
+    /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
+    /// consumers of a broker and must not change. Under a new name, redelivered events would be applied again.
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> Self {
         let name: Arc<str> = name.into().into();
         let status = StatusReporter::new(Arc::clone(&name));
@@ -173,10 +173,11 @@ impl<H> Consumer<H> {
     }
 
     /// Sets the maximum number of deliveries or batches processed concurrently. Events of one aggregate run
-    /// sequentially. Defaults to 16; 0 is treated as 1.
+    /// sequentially. Defaults to 16 and must not exceed 65,536; 0 is treated as 1.
     ///
-    /// Each transaction uses one pooled connection. The consumers that share a pool of two or more connections leave
-    /// one free, so a small pool lowers the effective limit.
+    /// Each transaction uses one pooled connection. The consumers that share a pool leave one connection free, and each
+    /// has one for itself if the pool is large enough. They also leave up to three for consumers that start later. A
+    /// small pool therefore lowers the effective limit: a single consumer uses at most 7 of 10 connections.
     pub fn concurrency(mut self, deliveries: usize) -> Self {
         self.config.concurrency = Some(deliveries.max(1));
         self
@@ -187,7 +188,8 @@ impl<H> Consumer<H> {
     ///
     /// A handler that exceeds the limit is cancelled at its current `await`, which counts as a failed attempt. The
     /// limit applies separately to a [reconciler](OrderPolicy::reconcile), and to the time that
-    /// [`effects`](Self::effects) closures spend outside their steps.
+    /// [`effects`](Self::effects) closures spend outside their steps. Except on SQLite, the connection of a handler
+    /// that was cancelled or panicked is closed, because it may still hold a session lock.
     ///
     /// The transaction cannot roll back until its running statement ends. On PostgreSQL, the consumer therefore sets
     /// `statement_timeout` to twice this limit and at least 3 seconds, unless the connection already has one. Other
@@ -218,33 +220,34 @@ impl<H> Consumer<H> {
         self
     }
 
-    /// Sets the maximum number of deliveries per transaction. Defaults to 64 and is clamped to `1..=256`. Use
-    /// `batch(1)` to give each event its own transaction.
+    /// Lets up to this many deliveries share a transaction, so that fast handlers process a backlog sooner. Defaults to
+    /// 1, a transaction per event, and is clamped to `1..=256`.
     ///
-    /// The consumer only groups deliveries that are already waiting, and only as many as its handlers process in about
-    /// 50 milliseconds. It uses smaller batches after a failure, and none for a while after a lock conflict. By default
-    /// it first measures the handlers on a few events; after calling this method, it starts at the maximum.
+    /// **Batched handlers share a transaction**, including its row locks, deferred constraints, PostgreSQL's `now()`
+    /// and `SET LOCAL` settings. See [`batch_key`](Self::batch_key) if a setting depends on the event. Only deliveries
+    /// that are already waiting are grouped, so test the handlers with a backlog. On MySQL, a batch can make another
+    /// transaction the victim of a deadlock that single events would not cause.
     ///
-    /// **Batched handlers share a transaction**, including its row locks, PostgreSQL's `now()` and `SET LOCAL`
-    /// settings. See [`batch_key`](Self::batch_key) if a setting depends on the event.
-    ///
-    /// If a handler fails, the handlers take more than 2 seconds in total or, on PostgreSQL, a statement waits 25
-    /// milliseconds for a lock, the batch is rolled back. Its events then run again in separate transactions. This does
-    /// not count as an attempt for any of them.
+    /// If a handler fails, the batch is rolled back and its events run again in separate transactions, without counting
+    /// an attempt. The same happens if the handlers take longer in total than half of `deadlock_timeout` on PostgreSQL
+    /// (500 milliseconds by default) or 2 seconds on MySQL. After such a timeout or a failed statement, the consumer
+    /// logs a warning, closes the connection except on SQLite, and does not batch for 10 seconds.
     ///
     /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
     pub fn batch(mut self, deliveries: usize) -> Self {
-        self.config.batch_size = Some(deliveries.clamp(1, 256));
+        self.config.batch_size = deliveries.clamp(1, 256);
         self
     }
 
     /// Lets events share a [batch](Self::batch) only if `key` returns the same value for them. `None` gives an event its
-    /// own transaction, as does a panic. By default, any events can share a batch.
+    /// own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
+    /// batching.
     ///
     /// ```
     /// # fn build(db: sea_orm::DatabaseConnection) {
-    /// let consumer =
-    ///     outbox_runtime::Consumer::builder(db, "billing").batch_key(|event| event.headers.get("tenant").cloned());
+    /// let consumer = outbox_runtime::Consumer::builder(db, "billing")
+    ///     .batch(64)
+    ///     .batch_key(|event| event.headers.get("tenant").cloned());
     /// # drop(consumer);
     /// # }
     /// ```
@@ -491,8 +494,8 @@ impl<H: Handlers> Consumer<H> {
     ///
     /// # Errors
     ///
-    /// Returns an error if the configuration is invalid, the tables are unusable at startup, the pool is closed or the
-    /// source fails permanently.
+    /// Returns an error if the configuration is invalid, the tables are unusable or hidden at startup, the pool is
+    /// closed or the source fails permanently, for example because its group belongs to another consumer.
     pub fn run<S: Source>(self, source: S) -> ConsumerFuture<impl Future<Output = Result<(), ConsumeError>>> {
         let (name, status, shutdown) = (Arc::clone(&self.name), self.status(), CancellationToken::new());
         ConsumerFuture::new(name, status, shutdown.clone(), self.run_until(source, shutdown.cancelled_owned()))
@@ -548,6 +551,10 @@ impl<H: Handlers> Consumer<H> {
         config.retention.validate()?;
         if config.handler_timeout.is_zero() {
             return Err(ConsumeError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
+        }
+        if let Some(concurrency) = config.concurrency.filter(|concurrency| *concurrency > MAX_CONCURRENCY) {
+            let problem = format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}");
+            return Err(ConsumeError::InvalidConfig(problem));
         }
         let mut steps = Vec::new();
         H::required_upcasters(&mut steps);

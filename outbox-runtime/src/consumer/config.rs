@@ -11,6 +11,7 @@ use crate::{
 };
 
 pub(super) const DEFAULT_CONCURRENCY: usize = 16;
+pub(super) const MAX_CONCURRENCY: usize = 65_536;
 
 pub(super) type BatchKeyFn = Arc<dyn Fn(&EventContext) -> Option<String> + Send + Sync>;
 
@@ -30,8 +31,7 @@ pub(super) struct Config {
     pub(super) handler_timeout: Duration,
     pub(super) shutdown_timeout: Duration,
     pub(super) max_buffer_bytes: usize,
-    /// `None` for the default.
-    pub(super) batch_size: Option<usize>,
+    pub(super) batch_size: usize,
     #[debug(skip)]
     pub(super) batch_key: Option<BatchKeyFn>,
     pub(super) retention: InboxRetention,
@@ -65,7 +65,7 @@ impl Default for Config {
             handler_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(30),
             max_buffer_bytes: 64 * 1024 * 1024,
-            batch_size: None,
+            batch_size: 1,
             batch_key: None,
             retention: InboxRetention::default(),
             upcasters: LocalUpcasters::default(),

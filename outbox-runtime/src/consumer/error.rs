@@ -36,7 +36,9 @@ pub enum ConsumeError {
 
 /// Suggests migrating unless the cause names its own remedy.
 fn remedy(error: &StoreError) -> &'static str {
-    if matches!(error, StoreError::SchemaVersion { .. }) || error.database_error().is_some_and(is_permission_denied) {
+    if matches!(error, StoreError::SchemaVersion { .. } | StoreError::Setting { .. })
+        || error.database_error().is_some_and(is_permission_denied)
+    {
         ""
     } else {
         "; call `outbox_runtime::migrate` at startup"

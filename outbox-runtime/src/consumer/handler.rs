@@ -10,7 +10,8 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use sea_orm::DbBackend;
 use tracing::Instrument as _;
 
 use super::{
@@ -18,11 +19,11 @@ use super::{
     delivery::Delivery,
     effects::{EffectContext, Effects},
     error::HandlerError,
-    saga::SagaRunner,
+    instance::Instance,
     types::{Failure, Handling},
 };
 use crate::{
-    db::Tx,
+    db::{StoreError, Tx},
     event::{DecodeError, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, RawEvent, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
@@ -113,7 +114,7 @@ pub(super) async fn run_effects<H: Dispatch>(
 /// delivered event as their cause.
 pub(super) async fn dispatch<H: Dispatch>(
     handlers: &H,
-    sagas: &[SagaRunner],
+    instance: &Instance,
     decoder: &Decoder,
     delivery: &Delivery,
     tx: &Tx,
@@ -122,8 +123,12 @@ pub(super) async fn dispatch<H: Dispatch>(
     let context = &event.context;
     let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
     let future = async {
-        let mut handling = handlers.dispatch(decoder, event, delivery, tx).await?;
-        for saga in sagas {
+        let interrupted = tx.discard_on_interrupt();
+        let result = tx.locks().enclose(handlers.dispatch(decoder, event, delivery, tx)).await;
+        interrupted.disarm();
+        let mut handling = result?;
+        check_still_recorded(instance, tx, event, handling).await?;
+        for saga in &instance.sagas {
             handling = handling.max(saga.handle(event, tx).await?);
         }
         Ok(handling)
@@ -131,6 +136,42 @@ pub(super) async fn dispatch<H: Dispatch>(
     let future = AssertUnwindSafe(future).catch_unwind();
     let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+}
+
+/// Fails if the handlers have lost the event's inbox row without reporting an error.
+///
+/// On MySQL, a procedure can swallow a deadlock, which rolls back the transaction. On PostgreSQL, a handler can select
+/// another schema, which matters only if a saga's statements follow.
+fn check_still_recorded<'a>(
+    instance: &'a Instance,
+    tx: &'a Tx,
+    event: &'a RawEvent,
+    handling: Handling,
+) -> BoxFuture<'a, Result<(), Failure>> {
+    Box::pin(async move {
+        let is_mysql = instance.db.get_database_backend() == DbBackend::MySql;
+        let was_handled = handling == Handling::Accepted;
+        // In a batch, the handlers of an earlier event have used the transaction too.
+        let precedes_saga = (was_handled || instance.config.batch_size > 1)
+            && instance.sagas.iter().any(|saga| saga.is_triggered_by(event));
+        // The commit reports a transaction that is already known to have failed.
+        if !(precedes_saga || (is_mysql && was_handled)) || tx.check_committable().await.is_err() {
+            return Ok(());
+        }
+        let error = match instance.store.processed.contains(tx, event.context.event_id).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => {
+                if is_mysql {
+                    tx.mark_transient();
+                }
+                tx.mark_lost();
+                StoreError::RowMissing { table: "processed_events" }
+            }
+            Err(error) => error.into(),
+        };
+        tx.discard_connection();
+        Err(Failure::Handler(Box::new(error)))
+    })
 }
 
 /// Decodes events with the settings of one consumer.

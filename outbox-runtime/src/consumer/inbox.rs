@@ -26,11 +26,14 @@ use super::{
 };
 use crate::{
     db::{StoreError, Tx, default_options, is_outage},
-    event::{Envelope, REPLAY_HEADER, RawEvent},
+    event::{Envelope, EventContext, REPLAY_HEADER, RawEvent, SPLIT_HEADER},
     fault::{Mutation, is_mutated},
     store::{
-        inbox::{FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange},
-        migrations::{check_inbox, check_outbox},
+        inbox::{
+            FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange, rebuild::SharedLock,
+        },
+        migrations::{Schema, check_inbox, check_outbox},
+        stats::doctor,
     },
     telemetry::chain,
 };
@@ -93,11 +96,13 @@ pub(super) struct Recorded {
     pub(super) more_due: bool,
 }
 
-/// Checks the schema version and the tables, and reschedules parked events that this deployment may be able to apply.
+/// Checks the schema, settings and privileges, and reschedules parked events that this deployment may be able to apply.
 pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<(), Halt>> {
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
         with_retry(instance, || check_inbox(db)).await?;
+        with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
+        with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
         with_retry(instance, || store.rebuild_lock.ensure_exists(db)).await?;
         if has_effects {
             let journal = store.effects(Uuid::nil());
@@ -166,8 +171,8 @@ impl<'a> InboxTx<'a> {
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
             // must not set one, because that would prevent rebuilds.
-            if is_new || !ready.event.context.is_foreign() {
-                store.positions.advance(tx, &key, sequence.max(ready.position)).await?;
+            if sequence > ready.position && (is_new || !ready.event.context.is_foreign()) {
+                self.require_row(store.positions.advance(tx, &key, sequence).await?, "consumer_positions")?;
             }
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
@@ -186,12 +191,12 @@ impl<'a> InboxTx<'a> {
         self,
         retry: ParkedRetry,
         failure: &'a Failure,
-    ) -> BoxFuture<'a, Result<Outcome, DbErr>> {
+    ) -> BoxFuture<'a, Result<Outcome, AttemptError>> {
         let ParkedRetry { info, previous_reason, .. } = retry;
         let state = park_state_after(failure, info.attempt, &self.instance.config);
         Box::pin(async move {
             self.notify_sagas(failure).await?;
-            self.store.parked.update(self.tx, info.event_id, &state).await?;
+            self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
             let is_failure = state.reason != ParkReason::NewerVersion;
             if !is_failure && previous_reason == Some(ParkReason::NewerVersion) {
                 return Ok(Outcome::Unchanged);
@@ -202,7 +207,7 @@ impl<'a> InboxTx<'a> {
 
     /// Records each group of consecutive events that continues its aggregate's sequence as processed, and clears the
     /// other groups. Clears all groups during a rebuild.
-    pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), DbErr>> {
+    pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), StoreError>> {
         let range = |events: &Vec<Arc<RawEvent>>| {
             let (first, last) = (events.first()?, events.last()?);
             Some(EventRange {
@@ -317,7 +322,8 @@ impl<'a> InboxTx<'a> {
         };
         // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
         let retry_after = (reason == ParkReason::Gap).then_some(instance.config.gap_alert_after);
-        Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error: None }).await?))
+        let error = split_hint(reason, &event.context);
+        Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error }).await?))
     }
 
     async fn plan_unordered_delivery(
@@ -561,11 +567,14 @@ impl<'a> InboxTx<'a> {
         // A newly detected gap gets one retry, which reports it. Further retries could not make progress.
         let is_new_reason = head.reason != Some(reason);
         let retry_after = (is_new_reason && reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
-        let state = ParkState { reason, attempts: head.attempts, retry_after, error: None };
+        let error = head.envelope.as_ref().ok().and_then(|envelope| split_hint(reason, &envelope.context));
+        let state = ParkState { reason, attempts: head.attempts, retry_after, error };
         self.store.parked.update(self.tx, head.event_id, &state).await?;
         let info = AttemptInfo::parked(head, head.attempts);
         Ok(match reason {
-            _ if is_new_reason => Outcome::Parked { info, reason, is_new: false, is_failure: false, error: None },
+            _ if is_new_reason => {
+                Outcome::Parked { info, reason, is_new: false, is_failure: false, error: state.error }
+            }
             ParkReason::Gap => Outcome::GapOverdue(info),
             _ => Outcome::Unchanged,
         })
@@ -608,7 +617,13 @@ impl<'a> InboxTx<'a> {
         };
         let savepoint = self.tx.savepoint().await?;
         // The async block also catches a panic that occurs before the callback returns its future.
-        let call = AssertUnwindSafe(async { reconciler.call(gap, &savepoint).await }).catch_unwind();
+        let call = async {
+            let interrupted = savepoint.discard_on_interrupt();
+            let result = savepoint.locks().enclose(reconciler.call(gap, &savepoint)).await;
+            interrupted.disarm();
+            result
+        };
+        let call = AssertUnwindSafe(call).catch_unwind();
         let _handler = self.instance.quota.handler_guard();
         let Ok(result) = timeout(self.instance.config.handler_timeout, call).await else {
             let failure = timed_out(self.instance, &info, Some(&savepoint)).await;
@@ -638,10 +653,21 @@ impl<'a> InboxTx<'a> {
     }
 
     /// Returns `false` if a rebuild has requested the lock, in which case no event may be applied.
-    async fn try_share_rebuild_lock(self) -> Result<bool, DbErr> {
-        let rebuild = self.store.rebuild_lock.try_share(self.tx).await?;
-        self.instance.status.set_blocked_by_rebuild(rebuild.as_deref());
+    async fn try_share_rebuild_lock(self) -> Result<bool, StoreError> {
+        let lock = self.store.rebuild_lock.try_share(self.tx).await?;
+        self.require_row(lock != SharedLock::Missing, "consumer_rebuild_locks")?;
+        let rebuild = if let SharedLock::Rebuild(id) = &lock { Some(id.as_str()) } else { None };
+        self.instance.status.set_blocked_by_rebuild(rebuild);
         Ok(rebuild.is_none())
+    }
+
+    /// Fails if a statement missed its row. Application code may have pointed the session at other tables.
+    fn require_row(self, was_found: bool, table: &'static str) -> Result<(), StoreError> {
+        if was_found {
+            return Ok(());
+        }
+        self.tx.discard_connection();
+        Err(StoreError::RowMissing { table })
     }
 
     /// Fails if another instance holds the position lock. A parked event becomes due in all instances at once, and they
@@ -659,6 +685,13 @@ impl<'a> InboxTx<'a> {
 /// Returns an event's ordering key, ID and sequence.
 fn identify(event: &RawEvent) -> (AggregateKey, Uuid, i64) {
     (key_of(event), event.context.event_id, event.context.aggregate_sequence)
+}
+
+/// Explains a gap that will not close if the missing event took another route.
+fn split_hint(reason: ParkReason, context: &EventContext) -> Option<String> {
+    let hint = "an earlier event is missing, and `Router::split_unordered` may have sent it elsewhere; use \
+                `OrderPolicy::Ignore`, or route whole aggregates with `Router::when`";
+    (reason == ParkReason::Gap && context.headers.contains_key(SPLIT_HEADER)).then(|| hint.to_owned())
 }
 
 fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {

@@ -11,7 +11,7 @@
 //! | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
 //! | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
 //! | `retry`, `timeout` | Error classification, backoff and timeouts |
-//! | `ordering`, `batching` | Whether to apply or park an event, and how many to batch, without I/O |
+//! | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
 //! | `effects`, `delivery`, `handler` | The interface to application code |
 //! | `inbox` | The statements before and after a handler call |
 //! | `processor` | Transactions and handler calls |

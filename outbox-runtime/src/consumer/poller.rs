@@ -57,7 +57,7 @@ impl<'a> Poller<'a> {
     }
 
     async fn poll_until_due(&self, mut delay: Duration, limit: u32) -> Vec<AggregateKey> {
-        let mut outage = None;
+        let (mut outage, mut starved) = (None, None);
         let mut expect_due = true;
         loop {
             tokio::select! {
@@ -66,10 +66,12 @@ impl<'a> Poller<'a> {
                 () = sleep(delay) => {}
                 () = self.retry_wakeup.notified() => {}
             }
-            let _connection = tokio::select! {
+            let connection = tokio::select! {
                 permit = timeout(MAX_QUOTA_WAIT, self.instance.quota.acquire()) => permit,
                 () = self.stop.cancelled() => return Vec::new(),
             };
+            let is_starved = connection.is_err() && self.instance.quota.is_crowded_out();
+            drop(mem::replace(&mut starved, is_starved.then(|| self.instance.status.stall_guard())));
             let mut query = pin!(quiet(self.query(limit, mem::take(&mut expect_due))));
             let result = if let Ok(result) = timeout(UNRESPONSIVE_AFTER, &mut query).await {
                 result

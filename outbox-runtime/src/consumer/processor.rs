@@ -1,13 +1,13 @@
 //! Runs the transactions that apply events.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
 use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
 use super::{
-    batching::{BATCH_TIMEOUT, BatchResult, BatchSizer},
+    batching::{BatchSize, time_limit},
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
@@ -22,10 +22,10 @@ use super::{
     },
 };
 use crate::{
-    db::{PROBE, StoreError, Tx, TxError, default_options, is_outage},
+    db::{PROBE, Session, StoreError, Tx, TxError, is_outage},
     event::{DecodeError, RawEvent, SKIPPED_EVENT},
     fault::{FaultPoint, reach},
-    telemetry::span,
+    telemetry::{chain, span},
 };
 
 /// Why a transaction is rolled back.
@@ -54,25 +54,38 @@ struct Aborted {
     is_transient: bool,
 }
 
+/// Why a batch did not commit. Processing its events individually reveals the details.
+enum BatchError {
+    Failed,
+    /// A statement of the batch may still be running in this session.
+    TimedOut(Option<Session>),
+}
+
+impl From<DbErr> for BatchError {
+    fn from(_: DbErr) -> Self {
+        Self::Failed
+    }
+}
+
 /// Applies events with the handlers `H`.
 #[derive(Debug)]
 pub(super) struct Processor<H> {
     instance: Arc<Instance>,
     handlers: H,
     decoder: Decoder,
-    sizer: BatchSizer,
+    batch_size: BatchSize,
 }
 
 impl<H> Processor<H> {
     pub(super) fn new(instance: Instance, handlers: H) -> Self {
         let config = &instance.config;
-        let sizer = BatchSizer::new(if config.is_ordered() { config.batch_size } else { Some(1) });
-        Self { decoder: Decoder::new(config), sizer, instance: Arc::new(instance), handlers }
+        let batch_size = BatchSize::new(if config.is_ordered() { config.batch_size } else { 1 });
+        Self { decoder: Decoder::new(config), batch_size, instance: Arc::new(instance), handlers }
     }
 
     /// Returns the current maximum number of deliveries per batch.
     pub(super) fn batch_size(&self) -> usize {
-        self.sizer.size(Instant::now())
+        self.batch_size.get(Instant::now())
     }
 
     pub(super) fn instance(&self) -> &Instance {
@@ -134,7 +147,7 @@ impl<H: Dispatch> Processor<H> {
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
         let db = &self.instance.db;
-        let tx = match Tx::open(db, default_options(db)).await {
+        let tx = match Tx::open_for_handlers(db).await {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
@@ -176,7 +189,7 @@ impl<H: Dispatch> Processor<H> {
                 let Err(error) = savepoint.check_committable().await else {
                     let Err(error) = savepoint.commit().await else { return Ok(outcome) };
                     let is_transient = tx.saw_transient_failure();
-                    return Err(classify_commit_error(outcome, TxError::Commit(error), is_transient).into());
+                    return Err(classify_commit_error(outcome, TxError::from_commit(error), is_transient).into());
                 };
                 Rollback::Error(classify_commit_error(outcome, error, false))
             }
@@ -235,10 +248,8 @@ impl<H: Dispatch> Processor<H> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let started_at = Instant::now();
         let finished =
-            timeout(limit, handler::dispatch(&self.handlers, &self.instance.sagas, &self.decoder, delivery, tx)).await;
-        self.sizer.on_handled(started_at.elapsed());
+            timeout(limit, handler::dispatch(&self.handlers, &self.instance, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -273,37 +284,51 @@ impl<H: Dispatch> Processor<H> {
             permit = self.instance.quota.acquire() => permit,
             () = self.instance.shutdown.cancelled() => return Vec::new(),
         };
-        let Ok(tx) = Tx::open(db, default_options(db)).await else { return Vec::new() };
-        let result = match self.apply_batch(&tx, &groups).await {
-            Ok(outcomes) => tx.finish().await.map(|()| outcomes).map_err(|_| BatchResult::Failed),
-            Err(result) => {
-                let result = if tx.saw_transient_failure() { BatchResult::Stalled } else { result };
-                tx.abort().await;
-                Err(result)
-            }
+        let Ok(tx) = Tx::open_for_handlers(db).await else { return Vec::new() };
+        let error = match self.apply_batch(&tx, &groups).await {
+            Ok(outcomes) => return tx.finish().await.map(|()| outcomes).unwrap_or_default(),
+            Err(error) => error,
         };
-        let size = groups.iter().map(Vec::len).sum();
-        let summary = match &result {
-            Ok(outcomes) if outcomes.iter().map(Vec::len).sum::<usize>() * 2 >= size => BatchResult::Committed,
-            Ok(_) => BatchResult::Failed,
-            Err(result) => *result,
-        };
-        tracing::debug!(consumer = &*self.instance.name, size, result = ?summary, "batch finished");
-        self.sizer.on_finished(summary, size, Instant::now());
-        result.unwrap_or_default()
-    }
-
-    /// Fails without details, which processing the events individually will reveal.
-    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchResult> {
-        let mut prefixes: Vec<_> = groups.iter().map(|events| self.batchable_prefix(events)).collect();
-        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchResult::Failed)?;
-        if prefixes.iter().all(Vec::is_empty) {
-            return Err(BatchResult::Failed);
+        let is_timeout = matches!(error, BatchError::TimedOut(_));
+        if is_timeout || tx.saw_transient_failure() || tx.saw_failed_statement() {
+            // The batch itself may have made a statement fail, which skips a handler's cleanup like a cancellation.
+            tx.discard_connection();
+            let (consumer, size) = (&*self.instance.name, groups.iter().map(Vec::len).sum::<usize>());
+            tracing::warn!(consumer, size, is_timeout, "batch timed out or a statement in it failed; pausing batching");
+            self.batch_size.pause(Instant::now());
         }
-        timeout(BATCH_TIMEOUT, self.handle_batch(tx, prefixes)).await.unwrap_or(Err(BatchResult::Stalled))
+        match error {
+            BatchError::TimedOut(Some(session)) => Box::pin(terminate(&self.instance, tx, session)).await,
+            _ => tx.abort().await,
+        }
+        Vec::new()
     }
 
-    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<RawEvent>>>) -> Result<Vec<Vec<Outcome>>, BatchResult> {
+    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
+        let mut prefixes: Vec<_> = groups.iter().map(|events| self.batchable_prefix(events)).collect();
+        InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchError::Failed)?;
+        if prefixes.iter().all(Vec::is_empty) {
+            return Err(BatchError::Failed);
+        }
+        let session = Session::of(tx).await?;
+        let (limit, started_at) = (time_limit(session.as_ref()), Instant::now());
+        let handlers = async {
+            let outcomes = self.handle_batch(tx, prefixes).await?;
+            if matches!(session, Some(Session::Postgres { .. })) {
+                // Deferred triggers are subject to the limit too.
+                tx.execute_unprepared("SET CONSTRAINTS ALL IMMEDIATE").await?;
+            }
+            Ok::<_, BatchError>(outcomes)
+        };
+        let finished = timeout(limit, handlers).await;
+        // If this task was not polled in time, the handlers may have finished after swallowing a deadlock error.
+        let Some(result) = finished.ok().filter(|_| started_at.elapsed() <= limit) else {
+            return Err(BatchError::TimedOut(session));
+        };
+        result
+    }
+
+    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<RawEvent>>>) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let mut outcomes = Vec::with_capacity(groups.len());
         for events in groups {
             let mut group = Vec::with_capacity(events.len());
@@ -311,8 +336,8 @@ impl<H: Dispatch> Processor<H> {
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
                 let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
                 let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await;
-                // The handler may have ignored an error that only the batch's lock timeout caused.
-                group.push(outcome.ok().filter(|_| !tx.saw_transient_failure()).ok_or(BatchResult::Failed)?);
+                // The handler may have ignored a conflict that only the batch caused.
+                group.push(outcome.ok().filter(|_| !tx.saw_transient_failure()).ok_or(BatchError::Failed)?);
             }
             outcomes.push(group);
         }
@@ -329,6 +354,20 @@ impl<H: Dispatch> Processor<H> {
         };
         events.iter().take_while(is_batchable).cloned().collect()
     }
+}
+
+/// Rolls back a batch without waiting for its running statement, unless its session cannot be terminated.
+async fn terminate(instance: &Instance, tx: Tx, session: Session) {
+    let mut rollback = pin!(tx.abort());
+    let result = tokio::select! {
+        () = &mut rollback => return,
+        result = session.terminate(&instance.db) => result,
+    };
+    if let Err(error) = result {
+        let (consumer, error) = (&*instance.name, chain(&error));
+        tracing::debug!(consumer, error, "failed to terminate the session of a batch; waiting for its statement");
+    }
+    rollback.await;
 }
 
 /// Probes the connection after a handler error, which is opaque and may have been caused by an outage.
@@ -351,8 +390,9 @@ async fn detect_disconnect(tx: &Tx, reason: Rollback) -> Rollback {
 fn classify_commit_error(outcome: Outcome, error: TxError, is_transient: bool) -> AttemptError {
     let Outcome::Applied { info, .. } = outcome else { return error.into() };
     let outage = match &error {
-        TxError::Commit(cause) if is_transient || matches!(cause, DbErr::Custom(_)) => return error.into(),
-        TxError::Commit(cause) if is_outage(cause) => Some(StoreError::from(cause.clone())),
+        TxError::Commit(_) | TxError::Rejected(_) if is_transient => return error.into(),
+        TxError::Commit(DbErr::Custom(_)) => return error.into(),
+        TxError::Commit(cause) | TxError::Rejected(cause) if is_outage(cause) => Some(StoreError::from(cause.clone())),
         _ => None,
     };
     let failed = FailedAttempt { info, failure: Failure::Handler(Box::new(error)) };

@@ -9,7 +9,7 @@ use super::{retry::outage_backoff, status::StatusReporter};
 use crate::{
     backoff::Backoff,
     telemetry::chain,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError},
 };
 
 /// An idle source does not signal its recovery, so it counts as available after this long without an error. Must exceed
@@ -18,6 +18,7 @@ const RECOVERED_AFTER: Duration = Duration::from_secs(35);
 
 pub(super) struct Reader<S> {
     source: S,
+    consumer: ConsumerInfo,
     status: StatusReporter,
     is_connected: bool,
     /// A permanent error from connecting, for `next` to return.
@@ -30,10 +31,18 @@ pub(super) struct Reader<S> {
 
 impl<S: Source> Reader<S> {
     /// Starts connecting, so that a source without a broker is ready as soon as its consumer is running.
-    pub(super) fn new(source: S, status: StatusReporter) -> Self {
+    pub(super) fn new(source: S, consumer: ConsumerInfo, status: StatusReporter) -> Self {
         let delays = outage_backoff();
-        let mut reader =
-            Self { source, status, is_connected: false, fatal: None, delays, retry_at: None, recovered_at: None };
+        let mut reader = Self {
+            source,
+            consumer,
+            status,
+            is_connected: false,
+            fatal: None,
+            delays,
+            retry_at: None,
+            recovered_at: None,
+        };
         reader.fatal = reader.connect().now_or_never().and_then(Result::err);
         reader
     }
@@ -45,7 +54,7 @@ impl<S: Source> Reader<S> {
                 sleep_until(retry_at).await;
                 self.retry_at = None;
             }
-            let result = self.source.connect().await;
+            let result = self.source.connect(&self.consumer).await;
             match result {
                 Ok(()) => {
                     self.is_connected = true;

@@ -257,7 +257,10 @@ impl<H: Dispatch> ReplayConsumer<H> {
                 }
             }
             lock.acquire_and_clear(&tx, rebuild).await?;
-            Ok(match reset.clone()(&tx).await {
+            let interrupted = tx.discard_on_interrupt();
+            let result = tx.locks().enclose(reset.clone()(&tx)).await;
+            interrupted.disarm();
+            Ok(match result {
                 Ok(()) => ClearAttempt::Succeeded,
                 Err(error) => ClearAttempt::ResetFailed { error, is_transient: tx.saw_transient_failure() },
             })
@@ -320,7 +323,7 @@ async fn release_lock(instance: &Instance, rebuild: Uuid) -> Result<bool, StoreE
 fn is_caused_by_reset(error: &TxError, db: &DatabaseConnection) -> bool {
     match error {
         TxError::Begin(_) => false,
-        TxError::Commit(cause) => !is_outage(cause) && !error.is_transient(db),
+        TxError::Commit(cause) | TxError::Rejected(cause) => !is_outage(cause) && !error.is_transient(db),
         TxError::Aborted | TxError::Unfinished => true,
     }
 }

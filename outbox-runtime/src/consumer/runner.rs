@@ -28,7 +28,7 @@ use super::{
 use crate::{
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError},
 };
 
 /// The number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy aggregate from
@@ -61,7 +61,7 @@ struct JobResult {
 /// leaves them unacknowledged.
 pub(super) async fn run<H: Dispatch, S: Source>(
     processor: Processor<H>,
-    mut source: S,
+    source: S,
     shutdown: impl Future,
 ) -> Result<(), ConsumeError> {
     let instance = processor.instance();
@@ -81,10 +81,9 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         return Err(error);
     }
     warn_if_pool_is_small(instance, H::HAS_EFFECTS);
-    if config.order == OrderPolicy::Ordered && !config.join_mid_stream {
-        source.allow_reordering();
-    }
-    let reader = Reader::new(source, status.clone());
+    let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
+    let reader =
+        Reader::new(source, ConsumerInfo { name: instance.name.to_string(), allows_reordering }, status.clone());
     let _running = status.running_guard();
 
     let parallelism = parallelism(instance);
@@ -188,14 +187,14 @@ fn parallelism(instance: &Instance) -> usize {
     if instance.db.get_database_backend() == DbBackend::Sqlite {
         return 1;
     }
-    instance.config.concurrency.unwrap_or(DEFAULT_CONCURRENCY).min(instance.quota.pool_size().saturating_sub(1))
+    instance.config.concurrency.unwrap_or(DEFAULT_CONCURRENCY).min(instance.quota.limit())
 }
 
 fn warn_if_pool_is_small(instance: &Instance, has_effects: bool) {
     let (consumer, max_connections) = (&*instance.name, instance.quota.pool_size());
     // External calls use no connection, so they can benefit from a higher concurrency.
     let concurrency = instance.config.concurrency.filter(|_| !has_effects).unwrap_or(1);
-    if concurrency > 1 && concurrency >= max_connections {
+    if concurrency > instance.quota.limit() {
         tracing::warn!(
             consumer,
             concurrency,

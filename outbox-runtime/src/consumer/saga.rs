@@ -84,6 +84,10 @@ impl SagaRunner {
         Ok(())
     }
 
+    pub(super) fn is_triggered_by(&self, event: &RawEvent) -> bool {
+        self.saga.trigger(event).is_some()
+    }
+
     /// Applies a start event or a reply in the transaction that records it as processed.
     pub(super) fn handle<'a>(&'a self, event: &'a RawEvent, tx: &'a Tx) -> BoxFuture<'a, Result<Handling, Failure>> {
         Box::pin(async move {

@@ -119,7 +119,7 @@ impl Scheduler {
         // A custom source may not have validated the key.
         if let Some(problem) = envelope.context.ordering_key().validation_error() {
             let body = serde_json::to_string(&envelope).unwrap_or_default();
-            envelope = Envelope::unreadable(envelope.context.event_id, json!({ "problem": problem, "body": body }));
+            envelope = Envelope::unreadable(envelope.context.event_id, json!({ "problem": problem }), body.as_bytes());
         }
         let context = &envelope.context;
         let key = context.ordering_key().to_string();

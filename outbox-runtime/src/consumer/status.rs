@@ -39,7 +39,7 @@ pub struct ConsumerStatus {
     pub database_unavailable: bool,
     /// The source has [connected](crate::Source::connect). Stays `true` during later outages.
     pub source_connected: bool,
-    /// The statement of a timed-out handler is still running, or a slow handler holds the pool's only connection.
+    /// The statement of a timed-out handler is still running, or slow handlers leave this consumer no connection.
     pub blocked_by_handler: bool,
     /// The source cannot reach its broker.
     pub source_unavailable: bool,
@@ -344,7 +344,7 @@ impl StatusReporter {
                 "handler failed; event parked for retry"
             ),
             ParkReason::Gap => tracing::warn!(
-                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
+                consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence, error,
                 "sequence gap detected; event parked until its predecessor arrives; set `Consumer::join_mid_stream` \
                  to skip events that predate this consumer"
             ),

@@ -188,7 +188,7 @@ async fn run_in_transaction<O: Operation>(
     }
     match operation.run(ConnectionRef::transaction(&tx), tx.unguarded(), statement).await {
         Ok(output) => {
-            tx.commit().await.map_err(TxError::Commit)?;
+            tx.commit().await.map_err(TxError::from_commit)?;
             Ok(output)
         }
         Err(error) => {

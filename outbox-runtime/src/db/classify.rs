@@ -67,6 +67,24 @@ pub(crate) fn is_connection_lost(error: &DbErr) -> bool {
     matches!(sqlx_error(error), Some(SqlxError::Io(_))) || code(error).is_some_and(|code| code.starts_with("57P0"))
 }
 
+/// Returns whether an error from a statement that commits proves that nothing was committed.
+pub(crate) fn is_rolled_back(error: &DbErr) -> bool {
+    #[cfg(feature = "postgres")]
+    if let Some(details) = database_error(error)
+        && let Some(details) = details.try_downcast_ref::<sea_orm::sqlx::postgres::PgDatabaseError>()
+    {
+        // A trigger can raise any code. `FATAL` and `PANIC` can follow the commit record, and proxies report a lost
+        // connection or an unknown completion as an `ERROR`.
+        let is_unknown = details.code().starts_with("08") || details.code() == "40003";
+        return details.severity() == sea_orm::sqlx::postgres::PgSeverity::Error && !is_unknown;
+    }
+    match mysql_number(error) {
+        // Galera reports a failed certification as a deadlock.
+        Some(number) => number == 1213,
+        None => is_invalid_data(error) || is_transient(DbBackend::Sqlite, error),
+    }
+}
+
 /// Returns whether a value was rejected permanently because it is too large, is malformed or violates a constraint.
 pub(crate) fn is_invalid_data(error: &DbErr) -> bool {
     // MySQL uses the generic SQLSTATE `HY000` for an invalid string (1366) and a violated CHECK constraint (3819).

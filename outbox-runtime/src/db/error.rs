@@ -2,7 +2,7 @@
 
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
-use super::classify::{is_permission_denied, is_transient};
+use super::classify::{is_permission_denied, is_rolled_back, is_transient};
 
 /// Suffix for error messages about a missing privilege.
 pub(crate) const PERMISSION_HINT: &str =
@@ -46,6 +46,23 @@ pub enum StoreError {
     /// The operation did not complete within the given timeout.
     #[error("database operation timed out after {0:?}")]
     TimedOut(std::time::Duration),
+    /// A row that this process has written is not there. The transaction was rolled back.
+    #[error(
+        "an expected row of `{table}` is missing; application code must not end the transaction or leave another \
+         `search_path` or database selected. If the row was deleted, restart this process"
+    )]
+    RowMissing {
+        /// The name of the table.
+        table: &'static str,
+    },
+    /// A database setting would make work stall or disappear without an error.
+    #[error("{problem}; {remedy}")]
+    Setting {
+        /// The setting and its effect.
+        problem: String,
+        /// The suggested action.
+        remedy: &'static str,
+    },
     /// A row contains a value that is invalid for this version of the library.
     #[error("invalid data in table `{table}`: {found}")]
     Corrupt {
@@ -60,7 +77,9 @@ impl StoreError {
     /// Returns the underlying SeaORM error, if any.
     pub(crate) fn database_error(&self) -> Option<&DbErr> {
         match self {
-            Self::Db(error) | Self::Tx(TxError::Begin(error) | TxError::Commit(error)) => Some(error),
+            Self::Db(error) | Self::Tx(TxError::Begin(error) | TxError::Commit(error) | TxError::Rejected(error)) => {
+                Some(error)
+            }
             _ => None,
         }
     }
@@ -91,7 +110,10 @@ pub enum TxError {
     /// No connection could be acquired, or `BEGIN` failed.
     #[error("failed to begin a transaction{}", begin_hint(.0))]
     Begin(#[source] DbErr),
-    /// `COMMIT` returned an error. The transaction may or may not have committed.
+    /// The database rejected `COMMIT`, for example because of a deferred constraint. The transaction was rolled back.
+    #[error("transaction rolled back: the database rejected COMMIT")]
+    Rejected(#[source] DbErr),
+    /// `COMMIT` failed for another reason, such as a lost connection. The transaction may or may not have committed.
     #[error("COMMIT failed; the outcome of the transaction is unknown")]
     Commit(#[source] DbErr),
     /// A statement failed, but the closure returned `Ok`. The transaction was rolled back.
@@ -109,10 +131,17 @@ pub enum TxError {
 }
 
 impl TxError {
+    /// Classifies an error from `COMMIT`.
+    pub(crate) fn from_commit(error: DbErr) -> Self {
+        if is_rolled_back(&error) { Self::Rejected(error) } else { Self::Commit(error) }
+    }
+
     /// Returns whether retrying the whole transaction may succeed.
     pub(crate) fn is_transient(&self, db: &DatabaseConnection) -> bool {
         match self {
-            Self::Begin(error) | Self::Commit(error) => is_transient(db.get_database_backend(), error),
+            Self::Begin(error) | Self::Commit(error) | Self::Rejected(error) => {
+                is_transient(db.get_database_backend(), error)
+            }
             Self::Aborted | Self::Unfinished => false,
         }
     }
@@ -122,7 +151,7 @@ impl TxError {
 impl From<TxError> for DbErr {
     fn from(error: TxError) -> Self {
         match error {
-            TxError::Begin(source) | TxError::Commit(source) => source,
+            TxError::Begin(source) | TxError::Commit(source) | TxError::Rejected(source) => source,
             TxError::Aborted | TxError::Unfinished => Self::Custom(error.to_string()),
         }
     }

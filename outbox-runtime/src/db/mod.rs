@@ -12,7 +12,7 @@ mod timeout;
 mod transaction;
 
 pub(crate) use classify::{
-    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_transient,
+    database_error, is_connection_lost, is_invalid_data, is_outage, is_permission_denied, is_rolled_back, is_transient,
     may_be_missing_table, mysql_number,
 };
 pub(crate) use dialect::Dialect;
@@ -25,6 +25,8 @@ pub(crate) use transaction::{
     atomic::AtomicSection,
     guard::{TransactionGuard, begin, default_options, read_committed},
     liveness::{Liveness, PROBE},
+    locks::Locks,
+    session::Session,
     spawn_on_drop::SpawnOnDrop,
     tx::Scope,
 };

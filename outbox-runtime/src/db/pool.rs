@@ -10,7 +10,7 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use sea_orm::{
-    DatabaseConnection,
+    DatabaseConnection, DatabaseConnectionType,
     sqlx::{self, Connection, Database, Pool},
 };
 use tokio::{sync::watch, task::JoinHandle, time::timeout};
@@ -53,13 +53,9 @@ pub(super) fn parent_of<DB: Database>(pool: &Pool<DB>) -> Option<DatabaseConnect
 pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
     match &db.inner {
         #[cfg(feature = "postgres")]
-        sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_) => {
-            parent_of(db.get_postgres_connection_pool()).is_none()
-        }
+        DatabaseConnectionType::SqlxPostgresPoolConnection(_) => parent_of(db.get_postgres_connection_pool()).is_none(),
         #[cfg(feature = "mysql")]
-        sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => {
-            parent_of(db.get_mysql_connection_pool()).is_none()
-        }
+        DatabaseConnectionType::SqlxMySqlPoolConnection(_) => parent_of(db.get_mysql_connection_pool()).is_none(),
         _ => false,
     }
 }
@@ -67,6 +63,33 @@ pub(super) fn must_finish_statements(db: &DatabaseConnection) -> bool {
 /// Identifies a pool by the address of its options, which are part of the allocation that its clones share.
 pub(super) fn address<DB: Database>(pool: &Pool<DB>) -> usize {
     ptr::from_ref(pool.options()).addr()
+}
+
+/// The identity and `max_connections` of a pool.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PoolInfo {
+    address: usize,
+    pub(super) size: usize,
+}
+
+impl PoolInfo {
+    #[allow(clippy::match_wildcard_for_single_variants, reason = "the variants depend on SeaORM's features")]
+    pub(super) fn of(db: &DatabaseConnection) -> Self {
+        match &db.inner {
+            #[cfg(feature = "postgres")]
+            DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::new(db.get_postgres_connection_pool()),
+            #[cfg(feature = "mysql")]
+            DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::new(db.get_mysql_connection_pool()),
+            #[cfg(feature = "sqlite")]
+            DatabaseConnectionType::SqlxSqlitePoolConnection(_) => Self::new(db.get_sqlite_connection_pool()),
+            _ => Self { address: 0, size: usize::MAX },
+        }
+    }
+
+    fn new<DB: Database>(pool: &Pool<DB>) -> Self {
+        let size = usize::try_from(pool.options().get_max_connections()).unwrap_or(usize::MAX);
+        Self { address: address(pool), size }
+    }
 }
 
 /// Lists a pool in [`DEDICATED`], and keeps it allocated so that no other pool can have its address.
@@ -101,14 +124,14 @@ impl RelayPool {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
         let dedicated = match &db.inner {
             #[cfg(feature = "postgres")]
-            sea_orm::DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::dedicated(
+            DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::dedicated(
                 db.get_postgres_connection_pool(),
                 |options| options.application_name("outbox relay"),
                 |connection| Box::pin(connection.ping()),
                 sea_orm::SqlxPostgresConnector::from_sqlx_postgres_pool,
             ),
             #[cfg(feature = "mysql")]
-            sea_orm::DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::dedicated(
+            DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::dedicated(
                 db.get_mysql_connection_pool(),
                 |options| options,
                 |connection| {

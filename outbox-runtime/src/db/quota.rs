@@ -2,20 +2,20 @@
 //!
 //! A handler that queries the pool waits for a second connection while its transaction holds the first. If handlers
 //! held every connection, none of them could proceed, and neither could the rest of the application.
+//!
+//! Each consumer owns one permit, so that the handlers of others cannot starve it. The remaining permits are shared.
 
-use std::{
-    future::pending,
-    sync::{Arc, Mutex, PoisonError, Weak},
-};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use futures_util::future::BoxFuture;
-use sea_orm::{
-    DatabaseConnection, DatabaseConnectionType,
-    sqlx::{Database, Pool},
-};
+use sea_orm::DatabaseConnection;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::pool::address;
+use super::pool::PoolInfo;
+
+/// A permit cannot be taken from a running handler, so a quarter of them, up to this number, are kept for consumers
+/// that have not started yet.
+const MAX_LATE_CONSUMERS: usize = 3;
 
 /// Permits for all but one of a pool's connections, or for its only connection.
 #[derive(Debug)]
@@ -23,10 +23,26 @@ pub(crate) struct PoolQuota {
     /// Keeps the pool allocated, so that no other pool can have its address.
     db: DatabaseConnection,
     permits: Semaphore,
-    /// The number of [`PoolShare`]s.
-    consumers: Counter,
+    /// Limits the permits that consumers hold in addition to their own.
+    shared: Semaphore,
+    division: Mutex<Division>,
     /// The number of handlers that are running in a transaction.
     handlers: Counter,
+}
+
+#[derive(Debug)]
+struct Division {
+    permits: usize,
+    consumers: usize,
+    /// The number of shared permits, including those in use. Exceeds the target until enough of them are returned.
+    shared: usize,
+}
+
+impl Division {
+    fn shared_target(&self) -> usize {
+        let expected = 1 + (self.permits / 4).min(MAX_LATE_CONSUMERS);
+        self.permits.saturating_sub(self.consumers.max(expected))
+    }
 }
 
 impl PoolQuota {
@@ -40,9 +56,14 @@ impl PoolQuota {
         if let Some(quota) = quotas.iter().filter_map(Weak::upgrade).find(|quota| PoolInfo::of(&quota.db) == pool) {
             return quota;
         }
-        let permits = Semaphore::new(pool.permits());
-        let quota =
-            Arc::new(Self { db: db.clone(), permits, consumers: Counter::default(), handlers: Counter::default() });
+        let permits = pool.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS);
+        let quota = Arc::new(Self {
+            db: db.clone(),
+            permits: Semaphore::new(permits),
+            shared: Semaphore::new(0),
+            division: Mutex::new(Division { permits, consumers: 0, shared: 0 }),
+            handlers: Counter::default(),
+        });
         quotas.push(Arc::downgrade(&quota));
         quota
     }
@@ -50,26 +71,38 @@ impl PoolQuota {
     /// Waits for permission to use one connection. Callers are served in order, and must not hold another permit.
     pub(crate) async fn acquire(&self) -> ConnectionPermit<'_> {
         // The semaphore is never closed.
-        ConnectionPermit { _permit: self.permits.acquire().await.ok(), _share: None }
+        ConnectionPermit { _permit: self.permits.acquire().await.ok(), _own: None, _shared: None, _held: None }
+    }
+
+    /// Changes the number of consumers and adjusts the shared permits.
+    fn divide(&self, change: isize) {
+        let mut division = self.division();
+        division.consumers = division.consumers.saturating_add_signed(change);
+        let target = division.shared_target();
+        self.shared.add_permits(target.saturating_sub(division.shared));
+        let forgotten = self.shared.forget_permits(division.shared.saturating_sub(target));
+        division.shared = division.shared.max(target) - forgotten;
+    }
+
+    fn division(&self) -> MutexGuard<'_, Division> {
+        self.division.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// One consumer's access to a [`PoolQuota`]. Leaves a quarter of the permits to the other consumers, if there are any.
+/// One consumer's access to a [`PoolQuota`].
 #[derive(Debug)]
 pub(crate) struct PoolShare {
     quota: Arc<PoolQuota>,
-    base: Semaphore,
-    /// The rest of the quota, which is used only while the pool has no other consumer.
-    surplus: Semaphore,
-    _consumer: CountGuard,
+    own: Semaphore,
+    /// The number of [`ConnectionPermit`]s that this consumer holds.
+    held: Counter,
 }
 
 impl PoolShare {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
-        let (quota, permits) = (PoolQuota::of(db), PoolInfo::of(db).permits());
-        let surplus = (permits / 4).max(1).min(permits - 1);
-        let consumer = quota.consumers.enter();
-        Self { quota, base: Semaphore::new(permits - surplus), surplus: Semaphore::new(surplus), _consumer: consumer }
+        let quota = PoolQuota::of(db);
+        quota.divide(1);
+        Self { quota, own: Semaphore::new(1), held: Counter::default() }
     }
 
     /// Returns the pool's `max_connections`.
@@ -80,23 +113,26 @@ impl PoolShare {
     /// Like [`PoolQuota::acquire`], but within this consumer's share.
     pub(crate) fn acquire(&self) -> BoxFuture<'_, ConnectionPermit<'_>> {
         Box::pin(async move {
-            let share = tokio::select! {
+            let (own, shared) = tokio::select! {
                 biased;
-                permit = self.base.acquire() => permit.ok(),
-                permit = self.acquire_surplus() => permit,
+                permit = self.own.acquire() => (permit.ok(), None),
+                permit = self.quota.shared.acquire() => {
+                    (None, Some(SharedPermit { quota: &self.quota, permit: permit.ok() }))
+                }
             };
-            ConnectionPermit { _permit: self.quota.permits.acquire().await.ok(), _share: share }
+            let permit = self.quota.permits.acquire().await.ok();
+            ConnectionPermit { _permit: permit, _own: own, _shared: shared, _held: Some(self.held.enter()) }
         })
     }
 
-    async fn acquire_surplus(&self) -> Option<SemaphorePermit<'_>> {
-        let permit = self.surplus.acquire().await.ok();
-        // Check after waiting, because another consumer may have started meanwhile.
-        if self.quota.consumers.get() == 1 {
-            return permit;
-        }
-        drop(permit);
-        pending().await
+    /// Returns the number of permits that this consumer can hold while the others are idle.
+    pub(crate) fn limit(&self) -> usize {
+        1 + self.quota.division().shared_target()
+    }
+
+    /// Returns whether other consumers leave this one at most its own permit.
+    pub(crate) fn is_crowded_out(&self) -> bool {
+        self.held.get() <= 1 && self.quota.division().consumers > 1
     }
 
     /// Counts a connection as held by a handler until the guard is dropped.
@@ -107,6 +143,29 @@ impl PoolShare {
     /// Returns whether handlers hold every connection, so that no other query can reach the database.
     pub(crate) fn is_exhausted_by_handlers(&self) -> bool {
         self.quota.handlers.get() >= self.pool_size()
+    }
+}
+
+impl Drop for PoolShare {
+    fn drop(&mut self) {
+        self.quota.divide(-1);
+    }
+}
+
+struct SharedPermit<'a> {
+    quota: &'a PoolQuota,
+    permit: Option<SemaphorePermit<'a>>,
+}
+
+impl Drop for SharedPermit<'_> {
+    fn drop(&mut self) {
+        let mut division = self.quota.division();
+        if let Some(permit) = self.permit.take()
+            && division.shared > division.shared_target()
+        {
+            division.shared -= 1;
+            permit.forget();
+        }
     }
 }
 
@@ -134,36 +193,38 @@ pub(crate) struct CountGuard {
 #[must_use]
 pub(crate) struct ConnectionPermit<'a> {
     _permit: Option<SemaphorePermit<'a>>,
-    _share: Option<SemaphorePermit<'a>>,
+    _own: Option<SemaphorePermit<'a>>,
+    _shared: Option<SharedPermit<'a>>,
+    _held: Option<CountGuard>,
 }
 
-#[derive(PartialEq, Eq)]
-struct PoolInfo {
-    address: usize,
-    size: usize,
-}
+#[cfg(test)]
+#[cfg(feature = "sqlite")]
+mod tests {
+    use futures_util::FutureExt as _;
+    use sea_orm::{ConnectOptions, Database};
 
-impl PoolInfo {
-    #[allow(clippy::match_wildcard_for_single_variants, reason = "the variants depend on SeaORM's features")]
-    fn of(db: &DatabaseConnection) -> Self {
-        match &db.inner {
-            #[cfg(feature = "postgres")]
-            DatabaseConnectionType::SqlxPostgresPoolConnection(_) => Self::new(db.get_postgres_connection_pool()),
-            #[cfg(feature = "mysql")]
-            DatabaseConnectionType::SqlxMySqlPoolConnection(_) => Self::new(db.get_mysql_connection_pool()),
-            #[cfg(feature = "sqlite")]
-            DatabaseConnectionType::SqlxSqlitePoolConnection(_) => Self::new(db.get_sqlite_connection_pool()),
-            _ => Self { address: 0, size: usize::MAX },
-        }
+    use super::*;
+
+    fn take_all(share: &PoolShare) -> Vec<ConnectionPermit<'_>> {
+        std::iter::from_fn(|| tokio::task::coop::unconstrained(share.acquire()).now_or_never()).collect()
     }
 
-    fn permits(&self) -> usize {
-        self.size.saturating_sub(1).clamp(1, Semaphore::MAX_PERMITS)
-    }
-
-    fn new<DB: Database>(pool: &Pool<DB>) -> Self {
-        let options = pool.options();
-        let size = usize::try_from(options.get_max_connections()).unwrap_or(usize::MAX);
-        Self { address: address(pool), size }
+    #[tokio::test]
+    async fn shared_permits_shrink_and_grow_with_the_number_of_consumers() -> Result<(), sea_orm::DbErr> {
+        let mut options = ConnectOptions::new("sqlite::memory:");
+        let db = Database::connect(options.max_connections(10).connect_lazy(true).clone()).await?;
+        let first = PoolShare::new(&db);
+        let held = take_all(&first);
+        assert_eq!(held.len(), 7);
+        let others: Vec<_> = (0..5).map(|_| PoolShare::new(&db)).collect();
+        drop(held);
+        let held = take_all(&first);
+        let held_by_others: Vec<_> = others.iter().map(take_all).collect();
+        assert_eq!((held.len(), held_by_others.iter().map(Vec::len).collect()), (4, vec![1; 5]));
+        drop((held, held_by_others));
+        drop(others);
+        assert_eq!(take_all(&first).len(), 7);
+        Ok(())
     }
 }

@@ -14,8 +14,12 @@ pub const SKIPPED_EVENT: &str = "outbox.skipped";
 
 /// The event type that a source assigns to a message it cannot decode.
 ///
-/// Consumers quarantine these events. The payload describes the message and its location in the broker.
+/// Consumers quarantine these events. The payload has the message's location in the broker, its size and the first
+/// 64 KiB of its body.
 pub const UNREADABLE_EVENT: &str = "outbox.unreadable";
+
+/// Keeps an unreadable message small enough to be parked on any database, even as an array of bytes.
+const MAX_UNREADABLE_BYTES: usize = 64 << 10;
 
 /// The producer ID of [foreign](EventContext::is_foreign) events. The ID of an outbox cannot contain a colon.
 pub(crate) const FOREIGN_PRODUCER: &str = "outbox:foreign";
@@ -46,6 +50,9 @@ pub const MAX_AGGREGATE_ID: usize = 255;
 
 /// The header that carries the replay ID on replayed events.
 pub const REPLAY_HEADER: &str = "outbox-replay";
+
+/// The header on events from a router that may send the events of one aggregate to different destinations.
+pub(crate) const SPLIT_HEADER: &str = "outbox-split";
 
 /// The header with the oldest schema version whose readers can read the event. Absent if that is the event's version.
 pub const COMPATIBLE_VERSION_HEADER: &str = "compatibleversion";
@@ -225,7 +232,17 @@ impl Envelope {
     }
 
     /// Creates an [`UNREADABLE_EVENT`]. It has a sequence of its own, so that it blocks no other event.
-    pub(crate) fn unreadable(event_id: Uuid, payload: serde_json::Value) -> Self {
+    ///
+    /// Adds the start of `body` and its size to the object `payload`.
+    pub(crate) fn unreadable(event_id: Uuid, mut payload: serde_json::Value, body: &[u8]) -> Self {
+        // PostgreSQL cannot store U+0000 in text.
+        let stored = match str::from_utf8(body).ok().filter(|text| !text.contains('\0')) {
+            Some(text) => serde_json::json!(text.get(..text.floor_char_boundary(MAX_UNREADABLE_BYTES))),
+            None => serde_json::json!({ "bytes": body.get(..MAX_UNREADABLE_BYTES).unwrap_or(body) }),
+        };
+        if let Some(fields) = payload.as_object_mut() {
+            fields.extend([("body".to_owned(), stored), ("size".to_owned(), body.len().into())]);
+        }
         let context = EventContext {
             event_id,
             aggregate_type: UNREADABLE_EVENT.into(),

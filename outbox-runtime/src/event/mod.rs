@@ -27,6 +27,8 @@ pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use descriptor::{schema_of, upcast_to_json};
 pub(crate) use emitted::check_emitted_events;
 pub use emitted::{DuplicateEventError, EmittedEvent};
+#[cfg(feature = "_database")]
+pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
     MAX_PRODUCER_ID, OrderingKey, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT,

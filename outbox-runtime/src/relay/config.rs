@@ -9,6 +9,8 @@ use crate::{
     retention::{CleanupConfig, Retention, SharedSink},
 };
 
+const MAX_BATCH: usize = 1_000_000;
+
 type QuarantineCallback = Arc<dyn Fn(&Quarantined) + Send + Sync>;
 
 #[derive(Clone, derive_more::Debug)]
@@ -96,6 +98,8 @@ impl RelayConfig {
                 "the publish timeout ({publish_timeout:?}) must be greater than zero, longer than the client's timeout \
                  ({client}) and shorter than four fifths of the lease ({lease:?})"
             )
+        } else if self.batch > MAX_BATCH {
+            format!("`batch` is {}, but must not exceed {MAX_BATCH}", self.batch)
         } else if self.poll_min.is_zero() || self.backoff_min.is_zero() {
             "minimum poll interval and initial backoff must be greater than zero".into()
         } else if self.relay_id.as_ref().is_some_and(|id| id.is_empty() || id.contains('\0')) {

@@ -40,7 +40,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Registers the relay and claims its first lanes. Returns errors instead of retrying.
+    /// Registers the relay and claims its first lanes. Returns errors instead of retrying, except for a bad setting.
     ///
     /// If `is_deferred`, leaves both to [`run`](Self::run), so that a waiting relay keeps no lanes from others.
     pub(super) async fn register(
@@ -59,11 +59,13 @@ impl Driver {
         for _ in 0..2 {
             let Some(Command::Database(operation)) = state.next_command(Instant::now()) else { break };
             match Arc::clone(&executor).execute(operation, Duration::MAX).await {
+                input @ Input::Renewed(Err(StoreError::Setting { .. })) => state.handle(input, Instant::now()),
                 Input::Renewed(Err(error)) | Input::Claimed(Err(error)) => return Err(error),
                 input => state.handle(input, Instant::now()),
             }
         }
-        tracing::info!(relay = %executor.relay_id(), lanes = state.status(Instant::now()).lanes, "relay started");
+        status.send_replace(state.status(Instant::now()));
+        tracing::info!(relay = %executor.relay_id(), lanes = status.borrow().lanes, "relay started");
         Ok(Self { state, executor, status })
     }
 

@@ -2,8 +2,8 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::Arc,
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
@@ -21,12 +21,15 @@ use crate::{
     fault::{FaultPoint, reach},
     notify::signal,
     retention::Retention,
-    store::outbox::{
-        completion::{self, LeasedEvent},
-        holds::{self, Head},
-        lanes::{Lanes, Lease, RelayReport},
-        payloads::Page,
-        pending::{self, PendingRow},
+    store::{
+        migrations::Schema,
+        outbox::{
+            completion::{self, LeasedEvent},
+            holds::{self, Head},
+            lanes::{Lanes, Lease, RelayReport},
+            payloads::Page,
+            pending::{self, PendingRow},
+        },
     },
     telemetry::{metrics, quiet, span},
     transport::{PublishError, Publisher, publish_with_timeout},
@@ -41,6 +44,8 @@ pub(super) struct Executor {
     config: RelayConfig,
     lanes: Lanes,
     route: Box<RouteFn>,
+    /// When the database's settings last passed their check.
+    settings_checked_at: Mutex<Option<Instant>>,
 }
 
 impl Executor {
@@ -52,7 +57,7 @@ impl Executor {
     ) -> Result<Self, StoreError> {
         let lanes =
             Lanes::new(db.clone(), relay_id.clone(), config.lease, config.retention.map(Retention::retention_ms))?;
-        Ok(Self { db, relay_id, config, lanes, route })
+        Ok(Self { db, relay_id, config, lanes, route, settings_checked_at: Mutex::new(None) })
     }
 
     pub(super) fn relay_id(&self) -> &str {
@@ -141,6 +146,12 @@ impl Executor {
     }
 
     async fn renew(&self, leases: &[Lease], report: RelayReport) -> Result<LeaseRenewal, StoreError> {
+        // A relay that cannot see its events must not look healthy, or keep its lanes from relays that can.
+        let checked_at = || self.settings_checked_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if checked_at().is_none_or(|at| at.elapsed() >= 4 * self.config.lease) {
+            Schema::Outbox.check_settings(&self.db).await?;
+            *checked_at() = Some(Instant::now());
+        }
         Ok(LeaseRenewal { peers: self.lanes.heartbeat(report).await?, owned: self.lanes.renew(leases).await? })
     }
 

@@ -201,7 +201,7 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
-    /// Sets the target number of events per read. Defaults to 2,000; 0 is treated as 1.
+    /// Sets the target number of events per read. Defaults to 2,000 and must not exceed 1,000,000; 0 is treated as 1.
     ///
     /// The relay buffers about three times this number, plus 256 retries, unless it reaches
     /// [`max_buffer_bytes`](Self::max_buffer_bytes) first.
@@ -307,7 +307,9 @@ impl<P: Publisher> RelayBuilder<P> {
 
     /// Passes events to `sink` before cleanup deletes them. Requires [`Retention::For`].
     ///
-    /// Set this on every relay of the outbox, because any of them may run the next pass.
+    /// Starting the relay records in the database that the outbox is archived. From then on, cleanup without an archive
+    /// deletes nothing, and a relay with [`Retention::None`] does not start. To undo this, see
+    /// [`Cleanup::stop_archiving`](crate::admin::Cleanup::stop_archiving).
     ///
     /// ```
     /// use std::time::Duration;
@@ -380,6 +382,9 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Returns [`RelayError::InvalidConfig`] if the configuration is invalid, or [`RelayError::Store`] if the database
     /// is unreachable or its schema is missing or has another version. With CDC, returns `RelayError::Cdc` if the
     /// server or role does not allow it. Once started, the relay retries database errors.
+    ///
+    /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
+    /// until the setting is corrected. The relay checks again after every four lease durations.
     pub async fn start(self) -> Result<Relay, RelayError> {
         Box::pin(self.start_after(None)).await
     }
@@ -401,6 +406,7 @@ impl<P: Publisher> RelayBuilder<P> {
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
         }
+        let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());
         #[cfg(feature = "postgres")]
         let direct = self.listen;
@@ -427,7 +433,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
 
         let shutdown = CancellationToken::new();
-        let cleanup = spawn_cleanup(&db, in_use.clone(), &id, config, sender, shutdown.clone())?;
+        let cleanup = cleanup.map(|runner| spawn_cleanup(runner, in_use.clone(), sender, shutdown.clone()));
         let signals = Signals::new(shutdown.clone(), notifications);
         let task = tokio::spawn(async move {
             let _in_use = in_use;
@@ -437,24 +443,37 @@ impl<P: Publisher> RelayBuilder<P> {
     }
 }
 
-/// Spawns the task that deletes expired events, if the retention is finite.
-fn spawn_cleanup(
+/// Returns the runner that deletes expired events, if the retention is finite, and records that they are archived.
+async fn cleanup_runner(
     db: &DatabaseConnection,
-    in_use: watch::Receiver<()>,
     relay_id: &str,
-    config: RelayConfig,
-    status: watch::Sender<RelayStatus>,
-    shutdown: CancellationToken,
-) -> Result<Option<JoinHandle<()>>, StoreError> {
+    config: &RelayConfig,
+) -> Result<Option<CleanupRunner>, RelayError> {
     let Some(retention_ms) = config.retention.map(Retention::retention_ms).filter(|ms| !is_forever(*ms)) else {
         return Ok(None);
     };
-    let runner =
-        CleanupRunner::log(db, relay_id.to_owned(), config.lease, retention_ms, config.archive, config.cleanup)?;
+    let (owner, sink) = (relay_id.to_owned(), config.archive.clone());
+    let runner = CleanupRunner::log(db, owner, config.lease, retention_ms, sink, config.cleanup)?;
+    if config.archive.is_some() {
+        runner.require_archive(true).await?;
+    } else if config.retention == Some(Retention::None) && runner.lacks_archive().await? {
+        let problem = "`Retention::None` would bypass the archive that a relay was started with; use `Retention::For` \
+                       and the archive, or run `outbox cleanup --stop-archiving`";
+        return Err(RelayError::InvalidConfig(problem.into()));
+    }
+    Ok(Some(runner))
+}
+
+fn spawn_cleanup(
+    runner: CleanupRunner,
+    in_use: watch::Receiver<()>,
+    status: watch::Sender<RelayStatus>,
+    shutdown: CancellationToken,
+) -> JoinHandle<()> {
     let run = runner
         .run(shutdown, move |cleanup: &CleanupStatus| status.send_modify(|status| status.cleanup.clone_from(cleanup)));
-    Ok(Some(tokio::spawn(async move {
+    tokio::spawn(async move {
         let _in_use = in_use;
         run.await;
-    })))
+    })
 }

@@ -221,7 +221,11 @@ impl RelayState {
             failing: backoffs.iter().any(|backoff| backoff.is_retrying(self.config.lease, now)),
             paused_routes: self.open_circuits(),
             standby,
-            caught_up: self.status.caught_up && !standby && self.buffered_events() == 0 && self.is_flushed(),
+            caught_up: self.status.caught_up
+                && !standby
+                && !self.status.database_unavailable
+                && self.buffered_events() == 0
+                && self.is_flushed(),
             stopping: self.is_stopping(),
             ..self.status.clone()
         }

@@ -21,7 +21,10 @@ use super::{
 use crate::{
     consumer::{Consumer, HandlerError, Handlers},
     db::Tx,
-    store::outbox::replays::{self, ReplaySpec},
+    store::{
+        migrations::Schema,
+        outbox::replays::{self, ReplaySpec},
+    },
     transport::Publisher,
 };
 
@@ -74,7 +77,7 @@ impl<P: Publisher> Replay<P> {
     /// retryable rejections. A longer [`retry_after`](crate::PublishError::retry_after) is respected, up to one hour.
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.config.initial_backoff = initial;
-        self.config.max_backoff = max;
+        self.config.max_backoff = max.max(initial).max(Duration::from_millis(1));
         self
     }
 }
@@ -281,6 +284,10 @@ impl<T: Target> Replay<T> {
         if config.lease <= config.publish_timeout.saturating_mul(2) {
             return Err(ReplayError::LeaseTooShort);
         }
+        if config.publish_timeout.is_zero() {
+            return Err(ReplayError::InvalidConfig("the publish timeout must be greater than zero".into()));
+        }
+        Schema::Outbox.check_settings(&db).await?;
         let (requested_at, checkpoint) = if let Some(selection) = selection {
             if let Some(filter) = target.unsupported_filter(&selection) {
                 return Err(ReplayError::PartialRebuild(filter));

@@ -12,6 +12,13 @@ pub enum CleanupError {
     /// A live relay is configured with [`Retention::Forever`](crate::Retention::Forever).
     #[error("cleanup is disabled by a running relay with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
+    /// A relay has been started with an [archive](crate::RelayBuilder::archive), but this cleanup has none. Nothing was
+    /// deleted.
+    #[error(
+        "cannot delete events without archiving them, because a relay was started with an archive; configure it here \
+         too, or run `outbox cleanup` with `--without-archive` or `--stop-archiving`"
+    )]
+    ArchiveRequired,
     /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.
     #[error("cleanup is paused because Debezium's slot `{slot}` {problem}")]
     Paused {

@@ -17,6 +17,7 @@ use crate::{
             log,
             scan::Cursor,
         },
+        migrations::Schema,
         outbox::debezium,
     },
     telemetry::quiet,
@@ -62,7 +63,11 @@ pub(super) async fn run(
     let mut cursor = Cursor::default();
     let mut renewed_at = Instant::now();
     let horizon = match target {
-        Target::Log { .. } => await_connector(lease, shutdown).await?,
+        Target::Log { .. } => {
+            // If the queue's rows were hidden, every event would appear to be published.
+            quiet(Schema::Outbox.check_settings(lease.db())).await?;
+            await_connector(lease, shutdown).await?
+        }
         Target::Inbox => None,
     };
     let quota = matches!(target, Target::Inbox).then(|| PoolQuota::of(lease.db()));

@@ -35,6 +35,8 @@ pub(crate) struct CleanupRunner {
     target: Target,
     retention_ms: i64,
     config: CleanupConfig,
+    /// Whether to delete events that would otherwise have to be archived.
+    ignores_archive: bool,
     /// Fencing token of this runner's latest lease.
     last_fence: Option<i64>,
     /// Number of polls so far, which seeds the jitter.
@@ -52,7 +54,15 @@ impl CleanupRunner {
         config: CleanupConfig,
     ) -> Result<Self, StoreError> {
         let task = CleanupTask::log(db, owner, lease_ttl)?;
-        Ok(Self { task, target: Target::Log { sink }, retention_ms, config, last_fence: None, polls: 0 })
+        Ok(Self {
+            task,
+            target: Target::Log { sink },
+            retention_ms,
+            config,
+            ignores_archive: false,
+            last_fence: None,
+            polls: 0,
+        })
     }
 
     /// Creates a runner for the inbox of `consumer`.
@@ -63,15 +73,51 @@ impl CleanupRunner {
         config: CleanupConfig,
     ) -> Result<Self, StoreError> {
         let task = CleanupTask::inbox(db, consumer, Uuid::now_v7().to_string(), DEFAULT_LEASE)?;
-        Ok(Self { task, target: Target::Inbox, retention_ms, config, last_fence: None, polls: 0 })
+        Ok(Self {
+            task,
+            target: Target::Inbox,
+            retention_ms,
+            config,
+            ignores_archive: false,
+            last_fence: None,
+            polls: 0,
+        })
     }
 
-    /// Returns the longest retention of this runner and all live relays.
-    pub(crate) async fn effective_retention_ms(&self) -> Result<i64, CleanupError> {
+    /// Sets whether a runner without a sink deletes events even if a relay archives them.
+    pub(crate) fn ignore_archive(self, ignores_archive: bool) -> Self {
+        Self { ignores_archive, ..self }
+    }
+
+    /// Sets whether other runners are refused unless they have a sink.
+    pub(crate) async fn require_archive(&self, required: bool) -> Result<(), StoreError> {
+        self.task.set_requires_archive(required).await
+    }
+
+    /// Returns whether this runner is refused because it has no sink.
+    pub(crate) async fn lacks_archive(&self) -> Result<bool, StoreError> {
+        Ok(self.is_refused(&self.task.load_or_create().await?))
+    }
+
+    fn is_refused(&self, state: &TaskState) -> bool {
+        state.requires_archive && !self.ignores_archive && matches!(self.target, Target::Log { sink: None })
+    }
+
+    /// Reads the task's state, and fails if a manual pass may delete nothing.
+    async fn load_permitted(&self) -> Result<TaskState, CleanupError> {
         let state = self.task.load_or_create().await?;
         if is_retained_forever(&state) {
             return Err(CleanupError::RetainedForever);
         }
+        if self.is_refused(&state) {
+            return Err(CleanupError::ArchiveRequired);
+        }
+        Ok(state)
+    }
+
+    /// Returns the longest retention of this runner and all live relays.
+    pub(crate) async fn effective_retention_ms(&self) -> Result<i64, CleanupError> {
+        let state = self.load_permitted().await?;
         Ok(self.retention_ms.max(state.relay_retention_ms.unwrap_or(0)))
     }
 
@@ -80,10 +126,7 @@ impl CleanupRunner {
         &self,
         on_progress: impl Fn(CleanupReport) + Send + Sync,
     ) -> Result<CleanupReport, CleanupError> {
-        let state = self.task.load_or_create().await?;
-        if is_retained_forever(&state) {
-            return Err(CleanupError::RetainedForever);
-        }
+        let state = self.load_permitted().await?;
         if !state.lease_remaining.is_zero() {
             return Err(CleanupError::Busy);
         }
@@ -144,6 +187,13 @@ impl CleanupRunner {
         let state = quiet(self.task.load_or_create()).await?;
         let retained_forever = is_retained_forever(&state);
         reporter.update(|status| status.retained_forever = retained_forever);
+        if self.is_refused(&state) {
+            self.report_failure(reporter, "failed to clean up the event log", &CleanupError::ArchiveRequired);
+            return Ok(self.config.interval);
+        }
+        if !state.requires_archive && matches!(self.target, Target::Log { sink: Some(_) }) {
+            quiet(self.require_archive(true)).await?;
+        }
         let available_in = state.due_in.max(state.lease_remaining);
         if retained_forever || !available_in.is_zero() {
             return Ok(self.poll_delay(&state, available_in));

@@ -9,5 +9,5 @@ mod timeout;
 pub use error::{PublishError, SourceError};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
-pub use source::{AckFuture, Acknowledge, Incoming, Source};
+pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source};
 pub(crate) use timeout::publish_with_timeout;

@@ -6,7 +6,7 @@ use super::{
     error::PublishError,
     publisher::{BoxPublisher, Publisher},
 };
-use crate::event::{Envelope, OrderingKey, SKIPPED_EVENT};
+use crate::event::{Envelope, OrderingKey, SKIPPED_EVENT, SPLIT_HEADER};
 
 type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 
@@ -30,29 +30,34 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 pub struct Router {
     /// The first entry is the fallback and has no predicate.
     routes: Vec<(Option<Arc<Predicate>>, BoxPublisher)>,
+    /// Whether the events of one aggregate can take different routes.
+    is_split: bool,
 }
 
 impl Router {
     /// Creates a router that sends events to `fallback` if no other route matches.
     pub fn new(fallback: impl Publisher) -> Self {
-        Self { routes: vec![(None, fallback.boxed())] }
+        Self { routes: vec![(None, fallback.boxed())], is_split: false }
     }
 
     /// Adds a route for the events whose ordering key matches `predicate`.
     ///
     /// All events of an aggregate take the same route, even after the aggregate is renamed.
     pub fn when(
-        self,
+        mut self,
         predicate: impl Fn(OrderingKey<'_>) -> bool + Send + Sync + 'static,
         publisher: impl Publisher,
     ) -> Self {
-        self.split_unordered(move |event| predicate(event.context.ordering_key()), publisher)
+        let predicate = move |event: &Envelope| predicate(event.context.ordering_key());
+        self.routes.push((Some(Arc::new(predicate)), publisher.boxed()));
+        self
     }
 
     /// Adds a route for individual events, which splits an aggregate's sequence between routes.
     ///
     /// Consumers on every affected route, including the fallback, receive sequences with permanent gaps. They must use
-    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore). The relay still publishes the events in order.
+    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore). The router adds the header `outbox-split` to all events, so
+    /// that any other consumer reports this cause when it parks one. The relay still publishes the events in order.
     ///
     /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
     /// with the original type, aggregate and headers, but not the original payload.
@@ -62,6 +67,7 @@ impl Router {
         publisher: impl Publisher,
     ) -> Self {
         self.routes.push((Some(Arc::new(predicate)), publisher.boxed()));
+        self.is_split = true;
         self
     }
 
@@ -82,6 +88,12 @@ impl Router {
     }
 }
 
+fn with_split_header(event: &Envelope) -> Envelope {
+    let mut event = event.clone();
+    event.context.headers.insert(SPLIT_HEADER.to_owned(), "true".to_owned());
+    event
+}
+
 /// Restores the original event type on a skip marker, for routing. Returns other events unchanged.
 ///
 /// The marker must reach the consumers of the skipped event, because they are waiting for its sequence number.
@@ -99,6 +111,7 @@ fn with_original_type(event: &Envelope) -> Cow<'_, Envelope> {
 impl Publisher for Router {
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
         match self.publisher(event) {
+            Some(publisher) if self.is_split => publisher.publish(&with_split_header(event)).await,
             Some(publisher) => publisher.publish(event).await,
             None => Err(PublishError::unavailable("the router has no publisher")),
         }
@@ -107,6 +120,9 @@ impl Publisher for Router {
     /// Forwards the batch to the route of its first event. The relay never mixes routes in a batch.
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
         match events.first().and_then(|event| self.publisher(event)) {
+            Some(publisher) if self.is_split => {
+                publisher.publish_batch(&events.iter().map(with_split_header).collect::<Vec<_>>()).await
+            }
             Some(publisher) => publisher.publish_batch(events).await,
             None => (0, Ok(())),
         }

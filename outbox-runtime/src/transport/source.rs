@@ -44,23 +44,19 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 )]
 #[doc(alias("subscription", "receiver", "transport"))]
 pub trait Source: Send {
-    /// Permits the source to deliver an event ahead of its predecessor after a crash or a rebalance, if that makes it
-    /// faster. The default does nothing.
+    /// Connects and subscribes for `consumer`, so that the source receives every event published afterwards. Must be
+    /// cancel safe.
     ///
-    /// A consumer calls this before [`connect`](Self::connect) if it parks every early event, which it does with
-    /// [`OrderPolicy::Ordered`](crate::OrderPolicy::Ordered) unless it joins mid-stream. A wrapper should forward the
-    /// call.
-    fn allow_reordering(&mut self) {}
-
-    /// Connects and subscribes, so that the source receives every event published afterwards. Must be cancel safe.
+    /// A source should name its group after the consumer, and fail if the group belongs to another consumer.
     ///
     /// A consumer calls this before its first read. Until it succeeds, the consumer is not ready and the relays of its
     /// [`Service`](crate::Service) do not publish. The default does nothing, so a wrapper must forward the call.
-    /// [`next`](Self::next) must also work without it, and is responsible for reconnecting.
+    /// [`next`](Self::next) is responsible for reconnecting.
     ///
     /// # Errors
     /// Fails like [`next`](Self::next).
-    fn connect(&mut self) -> impl Future<Output = Result<(), SourceError>> + Send {
+    fn connect(&mut self, consumer: &ConsumerInfo) -> impl Future<Output = Result<(), SourceError>> + Send {
+        let _ = consumer;
         std::future::ready(Ok(()))
     }
 
@@ -69,6 +65,28 @@ pub trait Source: Send {
     /// # Errors
     /// Returns [`SourceError::Unavailable`] if a retry may succeed, and [`SourceError::Fatal`] otherwise.
     fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send;
+}
+
+/// Describes the consumer that reads a [`Source`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ConsumerInfo {
+    /// The consumer's name, which all of its instances share.
+    pub name: String,
+    /// Whether the source may deliver an event ahead of its predecessor after a crash or a rebalance, if that makes it
+    /// faster.
+    ///
+    /// A consumer allows this if it parks every early event, which it does with
+    /// [`OrderPolicy::Ordered`](crate::OrderPolicy::Ordered) unless it joins mid-stream.
+    pub allows_reordering: bool,
+}
+
+impl ConsumerInfo {
+    /// Describes a consumer that does not allow reordering. Use this to read a source without a
+    /// [`Consumer`](crate::Consumer).
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), allows_reordering: false }
+    }
 }
 
 /// Receives deliveries from other tasks. The source closes when all senders are dropped.

@@ -113,6 +113,7 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     }
     owner.until("SELECT count(*) FROM outbox_events", 0).await;
     relay.stop().await.unwrap();
+    outbox_runtime::admin::Cleanup::older_than(HOUR).stop_archiving().run(db).await.unwrap();
     save_orders(owner, 2, 2).await;
     let relay = builder().retention(Retention::None).start().await.unwrap();
     wait_for_relay(&relay, |status| status.published == 4).await;

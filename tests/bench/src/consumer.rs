@@ -40,8 +40,8 @@ pub(crate) struct ConsumerArguments {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Variant {
+    Batched,
     Default,
-    Unbatched,
     Handwritten,
 }
 
@@ -73,8 +73,8 @@ pub(crate) async fn run(arguments: &ConsumerArguments) -> Result<()> {
         Box::pin(measure_rate(&database, &db, workload, arguments)).await?;
     }
     let name = "median latency of a single event".to_owned();
-    let mut case = Case::new("consumer", name, "µs", Variant::Default, "default settings");
-    case = case.against(Variant::Unbatched, "batching turned off", Goal::AtMost(1.1));
+    let mut case = Case::new("consumer", name, "µs", Variant::Batched, "batches of 64");
+    case = case.against(Variant::Default, "batching turned off", Goal::AtMost(1.1));
     let run_once = async |variant| {
         database.clear(TABLES).await?;
         measure_latency(&db, variant, generate_events(arguments.events / 20, arguments.aggregates)?).await
@@ -98,8 +98,8 @@ async fn measure_rate(
         // A failed event must not block later ones.
         Workload::Failing => ("1% of the events fail", events / 2, events),
     };
-    let mut case = Case::new("consumer", description.into(), "events/s", Variant::Default, "default settings");
-    case = case.against(Variant::Unbatched, "batching turned off", Goal::AtLeast(0.9));
+    let mut case = Case::new("consumer", description.into(), "events/s", Variant::Batched, "batches of 64");
+    case = case.against(Variant::Default, "batching turned off", Goal::AtLeast(0.9));
     if workload == Workload::Insert {
         case = case.against(Variant::Handwritten, "handler only, no inbox", Goal::AtLeast(1.5));
     }
@@ -188,7 +188,7 @@ fn spawn_consumer(
             }
             record_effect(OrderEvent::Raised(event), delivery, tx).await
         });
-    tokio::spawn(if variant == Variant::Unbatched { consumer.batch(1) } else { consumer }.run(deliveries))
+    tokio::spawn(if variant == Variant::Batched { consumer.batch(64) } else { consumer }.run(deliveries))
 }
 
 pub(crate) async fn record_effect(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {

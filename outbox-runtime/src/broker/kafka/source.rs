@@ -4,21 +4,28 @@ use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Dura
 
 use futures_util::FutureExt as _;
 use rdkafka::{
-    ClientConfig, ClientContext, Message as _, TopicPartitionList,
-    consumer::{BaseConsumer, Consumer as _, ConsumerContext, Rebalance, StreamConsumer},
+    ClientConfig, ClientContext, Message as _, Offset, TopicPartitionList,
+    consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance, StreamConsumer},
     error::{KafkaError, RDKafkaErrorCode},
     message::{BorrowedMessage, Headers as _},
 };
+use tokio::{sync::oneshot, time::sleep};
 
 use super::offsets::OffsetTracker;
 use crate::{
-    broker::{decode, error::BrokerError},
+    broker::{decode, error::BrokerError, group::Group, resumable::ResumableFuture},
     event::Envelope,
     telemetry::chain,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError},
 };
 
-/// Receives events from Kafka as a member of a consumer group.
+/// Starts the metadata of a committed offset, which names the owner of its group.
+const OWNER_PREFIX: &str = "outbox consumer ";
+/// Two consumers that start before their topic exists, or at the same moment, only meet in a later check.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Receives events from Kafka as a member of its consumer's [group](Self::group).
 ///
 /// An aggregate's events share a partition, so they go to one consumer instance at a time. Offsets are committed once
 /// per second by default and never pass an unacknowledged event. After a crash, delivery resumes from the committed
@@ -36,55 +43,63 @@ use crate::{
 /// fn source() -> Result<KafkaSource, BrokerError> {
 ///     let mut kafka = ClientConfig::new();
 ///     kafka.set("bootstrap.servers", "127.0.0.1:9092");
-///     KafkaSource::subscribe(kafka, "billing", &["outbox"])
+///     KafkaSource::subscribe(kafka, &["outbox"])
 /// }
-/// # let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-/// # let _runtime = runtime.enter();
-/// assert!(source().is_ok()); // connects in the background
-/// # Ok::<(), std::io::Error>(())
+/// assert!(source().is_ok()); // connects when its consumer starts
 /// ```
 pub struct KafkaSource {
-    client: Arc<Client>,
-    /// A delivery that arrived during `connect`.
-    buffered: Option<Incoming>,
+    config: ClientConfig,
+    selection: Selection,
+    group: Group,
+    client: Option<Arc<Client>>,
+    is_subscribed: bool,
+    /// Reads the group's offsets: before subscribing, and then periodically.
+    checking: ResumableFuture<Result<TopicPartitionList, SourceError>>,
+}
+
+#[derive(Clone, Debug)]
+enum Selection {
+    Topics(Vec<String>),
+    Partitions(String, Vec<i32>),
 }
 
 impl KafkaSource {
-    /// Joins `group` and subscribes to `topics`. A new group starts at the oldest event.
-    ///
-    /// Must be called within a Tokio runtime.
+    /// Creates a source that subscribes to `topics`. A new group starts at the oldest event.
     ///
     /// # Errors
-    /// Returns [`BrokerError::InvalidConfig`] if `auto.offset.reset` is set to anything but `earliest`, and
-    /// [`BrokerError::Client`] if librdkafka rejects the configuration.
-    pub fn subscribe(config: ClientConfig, group: &str, topics: &[&str]) -> Result<Self, BrokerError> {
-        let source = Self::new(config, group)?;
-        source.client.consumer()?.subscribe(topics)?;
-        Ok(source)
+    /// Returns [`BrokerError::InvalidConfig`] if `group.id` is set or `auto.offset.reset` is not `earliest`, and
+    /// [`BrokerError::Client`] if librdkafka rejects a setting.
+    pub fn subscribe(config: ClientConfig, topics: &[&str]) -> Result<Self, BrokerError> {
+        Self::new(config, Selection::Topics(topics.iter().map(ToString::to_string).collect()))
     }
 
-    /// Reads a fixed set of partitions without group coordination. `group` is used only to store offsets.
+    /// Creates a source that reads a fixed set of partitions. The group is used only to store offsets.
     ///
-    /// **The caller must ensure that no two instances read the same partition.** Must be called within a Tokio runtime.
+    /// **The caller must ensure that exactly one instance reads each partition.**
     ///
     /// # Errors
     /// Returns the same errors as [`subscribe`](Self::subscribe).
     pub fn assign(
         config: ClientConfig,
-        group: &str,
         topic: &str,
         partitions: impl IntoIterator<Item = i32>,
     ) -> Result<Self, BrokerError> {
-        let source = Self::new(config, group)?;
-        let mut list = TopicPartitionList::new();
-        for partition in partitions {
-            list.add_partition(topic, partition);
-        }
-        source.client.consumer()?.assign(&list)?;
-        Ok(source)
+        Self::new(config, Selection::Partitions(topic.to_owned(), partitions.into_iter().collect()))
     }
 
-    fn new(mut config: ClientConfig, group: &str) -> Result<Self, BrokerError> {
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.group.explicit = Some(name.into());
+        self
+    }
+
+    fn new(mut config: ClientConfig, selection: Selection) -> Result<Self, BrokerError> {
+        if let Some(value) = config.get("group.id").map(str::to_owned) {
+            let reason = "the group is named after the consumer; remove this setting, or use `KafkaSource::group`";
+            return Err(BrokerError::InvalidConfig { name: "group.id", value, reason });
+        }
         let reset =
             config.get("auto.offset.reset").filter(|reset| !["earliest", "smallest", "beginning"].contains(reset));
         if let Some(value) = reset.map(str::to_owned) {
@@ -108,12 +123,77 @@ impl KafkaSource {
             }
         }
         // Offsets are stored on acknowledgement, and librdkafka commits the stored offsets periodically.
-        config.set("group.id", group).set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
-        let offsets = Arc::new(OffsetTracker::default());
+        config.set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
         super::init_openssl();
-        let consumer = config.create_with_context(RebalanceContext(Arc::clone(&offsets)))?;
-        Ok(Self { client: Arc::new(Client { consumer: Some(consumer), offsets }), buffered: None })
+        config.create_native_config()?;
+        let (group, checking) = (Group::default(), ResumableFuture::default());
+        Ok(Self { config, selection, group, client: None, is_subscribed: false, checking })
     }
+
+    fn client(&mut self) -> Result<Arc<Client>, SourceError> {
+        if let Some(client) = &self.client {
+            return Ok(Arc::clone(client));
+        }
+        self.group.check_named()?;
+        let offsets = Arc::new(OffsetTracker::default());
+        let context = RebalanceContext(Arc::clone(&offsets));
+        let consumer = self.config.set("group.id", self.group.name()).create_with_context(context);
+        let owner = self.group.consumer().map(|consumer| format!("{OWNER_PREFIX}`{consumer}`"));
+        let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner };
+        Ok(Arc::clone(self.client.insert(Arc::new(client))))
+    }
+
+    /// Waits for a delivery, or returns `None` after a check of the group. Subscribes after the first check.
+    async fn poll(&mut self) -> Result<Option<Incoming>, SourceError> {
+        let client = self.client()?;
+        let check = || check_group(Arc::clone(&client), self.selection.clone(), self.group.clone(), self.is_subscribed);
+        let checked = tokio::select! {
+            biased;
+            checked = self.checking.resume_or_start(check) => checked,
+            // Before subscribing, this only reports connection errors.
+            received = client.receive() => return received.map(Some),
+        };
+        match checked {
+            Err(error @ SourceError::Fatal { .. }) => Err(error),
+            _ if self.is_subscribed => Ok(None),
+            checked => {
+                client.subscribe(&self.selection, &checked?).map_err(SourceError::fatal)?;
+                self.is_subscribed = true;
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Returns the group's offsets, unless another consumer has committed one. The first check also claims the group.
+async fn check_group(
+    client: Arc<Client>,
+    selection: Selection,
+    group: Group,
+    is_repeated: bool,
+) -> Result<TopicPartitionList, SourceError> {
+    if is_repeated {
+        sleep(OWNER_CHECK_INTERVAL).await;
+    }
+    let check = move || {
+        let offsets = client.committed_offsets(&selection).map_err(SourceError::unavailable)?;
+        let Some(ours) = &client.owner else { return Ok(offsets) };
+        let mut owners: Vec<_> = offsets.elements().iter().map(|element| element.metadata().to_owned()).collect();
+        owners.retain(|owner| owner.starts_with(OWNER_PREFIX));
+        if let Some(other) = owners.iter().find(|owner| *owner != ours) {
+            return Err(group.conflict(other, "reset the group's offsets to the earliest"));
+        }
+        if owners.is_empty() && !is_repeated {
+            // This fails if the group has members, whose next commit names the owner.
+            let _ = client.claim_group(&offsets);
+        }
+        Ok(offsets)
+    };
+    // These requests block. Runtime shutdown would wait for `spawn_blocking`.
+    let (sender, receiver) = oneshot::channel();
+    let builder = thread::Builder::new().name("outbox-kafka-group".into());
+    builder.spawn(move || drop(sender.send(check()))).map_err(SourceError::unavailable)?;
+    receiver.await.map_err(SourceError::unavailable)?
 }
 
 /// The Kafka consumer, shared by the source and its unacknowledged deliveries.
@@ -121,6 +201,8 @@ struct Client {
     /// `None` only during drop.
     consumer: Option<StreamConsumer<RebalanceContext>>,
     offsets: Arc<OffsetTracker>,
+    /// The metadata of every committed offset.
+    owner: Option<String>,
 }
 
 impl Client {
@@ -128,13 +210,102 @@ impl Client {
         self.consumer.as_ref().ok_or(KafkaError::Canceled)
     }
 
-    fn has_metadata(&self) -> bool {
-        self.consumer().is_ok_and(|consumer| consumer.client().fetch_cluster_id(Duration::ZERO).is_some())
+    /// Returns the selected partitions with their committed offsets. Blocks.
+    fn committed_offsets(&self, selection: &Selection) -> Result<TopicPartitionList, KafkaError> {
+        let (consumer, mut list) = (self.consumer()?, TopicPartitionList::new());
+        match selection {
+            Selection::Partitions(topic, partitions) => {
+                for partition in partitions {
+                    list.add_partition(topic, *partition);
+                }
+            }
+            Selection::Topics(topics) => {
+                for name in topics {
+                    // librdkafka treats a name that starts with `^` as a pattern, which may match any topic.
+                    let name = Some(name.as_str()).filter(|name| !name.starts_with('^'));
+                    for topic in consumer.fetch_metadata(name, REQUEST_TIMEOUT)?.topics() {
+                        for partition in topic.partitions() {
+                            list.add_partition(topic.name(), partition.id());
+                        }
+                    }
+                }
+            }
+        }
+        if list.count() == 0 {
+            return Ok(list);
+        }
+        let offsets = consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
+        let is_missing =
+            |error: &KafkaError| error.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopicOrPartition);
+        let error =
+            offsets.elements().iter().filter_map(|element| element.error().err()).find(|error| !is_missing(error));
+        error.map_or(Ok(offsets), Err)
+    }
+
+    /// Commits one of `offsets` again, with the owner's name. Blocks.
+    fn claim_group(&self, offsets: &TopicPartitionList) -> Result<(), KafkaError> {
+        let elements = offsets.elements();
+        let Some(first) = elements.first() else { return Ok(()) };
+        let next = if let Offset::Offset(next) = first.offset() { next } else { 0 };
+        self.consumer()?.commit(&self.position(first.topic(), first.partition(), next)?, CommitMode::Sync)
+    }
+
+    /// Returns a list with the offset at which reading a partition resumes.
+    fn position(&self, topic: &str, partition: i32, next: i64) -> Result<TopicPartitionList, KafkaError> {
+        let mut list = TopicPartitionList::new();
+        let mut element = list.add_partition(topic, partition);
+        element.set_offset(Offset::Offset(next))?;
+        if let Some(owner) = &self.owner {
+            element.set_metadata(owner);
+        }
+        Ok(list)
+    }
+
+    fn subscribe(&self, selection: &Selection, offsets: &TopicPartitionList) -> Result<(), KafkaError> {
+        if let Selection::Topics(topics) = selection {
+            return self.consumer()?.subscribe(&topics.iter().map(String::as_str).collect::<Vec<_>>());
+        }
+        // If librdkafka fetched the offsets itself, it would give up on the partitions after a failure.
+        let mut list = TopicPartitionList::new();
+        for element in offsets.elements() {
+            let offset = if let Offset::Offset(_) = element.offset() { element.offset() } else { Offset::Beginning };
+            list.add_partition_offset(element.topic(), element.partition(), offset)?;
+        }
+        self.consumer()?.assign(&list)
+    }
+
+    /// Cancel safe.
+    async fn receive(self: &Arc<Self>) -> Result<Incoming, SourceError> {
+        let consumer = self.consumer().map_err(SourceError::fatal)?;
+        let mut received = consumer.recv().await;
+        // An outage queues one error per connection attempt ahead of later messages. Drain them here so that the caller
+        // does not back off for each one.
+        while let Err(error) = &received
+            && !matches!(error, KafkaError::MessageConsumptionFatal(_))
+            && let Some(next) = consumer.recv().now_or_never()
+        {
+            if !is_outage(error) {
+                // Some errors, such as a missing topic, are reported only once.
+                let cause = chain(error);
+                tracing::warn!(cause, "Kafka consumer reported an error; continuing with available messages");
+            }
+            received = next;
+        }
+        let message = match received {
+            Ok(message) => message,
+            Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::fatal(error)),
+            Err(error) => return Err(SourceError::unavailable(error)),
+        };
+        let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
+        self.offsets.record_delivery(&topic, partition, offset);
+        let client = Arc::clone(self);
+        let acknowledge = async move || client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable);
+        Ok(Incoming::new(decode_message(&message), acknowledge))
     }
 
     fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
         let Some(committable) = self.offsets.acknowledge(topic, partition, offset) else { return Ok(()) };
-        match self.consumer()?.store_offset(topic, partition, committable) {
+        match self.consumer()?.store_offsets(&self.position(topic, partition, committable + 1)?) {
             // The partition was revoked. Its new owner receives the event again.
             Err(KafkaError::StoreOffset(RDKafkaErrorCode::State | RDKafkaErrorCode::UnknownPartition)) => Ok(()),
             result => result,
@@ -169,47 +340,22 @@ impl ConsumerContext for RebalanceContext {
 }
 
 impl Source for KafkaSource {
-    async fn connect(&mut self) -> Result<(), SourceError> {
-        // The cluster ID arrives with the first metadata. Kafka retains events, so there is no need to wait for an
-        // assignment, which may require a topic that the first publish creates.
-        while self.buffered.is_none() && !self.client.has_metadata() {
-            // Reading reports connection errors and runs the client's callbacks.
-            if let Ok(received) = tokio::time::timeout(Duration::from_millis(50), self.next()).await {
-                self.buffered = received?;
-            }
+    /// Kafka retains events, so this does not wait for an assignment, which may require a topic that the first publish
+    /// creates.
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.group.set_consumer(consumer);
+        while !self.is_subscribed {
+            self.poll().await?;
         }
         Ok(())
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        if let Some(incoming) = self.buffered.take() {
-            return Ok(Some(incoming));
-        }
-        let consumer = self.client.consumer().map_err(SourceError::fatal)?;
-        let mut received = consumer.recv().await;
-        // An outage queues one error per connection attempt ahead of later messages. Drain them here so that the caller
-        // does not back off for each one.
-        while let Err(error) = &received
-            && !matches!(error, KafkaError::MessageConsumptionFatal(_))
-            && let Some(next) = consumer.recv().now_or_never()
-        {
-            if !is_outage(error) {
-                // Some errors, such as a missing topic, are reported only once.
-                let cause = chain(error);
-                tracing::warn!(cause, "Kafka consumer reported an error; continuing with available messages");
+        loop {
+            if let Some(incoming) = self.poll().await? {
+                return Ok(Some(incoming));
             }
-            received = next;
         }
-        let message = match received {
-            Ok(message) => message,
-            Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::fatal(error)),
-            Err(error) => return Err(SourceError::unavailable(error)),
-        };
-        let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
-        self.client.offsets.record_delivery(&topic, partition, offset);
-        let client = Arc::clone(&self.client);
-        let acknowledge = async move || client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable);
-        Ok(Some(Incoming::new(decode_message(&message), acknowledge)))
     }
 }
 
@@ -235,6 +381,9 @@ fn decode_message(message: &BorrowedMessage<'_>) -> Envelope {
 impl fmt::Debug for KafkaSource {
     /// Omits the configuration, which may contain credentials.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KafkaSource").finish_non_exhaustive()
+        f.debug_struct("KafkaSource")
+            .field("selection", &self.selection)
+            .field("group", &self.group)
+            .finish_non_exhaustive()
     }
 }

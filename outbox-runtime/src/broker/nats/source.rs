@@ -28,12 +28,16 @@ use super::{
     members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share},
 };
 use crate::{
-    broker::{decode, destination::DEFAULT_DESTINATION, partition::PARTITIONS, percent, resumable::ResumableFuture},
+    broker::{
+        decode, destination::DEFAULT_DESTINATION, group::Group, partition::PARTITIONS, percent,
+        resumable::ResumableFuture,
+    },
     event::{BoxError, Envelope},
-    transport::{AckFuture, Acknowledge, Incoming, Source, SourceError},
+    transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError},
 };
 
-/// Receives events from a JetStream stream. Sources with the same group name share the events.
+/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and share the
+/// events.
 ///
 /// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an
 /// instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
@@ -53,7 +57,7 @@ use crate::{
 /// use outbox_runtime::{BoxError, NatsSource, async_nats};
 ///
 /// async fn source() -> Result<NatsSource, BoxError> {
-///     Ok(NatsSource::new(async_nats::connect("127.0.0.1:4222").await?, "billing"))
+///     Ok(NatsSource::new(async_nats::connect("127.0.0.1:4222").await?))
 /// }
 /// ```
 #[doc(alias = "JetStream")]
@@ -63,6 +67,9 @@ pub struct NatsSource {
     subscribing: ResumableFuture<Result<Subscription, SourceError>>,
     deferred_naks: DeferredNaks,
 }
+
+/// Starts the description of a JetStream consumer, which names the owner of its group.
+const OWNER_PREFIX: &str = "outbox consumer ";
 
 /// How long a dropped source keeps receiving messages that the server has already dispatched to it.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
@@ -123,7 +130,7 @@ impl Subscription {
 #[derive(Clone, Debug)]
 struct SubscriptionConfig {
     client: Client,
-    group: String,
+    group: Group,
     stream: String,
     subject: String,
     is_partitioned: bool,
@@ -133,13 +140,13 @@ struct SubscriptionConfig {
 }
 
 impl NatsSource {
-    /// Creates a source that reads the stream `outbox` as `group`. Subscribes on the first read.
-    pub fn new(client: Client, group: impl Into<String>) -> Self {
+    /// Creates a source that reads the stream `outbox`. Subscribes when its consumer starts.
+    pub fn new(client: Client) -> Self {
         let (stream, subject, ack_wait) =
             (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
         let config = SubscriptionConfig {
             client,
-            group: group.into(),
+            group: Group::default(),
             stream,
             subject,
             is_partitioned: true,
@@ -153,6 +160,14 @@ impl NatsSource {
             subscribing: ResumableFuture::default(),
             deferred_naks: Arc::new(Mutex::new(Some(Vec::new()))),
         }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.config.group.explicit = Some(name.into());
+        self
     }
 
     /// Sets the stream name and the publisher's [subject prefix](crate::NatsPublisher::subject). Both default to
@@ -175,20 +190,36 @@ impl NatsSource {
     }
 
     /// Sets how long the server waits for an acknowledgement before redelivering, possibly to another instance.
-    /// Defaults to 10 seconds.
+    /// Defaults to 10 seconds, and is capped at one day.
     ///
     /// A slower handler is not interrupted. Its source ignores the redelivery, and another instance discards it as a
     /// duplicate.
     pub fn ack_wait(mut self, timeout: Duration) -> Self {
-        self.config.ack_wait = timeout;
+        self.config.ack_wait = timeout.min(Duration::from_hours(24));
         self
+    }
+
+    async fn ensure_subscribed(&mut self) -> Result<(), SourceError> {
+        if self.subscription.is_none() {
+            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
+            self.subscription = Some(subscription?);
+        }
+        Ok(())
     }
 }
 
 impl SubscriptionConfig {
     async fn subscribe(self) -> Result<Subscription, SourceError> {
+        self.group.check_named()?;
+        if self.group.name().contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
+            return Err(SourceError::fatal(format!(
+                "invalid NATS group `{}`; set `NatsSource::group` to a name without whitespace, `.`, `*`, `>` or slashes",
+                self.group
+            )));
+        }
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
             durable_name: Some(name),
+            description: self.group.consumer().map(|consumer| format!("{OWNER_PREFIX}`{consumer}`")),
             filter_subject,
             ack_policy: AckPolicy::Explicit,
             ack_wait: self.ack_wait,
@@ -203,16 +234,21 @@ impl SubscriptionConfig {
                 .map(|index| config(format!("{group}-{index}"), format!("{subject}.{index}"), in_flight))
                 .collect()
         } else {
-            vec![config(group.clone(), subject.clone(), PARTITIONS.into())]
+            vec![config(group.to_string(), subject.clone(), PARTITIONS.into())]
         };
         let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
-        let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, config))).await?;
+        let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, group, config))).await?;
         let share = if is_divided {
             let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"), self.idle.clone());
             joining.await.map_err(SourceError::unavailable)?
         } else {
             watch::channel(Share::ALL).1
         };
+        // Creating a consumer also updates it, so another source that started at the same time may have replaced it.
+        if let Some(first) = consumers.first().map(PullConsumer::cached_info) {
+            let current = opened.consumer_info(first.name.clone()).await.map_err(SourceError::unavailable)?;
+            check_owner(group, first.config.description.as_deref(), current.config.description.as_deref())?;
+        }
         // Limits the prefetch buffer of each partition. The client asks for more once half of it is used, and the other
         // half must fit any message.
         let max_bytes = client.server_info().max_payload.saturating_add(64 << 10).saturating_mul(2);
@@ -224,11 +260,18 @@ impl SubscriptionConfig {
 
 /// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position
 /// and skip the new subject's earlier messages.
-async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config) -> Result<PullConsumer, SourceError> {
+async fn open_consumer(
+    stream: &jetstream::stream::Stream,
+    group: &Group,
+    mut config: pull::Config,
+) -> Result<PullConsumer, SourceError> {
     let name = config.durable_name.clone().unwrap_or_default();
     stream.get_or_create_consumer(&name, config.clone()).await.map_err(SourceError::unavailable)?;
     // Read the filter back, in case another source created the consumer at the same time.
-    let existing = stream.consumer_info(name.clone()).await.map_err(SourceError::unavailable)?.config.filter_subject;
+    let existing = stream.consumer_info(name.clone()).await.map_err(SourceError::unavailable)?.config;
+    check_owner(group, config.description.as_deref(), existing.description.as_deref())?;
+    config.description = config.description.or(existing.description);
+    let existing = existing.filter_subject;
     if existing != config.filter_subject {
         return Err(SourceError::fatal(format!(
             "cannot read subject `{}`: JetStream consumer `{name}` already reads `{existing}`; use another group, or \
@@ -239,23 +282,27 @@ async fn open_consumer(stream: &jetstream::stream::Stream, config: pull::Config)
     stream.create_consumer(config).await.map_err(SourceError::unavailable)
 }
 
-impl Source for NatsSource {
-    fn allow_reordering(&mut self) {
-        self.config.allows_reordering = true;
-    }
-
-    async fn connect(&mut self) -> Result<(), SourceError> {
-        if self.subscription.is_none() {
-            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
-            self.subscription = Some(subscription?);
+/// Fails if the description of a JetStream consumer names another owner.
+fn check_owner(group: &Group, ours: Option<&str>, existing: Option<&str>) -> Result<(), SourceError> {
+    match existing.filter(|existing| existing.starts_with(OWNER_PREFIX)) {
+        Some(owner) if ours.is_some_and(|ours| ours != owner) => {
+            Err(group.conflict(owner, "delete the group's JetStream consumers"))
         }
-        Ok(())
+        _ => Ok(()),
+    }
+}
+
+impl Source for NatsSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.config.group.set_consumer(consumer);
+        self.config.allows_reordering = consumer.allows_reordering;
+        self.ensure_subscribed().await
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         loop {
             self.config.idle.reset();
-            self.connect().await?;
+            self.ensure_subscribed().await?;
             let Some(Subscription { messages, share, history, .. }) = &mut self.subscription else { continue };
             // With more instances than partitions, some have nothing to read.
             let is_idle = messages.is_empty();

@@ -8,7 +8,7 @@ use std::{
 
 use chrono::DateTime;
 use futures_util::{
-    FutureExt as _,
+    FutureExt as _, TryFutureExt as _,
     stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt as _},
 };
 use lapin::{
@@ -26,13 +26,15 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
 use crate::{
     broker::{
-        decode, destination::DEFAULT_DESTINATION, error::BrokerError, partition::PARTITIONS, resumable::ResumableFuture,
+        decode, destination::DEFAULT_DESTINATION, error::BrokerError, group::Group, partition::PARTITIONS,
+        resumable::ResumableFuture,
     },
     event::Envelope,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError},
 };
 
-/// Receives events from RabbitMQ. Sources with the same group name share a set of queues.
+/// Receives events from RabbitMQ. The instances of a consumer form a [group](Self::group) and share a set of
+/// queues.
 ///
 /// Declares one durable queue per [partition](crate::partition_of), named `GROUP.0` to `GROUP.31`, with a single active
 /// consumer. Every instance subscribes to all queues. One that receives from more than its share hands the others over
@@ -40,25 +42,26 @@ use crate::{
 /// order.
 ///
 /// A group receives only events published after its queues were declared. Delete the queues of a group that is no
-/// longer used, or they grow without limit.
+/// longer used, or they grow without limit. The exchange `GROUP.consumer` routes nothing; its argument names the
+/// group's consumer.
 ///
 /// ```
 /// use outbox_runtime::{RabbitConnector, RabbitSource};
 ///
-/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672"), "billing").prefetch(32);
+/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672")).prefetch(32);
 /// ```
 #[derive(Debug)]
 #[doc(alias("AMQP", "RabbitMQ"))]
 pub struct RabbitSource {
     config: SubscriptionConfig,
     subscription: Option<Subscription>,
-    subscribing: ResumableFuture<lapin::Result<Subscription>>,
+    subscribing: ResumableFuture<Result<Subscription, SourceError>>,
 }
 
 #[derive(Clone, Debug)]
 struct SubscriptionConfig {
     connector: RabbitConnector,
-    group: String,
+    group: Group,
     exchange: String,
     plain_queue: Option<String>,
     prefetch: u16,
@@ -134,14 +137,22 @@ impl fmt::Debug for Subscription {
 }
 
 impl RabbitSource {
-    /// Creates a source for `group`. Connects on the first read.
+    /// Creates a source that connects when its consumer starts.
     ///
-    /// Reading fails with a fatal error if the group name exceeds 252 bytes or the exchange name exceeds 255.
-    pub fn new(connector: RabbitConnector, group: impl Into<String>) -> Self {
-        let (group, exchange) = (group.into(), DEFAULT_DESTINATION.into());
+    /// Reading fails with a fatal error if the group name exceeds 246 bytes or the exchange name exceeds 255.
+    pub fn new(connector: RabbitConnector) -> Self {
+        let (group, exchange) = (Group::default(), DEFAULT_DESTINATION.into());
         let config =
             SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: 16, quorum_queues: false };
         Self { config, subscription: None, subscribing: ResumableFuture::default() }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.config.group.explicit = Some(name.into());
+        self
     }
 
     /// Sets the exchange to which the queues are bound. Defaults to `outbox`.
@@ -154,7 +165,8 @@ impl RabbitSource {
     /// [foreign events](crate::Consumer::accept_foreign_events).
     ///
     /// Declares and binds nothing, so the group, exchange and queue type are unused. The source is unavailable while
-    /// the queue does not exist.
+    /// the queue does not exist. **Each consumer needs its own queue**, because the readers of a queue divide its
+    /// messages.
     pub fn plain_queue(mut self, name: impl Into<String>) -> Self {
         self.config.plain_queue = Some(name.into());
         self
@@ -173,6 +185,17 @@ impl RabbitSource {
         self.config.quorum_queues = true;
         self
     }
+
+    async fn ensure_subscribed(&mut self) -> Result<(), SourceError> {
+        if self.subscription.is_none() {
+            if self.config.plain_queue.is_none() {
+                self.config.group.check_named()?;
+            }
+            self.config.check_names().map_err(SourceError::fatal)?;
+            self.subscription = Some(self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await?);
+        }
+        Ok(())
+    }
 }
 
 const DURABLE: QueueDeclareOptions =
@@ -187,15 +210,44 @@ impl SubscriptionConfig {
             let reason = "use a name of 1 to 255 bytes";
             return Err(BrokerError::InvalidConfig { name: "plain_queue", value: queue.clone(), reason });
         }
-        if ShortString::try_new(format!("{}.{}", self.group, PARTITIONS - 1)).is_err() {
-            let reason = "its queue names would be too long for RabbitMQ; use at most 252 bytes";
-            return Err(BrokerError::InvalidConfig { name: "group", value: self.group.clone(), reason });
+        if ShortString::try_new(self.owner_exchange()).is_err() {
+            let reason = "the names derived from it would be too long for RabbitMQ; use at most 246 bytes";
+            return Err(BrokerError::InvalidConfig { name: "group", value: self.group.to_string(), reason });
         }
         if ShortString::try_new(&*self.exchange).is_err() {
             let reason = "the name is too long for RabbitMQ; use at most 255 bytes";
             return Err(BrokerError::InvalidConfig { name: "exchange", value: self.exchange.clone(), reason });
         }
         Ok(())
+    }
+
+    fn owner_exchange(&self) -> String {
+        format!("{}.consumer", self.group)
+    }
+
+    /// Assigns the group to its consumer, or fails if it has another.
+    ///
+    /// AMQP cannot read an exchange's arguments, but declaring it with another `alternate-exchange` fails. Unlike a
+    /// queue, an exchange is available while any node is.
+    async fn claim_group(&self, connection: &Connection) -> Result<(), SourceError> {
+        let Some(consumer) = self.group.consumer().filter(|_| self.plain_queue.is_none()) else { return Ok(()) };
+        let (exchange, mut arguments) = (self.owner_exchange(), FieldTable::default());
+        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(format!("{exchange}.{consumer}").into()));
+        let declaring = async {
+            let channel = connection.create_channel().await?;
+            let options = ExchangeDeclareOptions { durable: true, internal: true, ..Default::default() };
+            channel
+                .exchange_declare(ShortString::truncated(&*exchange), ExchangeKind::Fanout, options, arguments)
+                .await?;
+            channel.close(200, "group claimed".into()).await
+        };
+        match with_timeout(declaring).await {
+            Err(error) if is_precondition_failed(&error) => {
+                let release = format!("delete the exchange `{exchange}`");
+                Err(self.group.conflict(&format!("another consumer ({error})"), &release))
+            }
+            result => result.map_err(SourceError::unavailable),
+        }
     }
 
     fn queue_name(&self, partition: u16) -> ShortString {
@@ -235,15 +287,20 @@ impl SubscriptionConfig {
         }
     }
 
-    async fn subscribe(self) -> lapin::Result<Subscription> {
-        let mut subscription = Subscription {
-            connection: self.connector.connect().await?,
+    async fn subscribe(self) -> Result<Subscription, SourceError> {
+        let subscription = Subscription {
+            connection: self.connector.connect().await.map_err(SourceError::unavailable)?,
             config: self.clone(),
             channels: BTreeMap::new(),
             deliveries: SelectAll::new(),
             active: BTreeSet::new(),
             rebalance_at: Instant::now() + REBALANCE_INTERVAL,
         };
+        self.claim_group(&subscription.connection).await?;
+        self.consume_queues(subscription).await.map_err(SourceError::unavailable)
+    }
+
+    async fn consume_queues(&self, mut subscription: Subscription) -> lapin::Result<Subscription> {
         if let Some(queue) = &self.plain_queue {
             with_timeout(subscription.consume(0, ShortString::truncated(queue.as_str()))).await?;
             return Ok(subscription);
@@ -271,22 +328,18 @@ impl SubscriptionConfig {
 }
 
 impl Source for RabbitSource {
-    async fn connect(&mut self) -> Result<(), SourceError> {
-        if self.subscription.is_none() {
-            self.config.check_names().map_err(SourceError::fatal)?;
-            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
-            self.subscription = Some(subscription.map_err(SourceError::unavailable)?);
-        }
-        Ok(())
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.config.group.set_consumer(consumer);
+        self.ensure_subscribed().await
     }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        self.connect().await?;
+        self.ensure_subscribed().await?;
         if let Some(due) =
             self.subscription.take_if(|open| open.active.len() > 1 && open.rebalance_at <= Instant::now())
         {
-            let rebalanced = self.subscribing.resume_or_start(|| due.rebalance()).await;
-            self.subscription = Some(rebalanced.map_err(SourceError::unavailable)?);
+            let rebalanced = self.subscribing.resume_or_start(|| due.rebalance().map_err(SourceError::unavailable));
+            self.subscription = Some(rebalanced.await?);
         }
         let subscription = self.subscription.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
         match subscription.deliveries.next().await {

@@ -2,7 +2,7 @@
 //!
 //! The stream name in braces is a hash tag, which puts all keys in one cluster slot, as the scripts require.
 
-use crate::broker::partition::PARTITIONS;
+use crate::broker::{group::Group, partition::PARTITIONS};
 
 /// Returns the key of a partition's stream.
 pub(super) fn stream_key(stream: &str, partition: u16) -> String {
@@ -13,7 +13,7 @@ pub(super) fn stream_key(stream: &str, partition: u16) -> String {
 #[derive(Clone, Debug)]
 pub(super) struct GroupKeys {
     pub(super) stream: String,
-    pub(super) group: String,
+    pub(super) group: Group,
     /// If `false`, `stream` is the key of the only stream.
     pub(super) is_partitioned: bool,
 }
@@ -35,6 +35,11 @@ impl GroupKeys {
     /// Returns the key of the hash that maps each partition to its owner.
     pub(super) fn owners(&self) -> String {
         self.group_key("owners")
+    }
+
+    /// Returns the key of the string with the name of the group's consumer.
+    pub(super) fn consumer(&self) -> String {
+        self.group_key("consumer")
     }
 
     fn group_key(&self, name: &str) -> String {

@@ -111,7 +111,7 @@ impl RedisPublisher {
     /// **Trimming also deletes unread events.** It is safer to run `XTRIM` with a `MINID` that all consumers have
     /// passed.
     pub fn max_len(mut self, entries: usize) -> Self {
-        self.max_len = Some(entries);
+        self.max_len = Some(entries.min(isize::MAX.cast_unsigned()));
         self
     }
 

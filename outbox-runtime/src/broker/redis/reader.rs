@@ -110,6 +110,14 @@ impl Reader {
         self.connection.clone()
     }
 
+    /// Assigns the group to `consumer` unless it has an owner, and returns the owner.
+    pub(super) async fn claim_group(&mut self, consumer: &str) -> RedisResult<Option<String>> {
+        let key = self.keys.consumer();
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("SET").arg(&key).arg(consumer).arg("NX").ignore().cmd("GET").arg(&key);
+        pipeline.query_async(&mut self.connection).await.map(|(owner,)| owner)
+    }
+
     /// Waits for at least one entry, rebalancing when due. Takes `self` by value so that the future is `'static`.
     pub(super) async fn read(mut self) -> RedisResult<(Self, Vec<Entry>)> {
         loop {
@@ -142,7 +150,7 @@ impl Reader {
         for partition in acquired.into_iter().chain(kept.into_iter().filter(|partition| !tracked.contains(partition))) {
             let name = self.keys.stream_key(partition);
             let mut create = redis::cmd("XGROUP");
-            create.arg("CREATE").arg(&name).arg(&self.keys.group).arg("0").arg("MKSTREAM");
+            create.arg("CREATE").arg(&name).arg(self.keys.group.name()).arg("0").arg("MKSTREAM");
             match create.query_async::<()>(&mut self.connection).await {
                 Err(error) if error.code() != Some("BUSYGROUP") => return Err(error),
                 _ => {}
@@ -160,7 +168,12 @@ impl Reader {
         }
         let script = Script::new(include_str!("read.lua"));
         let mut invocation = script.prepare_invoke();
-        invocation.key(self.keys.owners()).arg(&self.member).arg(&self.keys.group).arg(READ_COUNT).arg(READ_BYTES);
+        invocation
+            .key(self.keys.owners())
+            .arg(&self.member)
+            .arg(self.keys.group.name())
+            .arg(READ_COUNT)
+            .arg(READ_BYTES);
         let start = self.streams.keys().take_while(|name| **name <= self.last_read).count();
         for (name, stream) in self.streams.iter().cycle().skip(start).take(self.streams.len()) {
             invocation.key(name).arg(stream.partition).arg(stream.pending_cursor.as_deref().unwrap_or(">"));

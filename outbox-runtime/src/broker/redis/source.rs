@@ -15,12 +15,13 @@ use super::{
     reader::{Entry, Reader, leave_group},
 };
 use crate::{
-    broker::{decode, destination::DEFAULT_DESTINATION, resumable::ResumableFuture},
+    broker::{decode, destination::DEFAULT_DESTINATION, group::Group, resumable::ResumableFuture},
     event::Envelope,
-    transport::{Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError},
 };
 
-/// Receives events from Redis Streams. Sources with the same group name share the events.
+/// Receives events from Redis Streams. The instances of a consumer form a [group](Self::group) and share the
+/// events.
 ///
 /// The 32 streams, one per [partition](crate::partition_of), are divided evenly among the group's instances. Ownership
 /// is based on a [lease](Self::lease) that uses the server's clock, and every read checks it atomically. When a stream
@@ -31,7 +32,7 @@ use crate::{
 /// ```
 /// use outbox_runtime::{RedisSource, redis::Client};
 ///
-/// let source = RedisSource::new(Client::open("redis://127.0.0.1/")?, "billing");
+/// let source = RedisSource::new(Client::open("redis://127.0.0.1/")?);
 /// # Ok::<(), outbox_runtime::BoxError>(())
 /// ```
 pub struct RedisSource {
@@ -44,17 +45,17 @@ pub struct RedisSource {
     /// The latest reader's connection, used to acknowledge entries and to leave the group.
     connection: Option<MultiplexedConnection>,
     /// Survives cancellation. Entries fetched by a dropped read would stay pending until the stream changed owner.
-    reading: ResumableFuture<redis::RedisResult<(Reader, Vec<Entry>)>>,
+    reading: ResumableFuture<Result<(Reader, Vec<Entry>), SourceError>>,
 }
 
 impl RedisSource {
-    /// Creates a source that reads `{outbox}:0` to `{outbox}:31` as `group`. Connects on the first read.
-    pub fn new(client: Client, group: impl Into<String>) -> Self {
+    /// Creates a source that reads `{outbox}:0` to `{outbox}:31`. Connects when its consumer starts.
+    pub fn new(client: Client) -> Self {
         #[cfg(feature = "redis-tls")]
         crate::broker::tls::ensure_crypto_provider();
         Self {
             client,
-            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: group.into(), is_partitioned: true },
+            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: Group::default(), is_partitioned: true },
             member: Uuid::now_v7().to_string(),
             lease: Duration::from_secs(15),
             buffered: VecDeque::new(),
@@ -62,6 +63,14 @@ impl RedisSource {
             connection: None,
             reading: ResumableFuture::default(),
         }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.keys.group.explicit = Some(name.into());
+        self
     }
 
     /// Sets the stream name, which must match [the publisher's](crate::RedisPublisher::stream). Defaults to `outbox`.
@@ -84,32 +93,46 @@ impl RedisSource {
 
     /// Sets how long after this instance's last heartbeat other instances may take over its streams.
     ///
-    /// Defaults to 15 seconds. Values below 1 second are treated as 1 second.
+    /// Defaults to 15 seconds. Clamped to between 1 second and one day.
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.lease = lease.max(Duration::from_secs(1));
+        self.lease = lease.clamp(Duration::from_secs(1), Duration::from_hours(24));
         self
     }
-}
 
-impl Source for RedisSource {
-    async fn connect(&mut self) -> Result<(), SourceError> {
+    async fn ensure_joined(&mut self) -> Result<(), SourceError> {
         if self.connection.is_none() {
+            self.keys.group.check_named()?;
             let (client, keys, member, lease) =
                 (self.client.clone(), self.keys.clone(), self.member.clone(), self.lease);
             let joined = self.reading.resume_or_start(|| async move {
-                let mut reader = Reader::connect(&client, keys, member, lease).await?;
-                reader.rebalance().await?;
+                let connecting = Reader::connect(&client, keys.clone(), member, lease);
+                let mut reader = connecting.await.map_err(SourceError::unavailable)?;
+                if let Some(consumer) = keys.group.consumer()
+                    && let Some(owner) = reader.claim_group(consumer).await.map_err(SourceError::unavailable)?
+                    && owner != consumer
+                {
+                    let release = format!("delete the key `{}`", keys.consumer());
+                    return Err(keys.group.conflict(&format!("consumer `{owner}`"), &release));
+                }
+                reader.rebalance().await.map_err(SourceError::unavailable)?;
                 Ok((reader, Vec::new()))
             });
-            let (reader, _) = joined.await.map_err(SourceError::unavailable)?;
+            let (reader, _) = joined.await?;
             self.connection = Some(reader.connection());
             self.reader = Some(reader);
         }
         Ok(())
     }
+}
+
+impl Source for RedisSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.keys.group.set_consumer(consumer);
+        self.ensure_joined().await
+    }
 
     async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
-        self.connect().await?;
+        self.ensure_joined().await?;
         loop {
             while let Some(entry) = self.buffered.pop_front() {
                 let Some(connection) = &self.connection else { break };
@@ -124,12 +147,14 @@ impl Source for RedisSource {
                 async move {
                     let reader = match reader {
                         Some(reader) => reader,
-                        None => Reader::connect(&client, keys, member, lease).await?,
+                        None => {
+                            Reader::connect(&client, keys, member, lease).await.map_err(SourceError::unavailable)?
+                        }
                     };
-                    reader.read().await
+                    reader.read().await.map_err(SourceError::unavailable)
                 }
             });
-            let (reader, entries) = read.await.map_err(SourceError::unavailable)?;
+            let (reader, entries) = read.await?;
             self.connection = Some(reader.connection());
             self.reader = Some(reader);
             self.buffered.extend(entries);
@@ -143,11 +168,11 @@ async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: Multiplex
     let Some(fields) = fields else {
         tracing::error!(stream, id, "event lost for this consumer: stream entry was trimmed before it was read");
         // Acknowledge the entry so that the loss is not logged again. A failure only repeats the log message.
-        let _ = redis::cmd("XACK").arg(stream).arg(&keys.group).arg(id).query_async::<()>(&mut connection).await;
+        let _ = redis::cmd("XACK").arg(stream).arg(keys.group.name()).arg(id).query_async::<()>(&mut connection).await;
         return None;
     };
     let envelope = decode_fields(&fields, &format!("redis {stream}/{id}"));
-    let group = keys.group.clone();
+    let group = keys.group.to_string();
     Some(Incoming::new(envelope, async move || {
         let result = redis::cmd("XACK").arg(stream).arg(group).arg(id).query_async::<()>(&mut connection).await;
         result.map_err(SourceError::unavailable)

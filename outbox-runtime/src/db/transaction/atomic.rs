@@ -1,23 +1,18 @@
 //! Makes several statements atomic within a transaction that its owner may commit after an error or a cancellation.
 //!
 //! [`Tx`](crate::Tx) refuses to commit after a cancellation. The commit of a plain `DatabaseTransaction` cannot be
-//! intercepted, so each database needs a mechanism that takes effect without being awaited. SeaORM's savepoints are a
-//! last resort: cancelling their creation rolls back the enclosing transaction, whose `commit` then reports success.
+//! intercepted, so each database needs a mechanism that takes effect without being awaited. MySQL has none: sqlx loses
+//! track of the connection after a cancelled statement (sqlx issue 563), and cancelling the creation of a SeaORM
+//! savepoint rolls back the enclosing transaction, whose `commit` then reports success.
 
 use futures_util::FutureExt as _;
-use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr, TransactionSession, TransactionTrait as _};
+use sea_orm::{ConnectionTrait as _, DatabaseTransaction, DbBackend, DbErr};
 
 use super::connection::ConnectionRef;
 
 const SAVEPOINT: &str = "SAVEPOINT outbox_save";
 /// A deadlock may already have ended the transaction. `SAVEPOINT` is then ignored, but `ROLLBACK TO` fails.
 const MYSQL_SAVEPOINT: &str = "SAVEPOINT outbox_save; ROLLBACK TO SAVEPOINT outbox_save";
-/// After a cancelled `PREPARE`, sqlx waits forever for a response that it has misread (sqlx issue 563). An idle timeout
-/// makes the server close that connection. The variable keeps the original value across cancelled sections.
-const MYSQL_LIMIT_IDLE_TIME: &str = "SET @outbox_wait_timeout = COALESCE(@outbox_wait_timeout, @@wait_timeout), \
-    SESSION wait_timeout = 10";
-const MYSQL_RESTORE_IDLE_TIME: &str = "SET SESSION wait_timeout = CAST(COALESCE(@outbox_wait_timeout, @@wait_timeout) AS UNSIGNED), \
-    @outbox_wait_timeout = NULL";
 const RELEASE_SAVEPOINT: &str = "RELEASE SAVEPOINT outbox_save";
 const ROLLBACK_TO_SAVEPOINT: &str = "ROLLBACK TO SAVEPOINT outbox_save";
 /// Always fails, which aborts a PostgreSQL transaction so that `COMMIT` stores nothing.
@@ -41,8 +36,6 @@ enum Undo<'t> {
     FailingCursor,
     /// MySQL and SQLite continue a transaction after a failed statement, so they roll back to a savepoint.
     Savepoint(RollbackOnDrop<'t>),
-    /// On MySQL, only dropping one of SeaORM's savepoints can queue a statement behind one that is in flight.
-    DriverSavepoint(DatabaseTransaction),
 }
 
 impl<'t> AtomicSection<'t> {
@@ -57,17 +50,14 @@ impl<'t> AtomicSection<'t> {
         Ok(Self { tx, undo: Undo::Savepoint(RollbackOnDrop(None)) })
     }
 
-    /// Begins a section that is rolled back, or prevents the commit, if it is dropped.
+    /// Begins a section that is rolled back, or prevents the commit, if it is dropped, except on MySQL.
     pub(crate) async fn begin_unguarded(tx: &'t DatabaseTransaction) -> Result<Self, DbErr> {
         let undo = match tx.get_database_backend() {
             DbBackend::Postgres => {
                 tx.execute_unprepared(DECLARE_CURSOR).await?;
                 Undo::FailingCursor
             }
-            DbBackend::MySql => {
-                tx.execute_unprepared(&format!("{MYSQL_SAVEPOINT}; {MYSQL_LIMIT_IDLE_TIME}")).await?;
-                Undo::DriverSavepoint(tx.begin().await?)
-            }
+            DbBackend::MySql => return Self::begin(ConnectionRef::unguarded(tx)).await,
             _ => {
                 tx.execute_unprepared(SAVEPOINT).await?;
                 Undo::Savepoint(RollbackOnDrop(Some(tx)))
@@ -91,18 +81,6 @@ impl<'t> AtomicSection<'t> {
             Undo::Abort => Ok(()),
             Undo::FailingCursor => tx.execute_unprepared(CLOSE_CURSOR).await.map(drop),
             Undo::Savepoint(guard) => end_savepoint(tx, guard, roll_back).await,
-            Undo::DriverSavepoint(savepoint) => {
-                let result = if roll_back {
-                    TransactionSession::rollback(savepoint).await
-                } else {
-                    TransactionSession::commit(savepoint).await
-                };
-                if result.is_err() {
-                    discard_queued_error(tx).await;
-                }
-                let restored = tx.execute_unprepared(MYSQL_RESTORE_IDLE_TIME).await;
-                result.and(restored.map(drop))
-            }
         }
     }
 }
@@ -113,11 +91,6 @@ async fn end_savepoint(tx: ConnectionRef<'_>, guard: RollbackOnDrop<'_>, roll_ba
     }
     guard.disarm();
     tx.execute_unprepared(RELEASE_SAVEPOINT).await.map(drop)
-}
-
-/// Receives the error from rolling back a dropped MySQL savepoint, which sqlx reports for the next statement.
-async fn discard_queued_error(tx: ConnectionRef<'_>) {
-    let _ = tx.execute_unprepared("DO 0").await;
 }
 
 /// Rolls a SQLite transaction back to the section's savepoint.

@@ -1,6 +1,9 @@
 //! Begins and ends transactions without returning a connection to the pool while one is open.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, Ordering},
+};
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
@@ -8,7 +11,10 @@ use sea_orm::{
     ConnectionTrait, DatabaseConnection, DatabaseTransaction, DbBackend, DbErr, ExecResult, IsolationLevel,
     QueryResult, SqliteTransactionMode, Statement, TransactionOptions, TransactionTrait as _,
 };
-use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc};
+use tokio::{
+    runtime::Handle,
+    sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc},
+};
 
 use super::{spawn_on_drop::SpawnOnDrop, sqlite};
 use crate::db::{error::TxError, pool::must_finish_statements, pooler};
@@ -72,6 +78,8 @@ impl TransactionGuard {
             tx: Some(Arc::clone(&tx)),
             connection: must_finish_statements(db).then(Arc::default),
             savepoints: Mutex::default(),
+            discard: AtomicBool::new(false),
+            restores_autocommit: AtomicBool::new(false),
             is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
         Self { tx, top_level: Arc::new(top_level) }
@@ -80,6 +88,20 @@ impl TransactionGuard {
     /// Returns the underlying transaction if its statements can be cancelled without this guard.
     pub(crate) fn unguarded(&self) -> Option<&DatabaseTransaction> {
         self.top_level.connection.is_none().then_some(&*self.tx)
+    }
+
+    /// Returns the flag that closes the connection when the top-level transaction ends.
+    pub(super) fn discard_flag(&self) -> &AtomicBool {
+        &self.top_level.discard
+    }
+
+    /// Turns off MySQL's autocommit until the top-level transaction ends.
+    pub(super) async fn suspend_autocommit(&self) -> Result<(), DbErr> {
+        if self.get_database_backend() == DbBackend::MySql && self.top_level.connection.is_some() {
+            self.top_level.restores_autocommit.store(true, Ordering::Release);
+            self.execute_unprepared("SET autocommit = 0").await?;
+        }
+        Ok(())
     }
 
     /// Creates a savepoint. If this fails or is cancelled, the driver may roll back enclosing levels.
@@ -147,7 +169,16 @@ impl TransactionGuard {
         }
         let top_level =
             Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
-        let (is_sqlite, tx) = (top_level.is_sqlite, top_level.into_transaction()?);
+        if top_level.must_restore_autocommit() {
+            return restore_autocommit(top_level.into_transaction()?, "COMMIT").await;
+        }
+        let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
+        if discard {
+            // The new transaction keeps the server connection behind a pooler.
+            let result = tx.execute_unprepared("COMMIT AND CHAIN").await;
+            close_connection(tx).await;
+            return result.map(drop);
+        }
         if !is_sqlite {
             return tx.commit().await;
         }
@@ -160,7 +191,14 @@ impl TransactionGuard {
             return savepoint.rollback().await;
         }
         let Some(top_level) = Arc::into_inner(top_level) else { return Ok(()) };
-        let (is_sqlite, tx) = (top_level.is_sqlite, top_level.into_transaction()?);
+        if top_level.must_restore_autocommit() {
+            return restore_autocommit(top_level.into_transaction()?, "ROLLBACK").await;
+        }
+        let (is_sqlite, discard, tx) = (top_level.is_sqlite, top_level.must_discard(), top_level.into_transaction()?);
+        if discard {
+            close_connection(tx).await;
+            return Ok(());
+        }
         if !is_sqlite {
             return tx.rollback().await;
         }
@@ -173,6 +211,31 @@ impl TransactionGuard {
         if let Err(error) = self.rollback().await {
             tracing::debug!(%error, "ROLLBACK failed");
         }
+    }
+}
+
+/// Runs `end` and turns autocommit on again. Closes the connection if that fails.
+async fn restore_autocommit(tx: DatabaseTransaction, end: &str) -> Result<(), DbErr> {
+    let result = tx.execute_unprepared(&format!("{end}; SET autocommit = 1")).await;
+    if result.is_err() {
+        close_connection(tx).await;
+    }
+    result.map(drop)
+}
+
+/// Rolls back and makes the server close the connection, which SeaORM cannot remove from its pool.
+async fn close_connection(tx: DatabaseTransaction) {
+    let sql = match tx.get_database_backend() {
+        // Unlocking matters only if the role may not terminate its own session.
+        DbBackend::Postgres => {
+            "ROLLBACK; BEGIN; SET LOCAL ROLE NONE; SELECT pg_advisory_unlock_all();
+             SELECT pg_terminate_backend(pg_backend_pid())"
+        }
+        _ => "ROLLBACK RELEASE",
+    };
+    // sqlx may answer the first attempt with the error from rolling back a dropped savepoint.
+    for _ in 0..2 {
+        let _ = tx.execute_unprepared(sql).await;
     }
 }
 
@@ -223,6 +286,9 @@ struct TopLevel {
     connection: Option<Arc<AsyncMutex<()>>>,
     /// Keeps dropped savepoints until `connection` is free, because SeaORM panics if one is dropped during a statement.
     savepoints: Mutex<Vec<Arc<DatabaseTransaction>>>,
+    /// The session may have state that a rollback does not undo, so the connection must not be reused.
+    discard: AtomicBool,
+    restores_autocommit: AtomicBool,
     /// The connection uses sqlx's SQLite driver, which a mock does not.
     is_sqlite: bool,
 }
@@ -239,6 +305,15 @@ impl TopLevel {
         self.savepoints.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// SQLite has no session locks, and closing its connection could delete an in-memory database.
+    fn must_discard(&self) -> bool {
+        self.connection.is_some() && self.discard.load(Ordering::Acquire)
+    }
+
+    fn must_restore_autocommit(&self) -> bool {
+        self.restores_autocommit.load(Ordering::Acquire) && !self.must_discard()
+    }
+
     fn into_transaction(mut self) -> Result<DatabaseTransaction, DbErr> {
         self.tx.take().and_then(Arc::into_inner).ok_or_else(|| DbErr::Custom("the transaction is still in use".into()))
     }
@@ -246,10 +321,14 @@ impl TopLevel {
 
 impl Drop for TopLevel {
     fn drop(&mut self) {
-        if let Some(tx) = self.tx.take().and_then(Arc::into_inner)
-            && self.is_sqlite
-        {
+        self.savepoints().clear();
+        let Some(tx) = self.tx.take().and_then(Arc::into_inner) else { return };
+        if self.is_sqlite {
             sqlite::start_rollback(tx);
+        } else if (self.must_discard() || self.must_restore_autocommit())
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(close_connection(tx));
         }
     }
 }

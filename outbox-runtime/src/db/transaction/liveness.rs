@@ -93,10 +93,14 @@ impl Liveness {
 
 /// Records a cancellation if dropped without being disarmed.
 #[must_use]
-pub(super) struct CancelGuard<'a>(Option<&'a AtomicBool>);
+pub(crate) struct CancelGuard<'a>(Option<&'a AtomicBool>);
 
-impl CancelGuard<'_> {
-    pub(super) fn disarm(mut self) {
+impl<'a> CancelGuard<'a> {
+    pub(super) fn new(flag: &'a AtomicBool) -> Self {
+        Self(Some(flag))
+    }
+
+    pub(crate) fn disarm(mut self) {
         self.0 = None;
     }
 }

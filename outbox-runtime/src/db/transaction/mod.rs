@@ -4,6 +4,8 @@ pub(super) mod atomic;
 pub(super) mod connection;
 pub(super) mod guard;
 pub(super) mod liveness;
+pub(super) mod locks;
+pub(super) mod session;
 pub(super) mod spawn_on_drop;
 mod sqlite;
 pub(super) mod tx;

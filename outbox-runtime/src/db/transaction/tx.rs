@@ -23,8 +23,9 @@ use tokio::sync::mpsc;
 
 use super::{
     connection::ConnectionRef,
-    guard::{TransactionGuard, begin},
+    guard::{TransactionGuard, begin, default_options},
     liveness::{CancelGuard, Liveness, PROBE},
+    locks::Locks,
 };
 use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_read_only};
 
@@ -77,6 +78,7 @@ pub struct Tx {
     inner: TransactionGuard,
     pool: DatabaseConnection,
     liveness: Arc<Liveness>,
+    locks: Arc<Locks>,
     state: Arc<State>,
     scope: Scope,
     /// Set for savepoints. Declared after `inner`, so that the parent is updated after the savepoint is dropped.
@@ -115,6 +117,8 @@ struct State {
     unfinished_saves: AtomicUsize,
     open_savepoints: AtomicUsize,
     on_commit: OnceLock<fn()>,
+    /// The number of [`Locks`] that the transaction held when this savepoint was created.
+    inherited_locks: usize,
 }
 
 /// Updates the parent's state when a savepoint is released, rolled back or dropped.
@@ -170,10 +174,21 @@ impl Tx {
             inner,
             pool: db.clone(),
             liveness: Arc::default(),
+            locks: Arc::new(Locks::new(db)),
             state: Arc::default(),
             scope: Scope::default(),
             link: None,
         })
+    }
+
+    /// Begins a transaction for a consumer's handlers.
+    ///
+    /// On MySQL, a procedure can swallow a deadlock that has ended the transaction. Without autocommit, the statements
+    /// after it can still be rolled back.
+    pub(crate) async fn open_for_handlers(db: &DatabaseConnection) -> Result<Self, TxError> {
+        let tx = Self::open(db, default_options(db)).await?;
+        tx.inner.suspend_autocommit().await.map_err(TxError::Begin)?;
+        Ok(tx)
     }
 
     /// Commits and runs the commit callback. Rolls back instead if [`Tx::check_committable`] fails.
@@ -182,7 +197,7 @@ impl Tx {
             self.abort().await;
             return Err(error);
         }
-        self.inner.commit().await.map_err(TxError::Commit)?;
+        self.inner.commit().await.map_err(TxError::from_commit)?;
         self.scope.committed.store(true, Ordering::Release);
         if let Some(callback) = self.state.on_commit.get() {
             callback();
@@ -237,6 +252,10 @@ impl Tx {
         self.state.transient.load(Ordering::Acquire)
     }
 
+    pub(crate) fn saw_failed_statement(&self) -> bool {
+        self.state.failed.load(Ordering::Acquire)
+    }
+
     /// Records a transient failure, such as a version conflict. This alone does not prevent a commit.
     pub(crate) fn mark_transient(&self) {
         self.state.transient.store(true, Ordering::Release);
@@ -255,10 +274,35 @@ impl Tx {
     /// Records a failed statement.
     pub(crate) fn record_error(&self, error: &DbErr) {
         self.mark_failed();
+        self.forget_locks();
         reconnect_if_read_only(&self.pool, error);
         if is_transient(self.inner.get_database_backend(), error) {
             self.mark_transient();
         }
+    }
+
+    /// PostgreSQL releases the locks of a transaction or savepoint as soon as it is aborted.
+    fn forget_locks(&self) {
+        if self.inner.get_database_backend() == DbBackend::Postgres {
+            self.locks.truncate(self.state.inherited_locks);
+        }
+    }
+
+    /// Closes the connection when the transaction ends, instead of returning it to the pool.
+    pub(crate) fn discard_connection(&self) {
+        self.inner.discard_flag().store(true, Ordering::Release);
+    }
+
+    /// Returns a guard that [discards the connection](Self::discard_connection) unless it is disarmed.
+    ///
+    /// Application code that is cancelled or panics cannot release its session locks, and a rollback keeps them.
+    pub(crate) fn discard_on_interrupt(&self) -> CancelGuard<'_> {
+        CancelGuard::new(self.inner.discard_flag())
+    }
+
+    /// Returns the sequences that this transaction has locked.
+    pub(crate) fn locks(&self) -> &Arc<Locks> {
+        &self.locks
     }
 
     pub(crate) fn begin_save(&self) -> SaveGuard<'_> {
@@ -376,12 +420,17 @@ impl Tx {
         };
         self.state.broken.store(false, Ordering::Release);
         self.state.open_savepoints.fetch_add(1, Ordering::AcqRel);
-        let state = Arc::new(State { streaming: Arc::clone(&self.state.streaming), ..State::default() });
+        let state = Arc::new(State {
+            streaming: Arc::clone(&self.state.streaming),
+            inherited_locks: self.locks.len(),
+            ..State::default()
+        });
         let link = ParentLink { parent: Arc::clone(&self.state), child: Arc::clone(&state) };
         Ok(Self {
             inner: savepoint,
             pool: self.pool.clone(),
             liveness: Arc::clone(&self.liveness),
+            locks: Arc::clone(&self.locks),
             state,
             scope: Scope::default(),
             link: Some(link),
@@ -459,6 +508,7 @@ impl TransactionSession for Tx {
 
     async fn rollback(self) -> Result<(), DbErr> {
         self.recover_from_cancellation().await;
+        self.forget_locks();
         let Self { inner, link: _link, .. } = self;
         inner.rollback().await
     }

@@ -115,6 +115,6 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
             deleted = tx.execute_raw(statement(sql, &confirmed)).await?.rows_affected();
         }
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)
 }

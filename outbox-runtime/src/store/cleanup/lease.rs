@@ -40,6 +40,8 @@ pub(crate) struct TaskState {
     pub(crate) contenders: u32,
     /// Longest retention of any live relay. Always `None` for an inbox.
     pub(crate) relay_retention_ms: Option<i64>,
+    /// Whether events must be archived before they are deleted. Always `false` for an inbox.
+    pub(crate) requires_archive: bool,
 }
 
 impl CleanupTask {
@@ -90,7 +92,7 @@ impl CleanupTask {
         let (due_in, remaining) = (dialect.millis_until("next_due"), dialect.millis_until("lease_until"));
         let relay_columns = if table == LOG_TABLE {
             format!(
-                ", (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live_relays,
+                ", requires_archive, (SELECT count(*) FROM outbox_relays WHERE heartbeat_until > {now}) AS live_relays,
                    (SELECT max(retention_ms) FROM outbox_relays WHERE heartbeat_until > {now}) AS retention_ms"
             )
         } else {
@@ -114,7 +116,17 @@ impl CleanupTask {
             lease_remaining: duration(row.try_get("", "lease_remaining")?),
             contenders: u32::try_from(contenders).unwrap_or(u32::MAX),
             relay_retention_ms,
+            requires_archive: table == LOG_TABLE && row.try_get("", "requires_archive")?,
         }))
+    }
+
+    /// Sets [`TaskState::requires_archive`] for the log.
+    pub(crate) async fn set_requires_archive(&self, required: bool) -> Result<(), StoreError> {
+        if self.load_or_create().await?.requires_archive != required {
+            let sql = format!("UPDATE {LOG_TABLE} SET requires_archive = $2 WHERE task = $1");
+            autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into(), required.into()])).await?;
+        }
+        Ok(())
     }
 
     /// Claims the lease. Returns `None` if it is held, or has been claimed since `state` was read.

@@ -193,7 +193,7 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
             tx.execute_raw(dialect.statement(sql, [list.clone()])).await?;
         }
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)
 }
 
@@ -217,6 +217,6 @@ async fn delete_sqlite(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid]
         );
         tx.execute_raw(dialect.statement(sql, [list.clone()])).await?;
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(deleted)
 }

@@ -12,12 +12,6 @@ use crate::db::{
     dialect::{json_list, mysql::BINARY},
 };
 
-/// A batch locks rows in an order that no single handler would, so it could deadlock with other transactions. With a
-/// timeout far below PostgreSQL's `deadlock_timeout`, the batch is always the one to give way.
-const LOCK_TIMEOUT: &str = "25ms";
-/// A cancelled batch keeps its locks until a handler's statement ends. A lower setting of the connection is kept.
-const STATEMENT_TIMEOUT: &str = "2s";
-
 /// Consecutive events of one aggregate.
 #[derive(Debug)]
 pub(crate) struct EventRange {
@@ -46,8 +40,7 @@ impl Batches {
     /// All callers must sort `ranges` by key to avoid deadlocks. Aggregates with parked events are skipped without
     /// waiting for their lock: a retry in another instance would stall the whole batch.
     ///
-    /// On PostgreSQL, this also shares the rebuild lock and sets the [lock timeout](LOCK_TIMEOUT) for the rest of the
-    /// transaction. On other databases, the caller must share the rebuild lock first.
+    /// On PostgreSQL, this also shares the rebuild lock. On other databases, the caller must share it first.
     pub(crate) async fn record(
         &self,
         tx: &impl ConnectionTrait,
@@ -80,15 +73,10 @@ impl Batches {
         ranges: &[EventRange],
     ) -> Result<HashSet<String>, DbErr> {
         let dialect = Dialect::Postgres;
-        let rebuild_lock = share_rebuild_lock(&format!(
-            "{}, set_config('lock_timeout', '{LOCK_TIMEOUT}', true),
-             set_config('statement_timeout', (1000 * extract(epoch FROM least(
-               nullif(current_setting('statement_timeout'), '0')::interval, '{STATEMENT_TIMEOUT}')))::int::text, true)",
-            self.scope.timeouts()
-        ));
+        let rebuild_lock = share_rebuild_lock(self.scope.timeouts());
         let parked = parked_for(dialect, "r.key");
         // Scalar subqueries do one index lookup per row. Those around the arrays hide their lengths, so that the
-        // server does not plan small batches anew.
+        // server does not replan small batches.
         let sql = format!(
             "WITH {rebuild_lock}, advanced AS (
                INSERT INTO consumer_positions AS p (consumer_name, ordering_key, last_sequence)

@@ -144,19 +144,20 @@ impl ParkedEvents {
         Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 
+    /// Returns `true` if it has changed a row.
     pub(crate) async fn update(
         &self,
         tx: &impl ConnectionTrait,
         event_id: Uuid,
         state: &ParkState,
-    ) -> Result<(), DbErr> {
+    ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
         let (now, delay) = (dialect.now(), dialect.interval("$5"));
         let sql = format!(
             "UPDATE consumer_parked SET reason = $3, attempt_count = $4, retry_at = {now} + {delay}, last_error = $6
              WHERE consumer_name = $1 AND event_id = $2"
         );
-        tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await.map(drop)
+        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await?.rows_affected() == 1)
     }
 
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
@@ -371,7 +372,7 @@ impl ParkedEvents {
         for chunk in ids.chunks(IDS_PER_STATEMENT) {
             tx.execute_raw(self.scope.statement(update.as_str(), [dialect.uuids(chunk)])).await?;
         }
-        tx.commit().await.map_err(TxError::Commit)?;
+        tx.commit().await.map_err(TxError::from_commit)?;
         Ok(u64::try_from(ids.len()).unwrap_or(u64::MAX))
     }
 }

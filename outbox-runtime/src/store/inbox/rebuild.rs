@@ -42,6 +42,16 @@ pub(crate) enum RebuildPhase {
     Superseded,
 }
 
+/// The result of [`RebuildLock::try_share`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum SharedLock {
+    Held,
+    /// The rebuild with this ID has requested or acquired the lock.
+    Rebuild(String),
+    /// The row that the consumer created at startup does not exist.
+    Missing,
+}
+
 /// An event's status from before the rebuild.
 #[derive(Clone, Debug)]
 pub(crate) struct EventHistory {
@@ -104,24 +114,24 @@ impl RebuildLock {
         Ok(())
     }
 
-    /// Shares the lock until the transaction ends, or returns the ID of the rebuild that has requested or acquired it.
-    /// The caller may only apply events if this returns `None`.
-    pub(crate) async fn try_share(&self, tx: &impl ConnectionTrait) -> Result<Option<String>, DbErr> {
-        // If neither query finds a row, a rebuild ended between them. If that happens twice, assume that the lock row
-        // was deleted.
+    /// Shares the lock until the transaction ends, unless a rebuild has requested or acquired it.
+    pub(crate) async fn try_share(&self, tx: &impl ConnectionTrait) -> Result<SharedLock, DbErr> {
+        // If neither query finds a row, a rebuild may have ended between them.
         for _ in 0..2 {
             let sql = self.select_shared(
                 "locked_by",
                 "consumer_name = $1 AND NOT EXISTS (SELECT 1 FROM consumer_rebuilds r WHERE r.consumer_name = $1)",
             );
             if let Some(row) = tx.query_one_raw(self.scope.statement(sql, [])).await? {
-                return row.try_get("", "locked_by");
+                return Ok(row
+                    .try_get::<Option<String>>("", "locked_by")?
+                    .map_or(SharedLock::Held, SharedLock::Rebuild));
             }
             if let Some(row) = tx.query_one_raw(self.scope.statement(SELECT_REQUEST, [])).await? {
-                return row.try_get("", "replay_id").map(Some);
+                return row.try_get("", "replay_id").map(SharedLock::Rebuild);
             }
         }
-        Ok(None)
+        Ok(SharedLock::Missing)
     }
 
     /// Shares the lock, which prevents a takeover until the transaction ends, and returns the event's history.

@@ -12,7 +12,7 @@ use super::{
     parked::{ParkedEvents, RetryOrder},
     positions::Positions,
     processed::ProcessedEvents,
-    rebuild::RebuildLock,
+    rebuild::{RebuildLock, SharedLock},
     scope::{ConsumerScope, parked_for},
 };
 use crate::{
@@ -171,7 +171,7 @@ impl ParkedRepair {
         let rebuild_lock = RebuildLock::new(scope.clone());
         rebuild_lock.ensure_exists(db).await?;
         let tx = begin(db, read_committed(db)).await?;
-        if rebuild_lock.try_share(&tx).await?.is_some() {
+        if matches!(rebuild_lock.try_share(&tx).await?, SharedLock::Rebuild(_)) {
             tx.rollback().await?;
             return Ok(Err(NotRepairable::BeingRebuilt));
         }
@@ -276,7 +276,7 @@ impl ParkedRepair {
     }
 
     async fn commit(self) -> Result<(), StoreError> {
-        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
+        Ok(self.tx.commit().await.map_err(TxError::from_commit)?)
     }
 
     /// Adds the repair to the history. This copies the original envelope, so it must precede changes to the event.

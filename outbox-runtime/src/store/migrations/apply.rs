@@ -103,7 +103,7 @@ pub(crate) async fn run(
         let unlocked = session.unlock().await;
         if result.is_ok() {
             unlocked?;
-            session.tx.commit().await.map_err(|error| StoreError::Tx(TxError::Commit(error)))?;
+            session.tx.commit().await.map_err(|error| StoreError::Tx(TxError::from_commit(error)))?;
         } else {
             session.tx.abort().await;
         }

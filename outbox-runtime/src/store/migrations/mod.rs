@@ -8,6 +8,7 @@ pub(crate) mod script;
 
 use sea_orm::{DatabaseConnection, QueryResult};
 
+use super::stats::doctor;
 use crate::db::{Dialect, StoreError, autocommit, may_be_missing_table};
 
 /// The number of lanes that [`migrate`](crate::migrate) creates.
@@ -118,6 +119,14 @@ impl Schema {
         self.read_meta(db).await.map(drop)
     }
 
+    /// Checks that no database setting silently breaks work on the schema's tables.
+    pub(crate) async fn check_settings(self, db: &DatabaseConnection) -> Result<(), StoreError> {
+        // Only the application's own transactions use idempotency keys, so they can be subject to its policies.
+        let tables: Vec<_> =
+            self.tables().iter().copied().filter(|table| *table != "outbox_idempotency_keys").collect();
+        Box::pin(doctor::check_settings(db, &tables)).await
+    }
+
     /// Returns the row of the schema's meta table after checking its version.
     async fn read_meta(self, db: &DatabaseConnection) -> Result<QueryResult, StoreError> {
         let dialect = Dialect::of(db)?;
@@ -130,7 +139,8 @@ impl Schema {
         // Query the table before the catalog. MySQL's catalog would make a missing privilege look like a missing table.
         let select = dialect.statement(format!("SELECT {columns} FROM {table}"), []);
         let row = match autocommit::query_one(db, &select).await {
-            Ok(row) => row.ok_or(StoreError::NotMigrated)?,
+            Ok(Some(row)) => row,
+            Ok(None) => return self.check_settings(db).await.and(Err(StoreError::NotMigrated)),
             // SQLite has no specific error code for a missing table.
             Err(error) if error.database_error().is_some_and(may_be_missing_table) => {
                 let exists = autocommit::query_one(db, &dialect.table_exists(table)).await?.is_some();

@@ -123,7 +123,9 @@ CREATE TABLE outbox_cleanup_leases (
   owner text,
   lease_until timestamptz,
   next_due timestamptz NOT NULL DEFAULT clock_timestamp(),
-  fence bigint NOT NULL DEFAULT 0
+  fence bigint NOT NULL DEFAULT 0,
+  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  requires_archive boolean NOT NULL DEFAULT false
 );
 
 -- The progress and lease of each replay.

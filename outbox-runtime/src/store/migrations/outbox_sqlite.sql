@@ -121,7 +121,9 @@ CREATE TABLE outbox_cleanup_leases (
   owner TEXT,
   lease_until INTEGER,
   next_due INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  fence INTEGER NOT NULL DEFAULT 0
+  fence INTEGER NOT NULL DEFAULT 0,
+  -- Set by a relay with an archive. Cleanup without one is then refused, also while that relay is stopped.
+  requires_archive INTEGER NOT NULL DEFAULT 0
 );
 
 -- The progress and lease of each replay.

@@ -83,7 +83,7 @@ pub(crate) async fn complete(
         }
         tx.execute_raw(delete_by_id(dialect, "outbox_pending", &ids, "true")).await?;
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(owned)
 }
 

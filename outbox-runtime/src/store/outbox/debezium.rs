@@ -92,7 +92,7 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
                    ALTER TABLE outbox_pending ENABLE ALWAYS TRIGGER outbox_skip_queue";
     tx.execute_unprepared(trigger).await?;
     tx.execute_raw(Dialect::Postgres.statement("UPDATE outbox_meta SET debezium_slot = $1", [slot.into()])).await?;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(None)
 }
 
@@ -112,7 +112,7 @@ pub(crate) async fn disable(db: &DatabaseConnection) -> Result<u64, StoreError> 
             ORDER BY e.aggregate_sequence ON CONFLICT (event_id) DO NOTHING";
         queued = tx.execute_unprepared(requeue).await?.rows_affected();
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(queued)
 }
 

@@ -204,7 +204,7 @@ pub(crate) async fn write(
         tx.execute_raw(flag(dialect, &flagged)).await?;
     }
     reach(FaultPoint::DuringHold).await?;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     reach(FaultPoint::AfterHold).await?;
     Ok(WriteResult { owned, repaired })
 }
@@ -436,7 +436,7 @@ pub(crate) async fn release(
     let advanced = tx.execute_raw(dialect.statement(advance, values())).await?.rows_affected() > 0;
     let deleted = delete_if_released(&tx, dialect, key).await?;
     reach(FaultPoint::DuringRelease).await?;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(if advanced && !deleted { ReleaseProgress::Partial } else { ReleaseProgress::Done })
 }
 
@@ -509,7 +509,7 @@ pub(crate) async fn sweep(db: &DatabaseConnection, relay: &str, leases: &[Lease]
     let tx = begin(db, read_committed(db)).await?;
     let owned = lock_owned(&tx, relay, leases).await?;
     let unflagged = unflag(&tx, dialect, dialect.statement(sql, [dialect.list(owned)])).await?;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(unflagged)
 }
 

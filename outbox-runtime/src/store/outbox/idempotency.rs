@@ -63,9 +63,11 @@ pub(crate) async fn claim(
 /// Stores the response for a key that this transaction has claimed.
 pub(crate) async fn store_response(tx: &impl ConnectionTrait, key: &str, response: &str) -> Result<(), StoreError> {
     let dialect = Dialect::of(tx)?;
-    let sql = "UPDATE outbox_idempotency_keys SET response = $2 WHERE idempotency_key = $1";
-    tx.execute_raw(dialect.statement(sql, [key.into(), response.into()])).await?;
-    Ok(())
+    let sql = "UPDATE outbox_idempotency_keys SET response = $2 WHERE idempotency_key = $1 AND response IS NULL";
+    match tx.execute_raw(dialect.statement(sql, [key.into(), response.into()])).await?.rows_affected() {
+        0 => Err(StoreError::RowMissing { table: "outbox_idempotency_keys" }),
+        _ => Ok(()),
+    }
 }
 
 /// Deletes up to 1,000 keys older than `retention`, oldest first, and returns the number deleted.

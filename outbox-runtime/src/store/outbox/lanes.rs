@@ -196,7 +196,7 @@ impl Lanes {
             let values = lease_values(*dialect, relay_id, &leases).chain([millis(self.ttl).into()]);
             tx.execute_raw(dialect.statement(sql, values)).await?;
         }
-        tx.commit().await.map_err(TxError::Commit)?;
+        tx.commit().await.map_err(TxError::from_commit)?;
         Ok(leases)
     }
 

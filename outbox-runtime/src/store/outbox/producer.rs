@@ -60,5 +60,5 @@ pub(crate) async fn set_if_unused(db: &DatabaseConnection, id: &str) -> Result<(
         dialect.statement("UPDATE outbox_meta SET producer_id = $1", [id.into()])
     };
     tx.execute_raw(write).await?;
-    Ok(tx.commit().await.map_err(TxError::Commit)?)
+    Ok(tx.commit().await.map_err(TxError::from_commit)?)
 }

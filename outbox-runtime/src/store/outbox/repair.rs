@@ -233,7 +233,7 @@ impl RepairTransaction {
     /// Records a retry of the locked event and commits.
     pub(crate) async fn commit_retry(self, event_id: Uuid, actor: &str, reason: &str) -> Result<(), StoreError> {
         audit(&self.tx, self.dialect, event_id, ["retry", actor, reason]).await?;
-        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
+        Ok(self.tx.commit().await.map_err(TxError::from_commit)?)
     }
 
     /// Returns the event's original type and schema version, or `None` if it is missing from the log.
@@ -244,7 +244,7 @@ impl RepairTransaction {
     /// Records `repair`, which must refer to the locked event, and commits.
     pub(crate) async fn commit(self, repair: &Repair<'_>) -> Result<(), StoreError> {
         record(&self.tx, self.dialect, repair).await?;
-        Ok(self.tx.commit().await.map_err(TxError::Commit)?)
+        Ok(self.tx.commit().await.map_err(TxError::from_commit)?)
     }
 
     pub(crate) async fn rollback(self) -> Result<(), StoreError> {

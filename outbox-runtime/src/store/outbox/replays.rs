@@ -194,7 +194,7 @@ pub(crate) async fn claim(
     let tx = begin(db, read_committed(db)).await?;
     let updated = tx.execute_raw(dialect.statement(update, [millis(lease).into(), dialect.uuid(id)])).await?;
     let row = tx.query_one_raw(dialect.statement(select, [dialect.uuid(id)])).await?;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
 
     let Some(row) = row else { return Ok(Err(ClaimError::NotFound)) };
     let json: String = row.try_get("", "selection")?;
@@ -266,7 +266,7 @@ pub(crate) async fn save(
             tx.execute_raw(dialect.statement(sql, [id.clone(), sequence_name, sequence_id, sequence])).await?;
         }
     }
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     checkpoint.deferrals.clear();
     Ok(true)
 }
@@ -284,7 +284,7 @@ pub(crate) async fn refresh_bound(db: &DatabaseConnection, checkpoint: &Checkpoi
     let tx = begin(db, read_committed(db)).await?;
     // An unchanged row counts too, because sqlx configures MySQL to report matched rows.
     let is_owner = tx.execute_raw(statement).await?.rows_affected() > 0;
-    tx.commit().await.map_err(TxError::Commit)?;
+    tx.commit().await.map_err(TxError::from_commit)?;
     Ok(is_owner)
 }
 

@@ -9,7 +9,7 @@ use chrono::{TimeDelta, Utc};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr};
 
 use super::query::{fetch, fetch_one, get_age, millis_since};
-use crate::db::{ConnectionRef, Dialect, StoreError};
+use crate::db::{ConnectionRef, Dialect, StoreError, is_permission_denied};
 
 /// Returns the server settings that affect durability, locking or performance.
 pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String, String>, StoreError> {
@@ -22,12 +22,61 @@ pub(crate) async fn settings(db: &DatabaseConnection) -> Result<BTreeMap<String,
         // MariaDB and MySQL name the isolation level differently.
         Dialect::MySql => {
             "SHOW VARIABLES WHERE Variable_name IN ('tx_isolation', 'transaction_isolation', 'log_bin',
-               'binlog_format', 'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'read_only')"
+               'binlog_format', 'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'read_only', 'autocommit')"
         }
         Dialect::Sqlite => "SELECT 'journal_mode', journal_mode FROM pragma_journal_mode",
     };
     let rows = fetch(db, sql, &[]).await?;
     rows.iter().map(|row| Ok((row.try_get_by_index(0)?, row.try_get_by_index(1)?))).collect()
+}
+
+/// Fails with [`StoreError::Setting`] if work on `tables` would stall or disappear, although reading them succeeds.
+pub(crate) async fn check_settings(db: &DatabaseConnection, tables: &[&str]) -> Result<(), StoreError> {
+    let (problem, remedy) = match Dialect::of(db)? {
+        Dialect::Postgres => {
+            let hidden = tables_with_hidden_rows(db, tables).await?;
+            if hidden.is_empty() {
+                return Ok(());
+            }
+            let remedy = "give the role BYPASSRLS or a policy with `USING (true)`, or disable row-level security there";
+            (
+                format!("row-level security can hide rows of {} from this role", Vec::from_iter(hidden).join(", ")),
+                remedy,
+            )
+        }
+        Dialect::MySql => {
+            let settings = settings(db).await?;
+            let equals = |name: &str, expected: &str| settings.get(name).is_some_and(|value| value == expected);
+            if equals("autocommit", "OFF") {
+                ("autocommit is off, so single statements are never committed".into(), "SET GLOBAL autocommit = ON")
+            } else if equals("log_bin", "ON") && equals("binlog_format", "STATEMENT") {
+                let problem = "binlog_format is STATEMENT, which InnoDB rejects in READ COMMITTED transactions";
+                (problem.into(), "SET GLOBAL binlog_format = 'ROW' (or MIXED)")
+            } else {
+                return Ok(());
+            }
+        }
+        Dialect::Sqlite => return Ok(()),
+    };
+    Err(StoreError::Setting { problem, remedy })
+}
+
+/// Returns the readable tables whose policies do not unconditionally allow each command that the role may run.
+async fn tables_with_hidden_rows(db: &DatabaseConnection, tables: &[&str]) -> Result<BTreeSet<String>, StoreError> {
+    let sql = format!(
+        "SELECT CAST(c.relname AS text) AS name
+         FROM pg_class c, (VALUES ('r', 'SELECT'), ('w', 'UPDATE'), ('d', 'DELETE')) command (code, privilege)
+         WHERE c.relname IN ('{}') AND c.relrowsecurity AND pg_table_is_visible(c.oid) AND row_security_active(c.oid)
+           AND (has_table_privilege(c.oid, privilege) OR code <> 'd' AND has_any_column_privilege(c.oid,
+                CASE code WHEN 'r' THEN 'SELECT' ELSE 'UPDATE' END))
+           AND (SELECT bool_or(polpermissive AND allows_all) AND bool_and(polpermissive OR allows_all)
+                FROM pg_policy, LATERAL (SELECT pg_get_expr(polqual, polrelid) = 'true' AS allows_all) qualifier
+                WHERE polrelid = c.oid AND CAST(polcmd AS text) IN ('*', code) AND polqual IS NOT NULL
+                  AND EXISTS (SELECT FROM unnest(polroles) AS role
+                              WHERE CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END)) IS NOT TRUE",
+        tables.join("', '")
+    );
+    fetch_names(db, &sql).await
 }
 
 /// Returns the tables that unqualified names resolve to. MySQL omits tables on which the role has no privilege.
@@ -171,6 +220,16 @@ pub(crate) async fn probe_privileges(
         results.push((activity, error));
     }
     results
+}
+
+/// Fails if the role lacks a privilege that every consumer needs. Leaves other errors to the statements that matter.
+pub(crate) async fn check_consumer_privileges(db: &DatabaseConnection) -> Result<(), StoreError> {
+    if Dialect::of(db)? == Dialect::Sqlite {
+        return Ok(());
+    }
+    let results = probe_privileges(db, &["processed_events".to_owned()].into()).await;
+    let denied = results.into_iter().filter_map(|(_, error)| error).find(is_permission_denied);
+    denied.map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Returns each activity, a table that it requires, and its statements without their `WHERE` clause.

@@ -15,7 +15,7 @@ pub trait Broker: Send + Sync {
     /// Creates a publisher.
     fn publisher(&self) -> impl Future<Output = Result<Self::Publisher, BoxError>> + Send;
 
-    /// Creates a source for the consumer group `group`.
+    /// Creates a source for the consumer group `group`. The suite also passes this name to [`Source::connect`].
     ///
     /// The group does not exist before the first call. Later calls simulate a restart of its consumer.
     fn source(&self, group: &str) -> impl Future<Output = Result<Self::Source, BoxError>> + Send;

@@ -13,7 +13,7 @@ use uuid::Uuid;
 use super::broker::Broker;
 use crate::{
     event::{BoxError, Envelope, RawEvent},
-    transport::{Incoming, PublishError, Publisher, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, PublishError, Publisher, Source, SourceError},
 };
 
 /// Maximum duration of one step of a case.
@@ -89,6 +89,10 @@ impl<'b, B: Broker> Session<'b, B> {
         let (sender, deliveries) = mpsc::channel(1);
         let name = self.name.clone();
         let task = tokio::spawn(async move {
+            while let Err(error) = source.connect(&ConsumerInfo::new(&name)).await {
+                let SourceError::Unavailable { .. } = error else { return Err(error) };
+                sleep(Duration::from_millis(50)).await;
+            }
             loop {
                 match source.next().await {
                     Ok(Some(incoming)) if incoming.envelope().context.aggregate_type != name => {

@@ -30,7 +30,7 @@ pub(super) async fn measure<H: BrokerHarness>(
         }
         let harness = H::start().await?;
         // Connecting creates RabbitMQ's queues.
-        harness.source().await?.connect().await?;
+        harness.source().await?.connect(&outbox_runtime::ConsumerInfo::new("bench")).await?;
         // Wait until the dropped source has unsubscribed, so that it does not receive part of the backlog.
         tokio::time::sleep(Duration::from_millis(500)).await;
         publish(&harness.publisher().await?, &log, aggregates).await?;
@@ -51,7 +51,7 @@ async fn publish(publisher: &impl Publisher, log: &[Envelope], aggregates: u32) 
 
 /// Returns events per second, from the first commit to the last.
 async fn drain(db: &DatabaseConnection, source: impl Source + 'static, events: u32) -> Result<f64> {
-    let consumer = Consumer::builder(db.clone(), "bench").on(record_effect);
+    let consumer = Consumer::builder(db.clone(), "bench").batch(64).on(record_effect);
     let (mut status, (stop, stopped)) = (consumer.status(), tokio::sync::oneshot::channel::<()>());
     let running = tokio::spawn(consumer.run_until(source, stopped));
     let first = u32::try_from(status.wait_for(|status| status.applied > 0).await?.applied)?;

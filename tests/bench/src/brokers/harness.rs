@@ -79,7 +79,7 @@ impl BrokerHarness for Nats {
     }
 
     async fn source(&self) -> Result<NatsSource> {
-        Ok(NatsSource::new(self.client.clone(), "bench"))
+        Ok(NatsSource::new(self.client.clone()))
     }
 
     async fn send(&self, message: &Message) -> Result<()> {
@@ -118,7 +118,7 @@ impl BrokerHarness for Redis {
     }
 
     async fn source(&self) -> Result<RedisSource> {
-        Ok(RedisSource::new(self.client.clone(), "bench"))
+        Ok(RedisSource::new(self.client.clone()))
     }
 
     async fn send(&self, message: &Message) -> Result<()> {
@@ -172,7 +172,7 @@ impl BrokerHarness for Rabbit {
 
     async fn source(&self) -> Result<RabbitSource> {
         // Queues are named after the group, so the group name must be unique too.
-        Ok(RabbitSource::new(RabbitConnector::new(self.address.clone()), &self.exchange).exchange(&self.exchange))
+        Ok(RabbitSource::new(RabbitConnector::new(self.address.clone())).group(&self.exchange).exchange(&self.exchange))
     }
 
     async fn send(&self, message: &Message) -> Result<()> {
@@ -227,7 +227,7 @@ impl BrokerHarness for Kafka {
 
     async fn source(&self) -> Result<KafkaSource> {
         // Assign partitions directly, because joining a group takes 30 seconds on Tansu.
-        Ok(KafkaSource::assign(self.config.clone(), "bench", "outbox", 0..3)?)
+        Ok(KafkaSource::assign(self.config.clone(), "outbox", 0..3)?)
     }
 
     async fn send(&self, message: &Message) -> Result<()> {

@@ -1,0 +1,52 @@
+//! The group that a source joins.
+//!
+//! Two consumers in one group would each receive only some aggregates, without any gap. They may have different
+//! databases, so each adapter stores the name of the group's consumer in its broker.
+
+use std::fmt;
+
+use crate::transport::{ConsumerInfo, SourceError};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Group {
+    /// Overrides the consumer's name.
+    pub(super) explicit: Option<String>,
+    consumer: Option<String>,
+}
+
+impl Group {
+    pub(super) fn set_consumer(&mut self, consumer: &ConsumerInfo) {
+        self.consumer.get_or_insert_with(|| consumer.name.clone());
+    }
+
+    /// Returns `None` if the source is read without connecting first, which neither claims nor checks the group.
+    pub(super) fn consumer(&self) -> Option<&str> {
+        self.consumer.as_deref()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.explicit.as_deref().or(self.consumer()).unwrap_or_default()
+    }
+
+    pub(super) fn check_named(&self) -> Result<(), SourceError> {
+        if self.name().is_empty() {
+            return Err(SourceError::fatal("the source has no group; call `Source::connect` with a consumer's name"));
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a group that belongs to `owner`. `release` is the action that frees it.
+    pub(super) fn conflict(&self, owner: &str, release: &str) -> SourceError {
+        let consumer = self.consumer().unwrap_or_default();
+        SourceError::fatal(format!(
+            "consumer `{consumer}` cannot use group `{self}`, which belongs to {owner}; use another group, or stop that \
+             consumer and {release}"
+        ))
+    }
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

@@ -1,0 +1,74 @@
+//! The locks of the transactions that are awaiting the current future.
+//!
+//! The database cannot detect a deadlock between such a transaction and a second connection, because one of the two
+//! waits in the application.
+
+use std::{
+    ptr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use sea_orm::DatabaseConnection;
+use tokio::task::futures::TaskLocalFuture;
+
+use crate::db::pool::PoolInfo;
+
+/// The name and ID of a sequence.
+type Key = (&'static str, String);
+
+tokio::task_local! {
+    static ENCLOSING: Vec<Arc<Locks>>;
+}
+
+/// The locks of one transaction, including its savepoints.
+#[derive(Debug)]
+pub(crate) struct Locks {
+    pool: PoolInfo,
+    keys: Mutex<Vec<Key>>,
+}
+
+impl Locks {
+    pub(crate) fn new(db: &DatabaseConnection) -> Self {
+        Self { pool: PoolInfo::of(db), keys: Mutex::default() }
+    }
+
+    pub(crate) fn insert(&self, key: Key) {
+        self.keys().push(key);
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.keys().len()
+    }
+
+    /// Forgets the locks that were taken after the first `len`.
+    pub(super) fn truncate(&self, len: usize) {
+        self.keys().truncate(len);
+    }
+
+    /// Records that this transaction cannot end before `future` does.
+    pub(crate) fn enclose<F: Future>(self: &Arc<Self>, future: F) -> TaskLocalFuture<Vec<Arc<Self>>, F> {
+        let mut enclosing = ENCLOSING.try_with(Vec::clone).unwrap_or_default();
+        enclosing.push(Arc::clone(self));
+        ENCLOSING.scope(enclosing, future)
+    }
+
+    /// Returns whether another transaction on the same pool holds `key` and encloses the current future.
+    pub(crate) fn is_held_by_enclosing(&self, key: impl Fn() -> Key) -> bool {
+        self.any_enclosing(|other| other.keys().contains(&key()))
+    }
+
+    /// Returns whether another transaction on the same pool encloses the current future.
+    pub(crate) fn is_enclosed(&self) -> bool {
+        self.any_enclosing(|_| true)
+    }
+
+    fn any_enclosing(&self, predicate: impl Fn(&Self) -> bool) -> bool {
+        let matches =
+            |other: &Arc<Self>| !ptr::eq(Arc::as_ptr(other), self) && other.pool == self.pool && predicate(other);
+        ENCLOSING.try_with(|enclosing| enclosing.iter().any(matches)).unwrap_or(false)
+    }
+
+    fn keys(&self) -> MutexGuard<'_, Vec<Key>> {
+        self.keys.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

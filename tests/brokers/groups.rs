@@ -1,0 +1,116 @@
+//! A broker's group belongs to one consumer.
+
+use outbox_runtime::{
+    Consumer, Delivery, KafkaSource, NatsSource, Publisher as _, RabbitConnector, RabbitSource, RedisSource, Source,
+    Tx, testing::conformance::Broker,
+};
+
+use super::adapters::{Kafka, Nats, Rabbit, Redis};
+use crate::{
+    consumer::fixture::{Added, event, until, within},
+    support::{Kind, TestDb},
+};
+
+async fn accept(_: Added, _: Delivery, _: &Tx) -> Result<(), outbox_runtime::HandlerError> {
+    Ok(())
+}
+
+/// The consumers have separate databases, so only the broker can reveal the conflict.
+async fn assert_second_consumer_is_refused(broker: &impl Broker) {
+    let (first, second) = (TestDb::new(Kind::Sqlite).await, TestDb::new(Kind::Sqlite).await);
+    let publisher = broker.publisher().await.unwrap();
+    let mail = Consumer::builder(first.conn.clone(), "mail").on(accept);
+    let mut status = mail.status();
+    tokio::spawn(mail.run(broker.source("mail").await.unwrap()));
+    until(&mut status, |status| status.health().ready).await;
+    publisher.publish(&event("first", 1)).await.unwrap();
+    until(&mut status, |status| status.applied == 1).await;
+
+    let search = Consumer::builder(second.conn.clone(), "search").on(accept);
+    let error = within(search.run(broker.source("mail").await.unwrap())).await.unwrap_err();
+    let error = format!("{:#}", anyhow::Error::from(error));
+    assert!(error.contains("`search` cannot use group") && error.contains("mail"), "{error}");
+    for id in 0..40 {
+        publisher.publish(&event(&id.to_string(), 1)).await.unwrap();
+    }
+    until(&mut status, |status| status.applied == 41).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn second_consumer_is_refused_on_nats() {
+    assert_second_consumer_is_refused(&Nats::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn second_consumer_is_refused_on_redis() {
+    assert_second_consumer_is_refused(&Redis::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn second_consumer_is_refused_on_rabbitmq() {
+    let rabbit = Rabbit::start().await;
+    assert_second_consumer_is_refused(&rabbit).await;
+    rabbit.clean().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn second_consumer_is_refused_on_kafka() {
+    assert_second_consumer_is_refused(&Kafka::mock().await).await;
+}
+
+async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &impl Broker, source: impl Fn() -> S) {
+    let (db, publisher) = (TestDb::new(Kind::Sqlite).await, broker.publisher().await.unwrap());
+    let mut statuses = ["mail", "search"].map(|name| {
+        let consumer = Consumer::builder(db.conn.clone(), format!("{name}-{}", std::process::id())).on(accept);
+        let status = consumer.status();
+        tokio::spawn(consumer.run(source()));
+        status
+    });
+    for status in &mut statuses {
+        until(status, |status| status.health().ready).await;
+    }
+    for id in 0..41 {
+        publisher.publish(&event(&id.to_string(), 1)).await.unwrap();
+    }
+    for status in &mut statuses {
+        until(status, |status| status.applied == 41).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn sources_take_their_group_from_the_consumer() {
+    let (nats, redis, kafka, rabbit) =
+        (Nats::start().await, Redis::start().await, Kafka::mock().await, Rabbit::start().await);
+    let client = nats.client().await;
+    assert_each_consumer_has_its_own_group(&nats, || NatsSource::new(client.clone())).await;
+    assert_each_consumer_has_its_own_group(&redis, || RedisSource::new(redis.client())).await;
+    assert_each_consumer_has_its_own_group(&kafka, || KafkaSource::subscribe(kafka.config(), &["outbox"]).unwrap())
+        .await;
+    let source = || RabbitSource::new(RabbitConnector::new(rabbit.address())).exchange(rabbit.exchange());
+    assert_each_consumer_has_its_own_group(&rabbit, source).await;
+    rabbit.clean().await;
+}
+
+/// Neither consumer can see the other's claim when it starts.
+async fn assert_simultaneous_start_is_refused(broker: &impl Broker) {
+    let db = TestDb::new(Kind::Sqlite).await;
+    broker.publisher().await.unwrap().publish(&event("first", 1)).await.unwrap();
+    let run = async |name| {
+        Consumer::builder(db.conn.clone(), name).on(accept).run(broker.source("mail").await.unwrap()).await.unwrap_err()
+    };
+    let (error, ..) =
+        within(futures_util::future::select_all(["mail", "search"].map(|name| Box::pin(run(name))))).await;
+    assert!(format!("{:#}", anyhow::Error::from(error)).contains("cannot use group"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn consumers_that_start_together_do_not_share_a_group() {
+    assert_simultaneous_start_is_refused(&Nats::start().await).await;
+    assert_simultaneous_start_is_refused(&Kafka::mock().await).await;
+}

@@ -1,0 +1,327 @@
+//! Neither batching nor an interruption changes what a handler's SQL does, or what the next user of its connection sees.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Consumer, ConsumerStatus, Delivery, GapAction, HandlerError, OrderPolicy, RetryPolicy, Tx, admin::sagas,
+};
+use sea_orm::ConnectionTrait as _;
+use tokio::{sync::watch, time::sleep};
+
+use super::fixture::*;
+use crate::{
+    saga::fixture::{envelope, placed, saga},
+    support::{Kind, TestDb, each_database},
+};
+
+const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];
+/// The default, and the opt-in.
+const MODES: [fn(Consumer) -> Consumer; 2] = [|consumer| consumer, |consumer| consumer.batch(64)];
+
+/// Delivers 100 events without a handler, and then a backlog of 100 events with the aggregate IDs `0` to `99`.
+async fn deliver_backlog(broker: &Broker, status: &mut watch::Receiver<ConsumerStatus>) -> ConsumerStatus {
+    for id in 0..100 {
+        broker.deliver(&event_of("ledger.nothing", 1, &format!("warm-{id}"), 1)).await;
+    }
+    until(status, |status| status.applied == 100).await;
+    for id in 0..100 {
+        broker.deliver(&event(&id.to_string(), 1)).await;
+    }
+    until(status, |status| status.applied == 200).await
+}
+
+async fn create_totals(db: &TestDb) {
+    make_ledger(&db.conn).await;
+    db.run("CREATE TABLE total (id integer PRIMARY KEY, count bigint NOT NULL)").await;
+    db.run("INSERT INTO total VALUES (0, 0), (1, 0), (2, 0)").await;
+}
+
+/// Checks that 100 ledger rows increment the totals 100 times, although the SQL that does so ignores errors.
+///
+/// With several rows, concurrent batches deadlock, although no two single events can.
+async fn assert_no_error_is_swallowed(kind: Kind, rows: u32) {
+    for configure in MODES {
+        let db = TestDb::new(kind).await;
+        create_totals(&db).await;
+        let increment = |id| format!("UPDATE total SET count = count + 1 WHERE id = {id} % 7 % {rows}");
+        if kind == Kind::Postgres {
+            db.run(&format!(
+                "CREATE FUNCTION bump() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                   {}; PERFORM pg_sleep(0.003); RETURN NEW;
+                 EXCEPTION WHEN OTHERS OR query_canceled THEN RETURN NEW; END $$;
+                 CREATE TRIGGER bump AFTER INSERT ON ledger FOR EACH ROW EXECUTE FUNCTION bump()",
+                increment("NEW.aggregate::integer")
+            ))
+            .await;
+        } else {
+            db.run(&format!(
+                "CREATE PROCEDURE bump(n integer) BEGIN
+                   DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN END; {}; DO SLEEP(0.003); END",
+                increment("n")
+            ))
+            .await;
+        }
+        let consumer = configure(Consumer::builder(db.connect_with(5).await, "billing")).on(
+            async move |event: Added, delivery: Delivery, tx: &Tx| {
+                let call = format!("CALL bump({})", delivery.aggregate_id());
+                add(event, delivery, tx).await?;
+                if kind == Kind::MariaDb {
+                    tx.execute_unprepared(&call).await?;
+                }
+                Ok(())
+            },
+        );
+        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
+        assert_eq!(db.count("SELECT CAST(sum(count) AS bigint) FROM total").await, 100, "{rows} rows");
+        assert_eq!((db.rows("ledger").await, db.rows("processed_events").await), (100, 200));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn trigger_that_ignores_errors_counts_every_event_on_postgres() {
+    for rows in [1, 3] {
+        assert_no_error_is_swallowed(Kind::Postgres, rows).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_ignores_errors_counts_every_event_on_mariadb() {
+    for rows in [1, 3] {
+        assert_no_error_is_swallowed(Kind::MariaDb, rows).await;
+    }
+}
+
+/// A lock that belongs to the session and survives a rollback. MySQL's names are server-wide.
+fn session_lock(kind: Kind) -> [&'static str; 2] {
+    match kind {
+        Kind::Postgres => ["SELECT pg_advisory_lock(7)", "SELECT pg_advisory_unlock(7)"],
+        _ => ["DO GET_LOCK(DATABASE(), 600)", "DO RELEASE_LOCK(DATABASE())"],
+    }
+}
+
+async fn wait_for_session_lock(db: &TestDb, holders: i64) {
+    let postgres = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND granted
+                    AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    db.until(db.by_kind("", postgres, "SELECT count(IS_USED_LOCK(DATABASE()))"), holders).await;
+}
+
+async fn assert_session_lock_is_released(kind: Kind) {
+    for configure in MODES {
+        let db = TestDb::new(kind).await;
+        create_totals(&db).await;
+        let consumer = configure(Consumer::builder(db.connect_with(5).await, "billing")).on(
+            async move |_: Added, _: Delivery, tx: &Tx| {
+                let [lock, unlock] = session_lock(kind);
+                for sql in [lock, "UPDATE total SET count = count + 1 WHERE id = 0", unlock] {
+                    tx.execute_unprepared(sql).await?;
+                }
+                Ok(())
+            },
+        );
+        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        let other = db.begin().await;
+        other.execute_unprepared("UPDATE total SET count = 0 WHERE id = 0").await.unwrap();
+        let release = async {
+            wait_for_session_lock(&db, 1).await;
+            sleep(Duration::from_millis(300)).await;
+            other.commit().await.unwrap();
+        };
+        assert_eq!(tokio::join!(deliver_backlog(&broker, &mut status), release).0.failures, 0);
+        assert_eq!(db.count("SELECT count FROM total WHERE id = 0").await, 100);
+        wait_for_session_lock(&db, 0).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn handler_with_a_session_lock_survives_a_locked_row_on_postgres() {
+    assert_session_lock_is_released(Kind::Postgres).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn handler_with_a_session_lock_survives_a_locked_row_on_mariadb() {
+    assert_session_lock_is_released(Kind::MariaDb).await;
+}
+
+/// The second attempt runs in a savepoint, whose transaction commits the failure.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn connection_of_an_interrupted_handler_is_closed() {
+    for kind in SERVERS {
+        let db = TestDb::new(kind).await;
+        let pool = db.connect_with(3).await;
+        for interruption in ["timeout", "panic", "reconciler", "drop"] {
+            let limit = if interruption == "drop" { Duration::MAX } else { Duration::from_secs(1) };
+            let reconcile = OrderPolicy::reconcile(move |_, tx| {
+                Box::pin(async move { lock_and_stop(kind, interruption, tx).await.map(|()| GapAction::Apply) })
+            });
+            let consumer = Consumer::builder(pool.clone(), interruption)
+                .handler_timeout(limit)
+                .retries(fast_retries().max_attempts(2))
+                .order(reconcile)
+                .on(async move |_: Added, _: Delivery, tx: &Tx| lock_and_stop(kind, interruption, tx).await);
+            let ((broker, source), mut status) = (Broker::new(), consumer.status());
+            let run = tokio::spawn(consumer.run(source));
+            broker.deliver(&event(interruption, if interruption == "reconciler" { 2 } else { 1 })).await;
+            if interruption == "drop" {
+                wait_for_session_lock(&db, 1).await;
+            } else {
+                assert_eq!(until(&mut status, |status| status.quarantined == 1).await.failures, 2);
+            }
+            run.abort();
+            wait_for_session_lock(&db, 0).await;
+        }
+    }
+}
+
+async fn lock_and_stop(kind: Kind, interruption: &str, tx: &Tx) -> Result<(), HandlerError> {
+    tx.execute_unprepared(session_lock(kind)[0]).await?;
+    assert!(interruption != "panic", "injected panic");
+    std::future::pending().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn local_setting_does_not_reach_other_events() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.run("CREATE TABLE notes (id integer, tenant text DEFAULT current_setting('app.tenant', true))").await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").on(async |_: Added, delivery: Delivery, tx: &Tx| {
+        let id: i32 = delivery.aggregate_id().parse()?;
+        if id % 2 == 0 {
+            tx.execute_unprepared("SET LOCAL app.tenant = 'acme'").await?;
+        }
+        tx.execute_unprepared(&format!("INSERT INTO notes (id) VALUES ({id})")).await?;
+        Ok(())
+    });
+    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    tokio::spawn(consumer.run(source));
+    deliver_backlog(&broker, &mut status).await;
+    let with_tenant = "SELECT count(*) FROM notes WHERE tenant = 'acme' AND id % 2 =";
+    assert_eq!((db.count(&format!("{with_tenant} 0")).await, db.count(&format!("{with_tenant} 1")).await), (50, 0));
+}
+
+each_database! {
+    async fn each_event_has_its_own_transaction_by_default(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let outside = std::sync::Arc::new(db.share());
+        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).on(
+            async move |event: Added, delivery: Delivery, tx: &Tx| {
+                assert_eq!(outside.rows("ledger").await.to_string(), delivery.aggregate_id());
+                add(event, delivery, tx).await
+            },
+        );
+        let ((broker, source), mut status) = (Broker::new(), consumer.status());
+        tokio::spawn(consumer.run(source));
+        assert_eq!(deliver_backlog(&broker, &mut status).await.failures, 0);
+    }
+}
+
+const TO_TENANT: &str = "SET LOCAL search_path = tenant";
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn saga_does_not_follow_a_handler_into_another_schema() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let tenant = db.schema("tenant", 2).await;
+    let consumer =
+        Consumer::builder(db.conn.clone(), "shop").retries(RetryPolicy::default().max_attempts(1)).saga(saga());
+    let consumer = consumer.on(async |_: checkout::events::PurchasePlaced, _: Delivery, tx: &Tx| {
+        Ok(tx.execute_unprepared(TO_TENANT).await.map(drop)?)
+    });
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&envelope(&placed(1))).await;
+    assert_eq!(tenant.stored("consumer_sagas").await, [0; 4]);
+    assert!(sagas::find(&db.conn, "checkout", "1").await.unwrap().is_none());
+    let errors = db.texts("SELECT last_error FROM consumer_parked").await;
+    assert!(errors[0].contains("search_path"), "{errors:?}");
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn event_is_not_recorded_in_the_schema_that_a_reconciler_selects() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let tenant = db.schema("tenant", 2).await;
+    let reconcile = OrderPolicy::reconcile(|_, tx| {
+        Box::pin(async move { Ok(tx.execute_unprepared(TO_TENANT).await.map(|_| GapAction::Apply)?) })
+    });
+    let consumer = Consumer::builder(db.conn.clone(), "billing").order(reconcile);
+    let consumer = consumer.on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
+    let ((mut broker, source), mut status) = (Broker::new(), consumer.status());
+    tokio::spawn(consumer.run(source));
+    broker.deliver(&event("a", 2)).await;
+    assert_eq!(until(&mut status, |status| status.applied + status.write_errors > 0).await.applied, 0);
+    assert!(broker.no_more_acks());
+    assert_eq!(tenant.rows("processed_events").await, 0);
+}
+
+/// Without `LOCAL`, the setting outlives the transaction.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn next_event_does_not_use_the_schema_that_a_handler_left_selected() {
+    let db = TestDb::new(Kind::Postgres).await;
+    let tenant = db.schema("tenant", 2).await;
+    let consumer = Consumer::builder(db.connect_with(1).await, "billing").on(async |_: Added, _: Delivery, tx: &Tx| {
+        Ok(tx.execute_unprepared("SET search_path = tenant").await.map(drop)?)
+    });
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for sequence in 1..=3 {
+        broker.settle(&event("a", sequence)).await;
+    }
+    assert_eq!((last_sequence(&db.conn, "a").await, tenant.rows("consumer_parked").await), (Some(3), 0));
+}
+
+/// No two single events can deadlock, but two batches can. The write after the call must be rolled back too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn write_after_a_swallowed_batch_deadlock_is_not_repeated() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    make_ledger(&db.conn).await;
+    db.run("CREATE TABLE total (id integer PRIMARY KEY, count bigint NOT NULL)").await;
+    db.run("INSERT INTO total VALUES (0, 0), (1, 0), (2, 0)").await;
+    db.run(
+        "CREATE PROCEDURE bump(n integer) BEGIN
+           DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN END;
+           UPDATE total SET count = count + 1 WHERE id = n % 7 % 3; DO SLEEP(0.003); END",
+    )
+    .await;
+    let consumer = Consumer::builder(db.connect_with(8).await, "billing").batch(64).on(
+        async |event: Added, delivery: Delivery, tx: &Tx| {
+            tx.execute_unprepared(&format!("CALL bump({})", delivery.aggregate_id())).await?;
+            add(event, delivery, tx).await
+        },
+    );
+    let ((broker, source), mut status) = (Broker::new(), consumer.status());
+    tokio::spawn(consumer.run(source));
+    for id in 0..200 {
+        broker.deliver(&event(&id.to_string(), 1)).await;
+    }
+    until(&mut status, |status| status.applied == 200).await;
+    assert_eq!(db.rows("ledger").await, 200);
+}
+
+/// The saga ignores this event, so no statement of the library has to follow the handler.
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn handler_may_select_a_tenant_for_an_event_that_the_saga_ignores() {
+    let db = TestDb::new(Kind::Postgres).await;
+    db.run("CREATE SCHEMA acme; CREATE TABLE acme.notes (id integer)").await;
+    let consumer =
+        Consumer::builder(db.conn.clone(), "shop").retries(RetryPolicy::default().max_attempts(1)).saga(saga());
+    let consumer = consumer.on(async |_: Added, _: Delivery, tx: &Tx| {
+        tx.execute_unprepared("SET LOCAL search_path = acme; INSERT INTO notes VALUES (1)").await?;
+        Ok(())
+    });
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    assert_eq!(last_errors(&db.conn, "a").await, Vec::<String>::new());
+    assert_eq!(db.count("SELECT count(*) FROM acme.notes").await, 1);
+}
