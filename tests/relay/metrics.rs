@@ -113,6 +113,7 @@ async fn cleanup_deletions_and_failures_are_counted() {
     age(&db, "outbox_cleanup_leases", "next_due", 2, "1 = 1").await;
     let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
         .cleanup_config(fast_cleanup().batch(2))
+        .archive(RecordingSink::new(SinkMode::Succeed))
         .start()
         .await
         .unwrap();
