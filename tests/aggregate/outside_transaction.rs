@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Append as _, Consumer, Delivery, RetryPolicy, Tx, prelude::*};
+use outbox_runtime::{Append as _, Consumer, Delivery, RetryPolicy, SaveError, Tx, prelude::*};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;
 
@@ -131,27 +131,19 @@ async fn aggregate_that_is_not_locked_can_be_saved_outside() {
 /// Uses a current-thread runtime because the subscriber is thread-local.
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
-async fn save_that_waits_for_an_unrecorded_lock_logs_a_warning() {
-    use tracing_subscriber::util::SubscriberInitExt as _;
-
-    let log = tempfile::NamedTempFile::new().unwrap();
-    let _guard = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish().set_default();
+async fn save_that_waits_for_an_unrecorded_lock_fails_and_stores_nothing() {
     let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
-    let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
-    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+    let mut tally = Tally::from(Tally::open(1, 0).save(&db.conn).await.unwrap().model);
+    tally.raise(1);
+    let before = db.rows("outbox_events").await;
+    let work = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<_, Failed> {
         tx.execute_unprepared("SELECT FROM tallies FOR UPDATE").await?;
-        let mut tally = Tally::from(model.clone());
-        tally.raise(1);
-        Ok(tally.save(&db.conn).await.map(drop)?)
+        Ok(tally.clone().save(&db.conn).await.map(drop))
     });
-    let warning = crate::consumer::fixture::within(async {
-        while !std::fs::read_to_string(log.path()).unwrap().contains("pass `tx`") {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    });
-    tokio::select! {
-        result = Box::pin(work) => panic!("the save did not wait: {result:?}"),
-        () = warning => {}
-    }
+    let result = timeout(Duration::from_secs(30), Box::pin(work)).await.unwrap().unwrap();
+    assert!(matches!(result, Err(SaveError::OutsideTransaction { .. })), "{result:?}");
+    // This waits for the abandoned statement, and would fail if that had committed.
+    tally.save(&db.conn).await.unwrap();
+    assert_eq!(db.rows("outbox_events").await, before + 1);
 }

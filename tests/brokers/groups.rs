@@ -26,10 +26,13 @@ async fn assert_second_consumer_is_refused(broker: &impl Broker) {
     publisher.publish(&event("first", 1)).await.unwrap();
     until(&mut status, |status| status.applied == 1).await;
 
-    let search = Consumer::builder(second.conn.clone(), "search").on(accept);
-    let error = within(search.run(broker.source("mail").await.unwrap())).await.unwrap_err();
-    let error = format!("{:#}", anyhow::Error::from(error));
-    assert!(error.contains("`search` cannot use group") && error.contains("mail"), "{error}");
+    for name in ["search", "mail"] {
+        let other = Consumer::builder(second.conn.clone(), name).on(accept);
+        let error = within(other.run(broker.source("mail").await.unwrap())).await.unwrap_err();
+        let error = format!("{:#}", anyhow::Error::from(error));
+        let (refused, owner) = error.split_once("cannot use group").unwrap_or_else(|| panic!("{error}"));
+        assert!(refused.contains(&format!("`{name}`")) && owner.contains("mail"), "{error}");
+    }
     for id in 0..40 {
         publisher.publish(&event(&id.to_string(), 1)).await.unwrap();
     }

@@ -4,6 +4,7 @@ pub mod fixture;
 pub mod shop;
 
 pub mod batch;
+pub mod combinations;
 pub mod concurrency;
 pub mod delivery;
 pub mod effect_journal;

@@ -124,8 +124,9 @@ pub enum SaveError {
     /// The `transact` closure or handler that awaits this save has loaded, saved or appended to the aggregate or its
     /// stream, but the save uses another connection of the pool. It would wait forever.
     ///
-    /// A lock taken with a plain query is not detected. A save that waits for one logs a warning after 5 seconds.
-    #[error("cannot save aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
+    /// A lock taken with a plain query is not recorded, so such a save also fails if its statements take more than 10
+    /// seconds. Nothing is saved.
+    #[error("cannot save aggregate `{aggregate}` outside the enclosing transaction, which blocks it; pass `tx`")]
     OutsideTransaction {
         /// The aggregate's name.
         aggregate: &'static str,

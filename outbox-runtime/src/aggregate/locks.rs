@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use tokio_util::task::AbortOnDropHandle;
+use sea_orm::DatabaseConnection;
 
 use super::connection::{OutboxConnection, sealed::ConnectionKind};
 use crate::{db::Locks, event::sequence_id};
 
-const SLOW_SAVE: Duration = Duration::from_secs(5);
+const ENCLOSED_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Records that `db` has locked an aggregate, or its stream, until it ends.
 pub(super) fn record(db: &impl OutboxConnection, sequence_name: &'static str, aggregate_id: &str) {
@@ -31,13 +31,8 @@ pub(super) fn would_wait_forever(
     }
 }
 
-/// Logs a warning if a save outside the enclosing transaction is slow. Locks taken with plain queries are not recorded,
-/// so this is their only symptom. Drop the result when the save ends.
-pub(super) fn warn_if_slow(db: &impl OutboxConnection, aggregate: &'static str) -> Option<AbortOnDropHandle<()>> {
-    matches!(db.connection_kind(), ConnectionKind::Pool(db) if Locks::new(db).is_enclosed()).then(|| {
-        AbortOnDropHandle::new(tokio::spawn(async move {
-            tokio::time::sleep(SLOW_SAVE).await;
-            tracing::warn!(aggregate, "save may be waiting for a lock of the enclosing transaction; pass `tx`");
-        }))
-    })
+/// Returns the time limit for the statements of a save on `db` if a transaction on the same pool is awaiting it. Locks
+/// taken with plain queries are not recorded, so a long wait is their only symptom.
+pub(super) fn save_timeout(db: &DatabaseConnection) -> Option<Duration> {
+    Locks::new(db).is_enclosed().then_some(ENCLOSED_SAVE_TIMEOUT)
 }

@@ -126,7 +126,6 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
         _ => write_all(shared, writes, tx).await,
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
-    let _warning = locks::warn_if_slow(db, A::NAME);
     let (written, commit_status) =
         save_transaction::run(A::NAME, db, events, statements, work).instrument(span).await?;
     let mut results = Vec::with_capacity(roots.len());
@@ -165,7 +164,6 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     };
     let events = EventIds::of(std::slice::from_ref(root));
     let span = span::save(A::NAME, state.pending().len());
-    let _warning = locks::warn_if_slow(db, A::NAME);
     let (deleted, commit_status) =
         save_transaction::run(A::NAME, db, events, Statements::Several, work).instrument(span).await?;
     locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);

@@ -1,11 +1,15 @@
 //! Makes a save atomic, either in a new transaction or within the caller's.
 
+use std::time::Duration;
+
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, DbErr};
+use tokio::time::timeout;
 use uuid::Uuid;
 
 use super::{
     connection::{OutboxConnection, sealed::ConnectionKind},
     error::SaveError,
+    locks,
     pending::PendingEvent,
     root::{Aggregate, CommitStatus},
     row::WriteError,
@@ -115,8 +119,11 @@ where
     F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
 {
     match db.connection_kind() {
-        // A pooler can only keep a prepared statement on one server connection inside a transaction.
-        ConnectionKind::Pool(db) if statements == Statements::One && !is_behind_pooler(db) => {
+        // A pooler can only keep a prepared statement on one server connection inside a transaction. A statement that
+        // times out must not commit later.
+        ConnectionKind::Pool(db)
+            if statements == Statements::One && !is_behind_pooler(db) && locks::save_timeout(db).is_none() =>
+        {
             reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;
             let error = match work(ConnectionRef::pool(db)).await {
                 Ok(value) => {
@@ -143,29 +150,7 @@ where
             }
             Err(detect_earlier_commit(aggregate, error, &events, db).await)
         }
-        ConnectionKind::Pool(db) => {
-            let tx = begin(db, default_options(db)).await?;
-            match work(ConnectionRef::transaction(&tx)).await {
-                Ok(value) => {
-                    if events.ids.is_empty() {
-                        commit(aggregate, tx).await?;
-                        return Ok((value, CommitStatus::Committed));
-                    }
-                    reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;
-                    commit(aggregate, tx).await?;
-                    reach(FaultPoint::AfterCommit).await.map_err(TxError::Commit)?;
-                    signal::committed();
-                    Ok((value, CommitStatus::Committed))
-                }
-                Err(SaveFailure { error, .. }) => {
-                    tx.abort().await;
-                    if let SaveError::Db { source, .. } = &error {
-                        reconnect_if_read_only(db, source);
-                    }
-                    Err(detect_earlier_commit(aggregate, error, &events, db).await)
-                }
-            }
-        }
+        ConnectionKind::Pool(db) => run_in_new_transaction(aggregate, db, &events, work).await,
         ConnectionKind::Transaction(tx) if tx.get_database_backend() == DbBackend::MySql => {
             Err(SaveError::PlainTransaction { aggregate })
         }
@@ -214,6 +199,41 @@ where
                     Err(failure.into_joined_error(aggregate))
                 }
             }
+        }
+    }
+}
+
+async fn run_in_new_transaction<T, F>(
+    aggregate: &'static str,
+    db: &DatabaseConnection,
+    events: &EventIds,
+    work: F,
+) -> Result<(T, CommitStatus), SaveError>
+where
+    F: for<'t> AsyncFnOnce(ConnectionRef<'t>) -> Result<T, SaveFailure> + Send,
+{
+    let tx = begin(db, default_options(db)).await?;
+    let limit = locks::save_timeout(db).unwrap_or(Duration::MAX);
+    // `abort` would wait for the blocked statement, so the transaction is dropped instead.
+    let result = timeout(limit, work(ConnectionRef::transaction(&tx))).await;
+    match result.map_err(|_| SaveError::OutsideTransaction { aggregate })? {
+        Ok(value) => {
+            if events.ids.is_empty() {
+                commit(aggregate, tx).await?;
+                return Ok((value, CommitStatus::Committed));
+            }
+            reach(FaultPoint::BeforeCommit).await.map_err(TxError::Commit)?;
+            commit(aggregate, tx).await?;
+            reach(FaultPoint::AfterCommit).await.map_err(TxError::Commit)?;
+            signal::committed();
+            Ok((value, CommitStatus::Committed))
+        }
+        Err(SaveFailure { error, .. }) => {
+            tx.abort().await;
+            if let SaveError::Db { source, .. } = &error {
+                reconnect_if_read_only(db, source);
+            }
+            Err(detect_earlier_commit(aggregate, error, events, db).await)
         }
     }
 }

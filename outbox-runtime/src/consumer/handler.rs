@@ -11,7 +11,6 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use sea_orm::DbBackend;
 use tracing::Instrument as _;
 
 use super::{
@@ -126,6 +125,10 @@ pub(super) async fn dispatch<H: Dispatch>(
         let interrupted = tx.discard_on_interrupt();
         let result = tx.locks().enclose(handlers.dispatch(decoder, event, delivery, tx)).await;
         interrupted.disarm();
+        if tx.has_failed_call() {
+            // Retrying is safe even if the procedure has committed, because that included the inbox row.
+            tx.mark_transient();
+        }
         let mut handling = result?;
         check_still_recorded(instance, tx, event, handling).await?;
         for saga in &instance.sagas {
@@ -138,10 +141,7 @@ pub(super) async fn dispatch<H: Dispatch>(
     result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
-/// Fails if the handlers have lost the event's inbox row without reporting an error.
-///
-/// On MySQL, a procedure can swallow a deadlock, which rolls back the transaction. On PostgreSQL, a handler can select
-/// another schema, which matters only if a saga's statements follow.
+/// Fails if a saga's statements would not find the event's inbox row, because a handler has selected another schema.
 fn check_still_recorded<'a>(
     instance: &'a Instance,
     tx: &'a Tx,
@@ -149,21 +149,17 @@ fn check_still_recorded<'a>(
     handling: Handling,
 ) -> BoxFuture<'a, Result<(), Failure>> {
     Box::pin(async move {
-        let is_mysql = instance.db.get_database_backend() == DbBackend::MySql;
         let was_handled = handling == Handling::Accepted;
         // In a batch, the handlers of an earlier event have used the transaction too.
         let precedes_saga = (was_handled || instance.config.batch_size > 1)
             && instance.sagas.iter().any(|saga| saga.is_triggered_by(event));
         // The commit reports a transaction that is already known to have failed.
-        if !(precedes_saga || (is_mysql && was_handled)) || tx.check_committable().await.is_err() {
+        if !precedes_saga || tx.check_committable().await.is_err() {
             return Ok(());
         }
         let error = match instance.store.processed.contains(tx, event.context.event_id).await {
             Ok(true) => return Ok(()),
             Ok(false) => {
-                if is_mysql {
-                    tx.mark_transient();
-                }
                 tx.mark_lost();
                 StoreError::RowMissing { table: "processed_events" }
             }

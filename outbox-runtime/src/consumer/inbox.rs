@@ -97,10 +97,12 @@ pub(super) struct Recorded {
 }
 
 /// Checks the schema, settings and privileges, and reschedules parked events that this deployment may be able to apply.
-pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<(), Halt>> {
+///
+/// Returns the inbox ID.
+pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<String, Halt>> {
     Box::pin(async move {
         let Instance { db, store, .. } = instance;
-        with_retry(instance, || check_inbox(db)).await?;
+        let inbox_id = with_retry(instance, || check_inbox(db)).await?;
         with_retry(instance, || Schema::Inbox.check_settings(db)).await?;
         with_retry(instance, || doctor::check_consumer_privileges(db)).await?;
         with_retry(instance, || store.rebuild_lock.ensure_exists(db)).await?;
@@ -116,7 +118,8 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
         if instance.config.join_mid_stream {
             with_retry(instance, || store.parked.reschedule_initial_gaps(db)).await?;
         }
-        with_retry(instance, || store.parked.reschedule_on_startup(db)).await
+        with_retry(instance, || store.parked.reschedule_on_startup(db)).await?;
+        Ok(inbox_id)
     })
 }
 

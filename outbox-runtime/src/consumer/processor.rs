@@ -22,7 +22,7 @@ use super::{
     },
 };
 use crate::{
-    db::{PROBE, Session, StoreError, Tx, TxError, is_outage},
+    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
     event::{DecodeError, RawEvent, SKIPPED_EVENT},
     fault::{FaultPoint, reach},
     telemetry::{chain, span},
@@ -147,7 +147,7 @@ impl<H: Dispatch> Processor<H> {
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
         let db = &self.instance.db;
-        let tx = match Tx::open_for_handlers(db).await {
+        let tx = match Tx::open(db, default_options(db)).await {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
@@ -284,7 +284,7 @@ impl<H: Dispatch> Processor<H> {
             permit = self.instance.quota.acquire() => permit,
             () = self.instance.shutdown.cancelled() => return Vec::new(),
         };
-        let Ok(tx) = Tx::open_for_handlers(db).await else { return Vec::new() };
+        let Ok(tx) = Tx::open_without_calls(db, default_options(db)).await else { return Vec::new() };
         let error = match self.apply_batch(&tx, &groups).await {
             Ok(outcomes) => return tx.finish().await.map(|()| outcomes).unwrap_or_default(),
             Err(error) => error,
@@ -337,7 +337,8 @@ impl<H: Dispatch> Processor<H> {
                 let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
                 let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await;
                 // The handler may have ignored a conflict that only the batch caused.
-                group.push(outcome.ok().filter(|_| !tx.saw_transient_failure()).ok_or(BatchError::Failed)?);
+                let has_conflict = tx.saw_transient_failure() || tx.locks().has_blocked();
+                group.push(outcome.ok().filter(|_| !has_conflict).ok_or(BatchError::Failed)?);
             }
             outcomes.push(group);
         }

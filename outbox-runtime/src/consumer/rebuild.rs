@@ -119,7 +119,7 @@ impl<H: Dispatch> ReplayConsumer<H> {
 
     /// Runs the consumer's startup checks.
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
-        inbox::initialize(self.processor.instance(), H::HAS_EFFECTS).await
+        inbox::initialize(self.processor.instance(), H::HAS_EFFECTS).await.map(drop)
     }
 
     /// Processes one event, retrying conflicts and outages.
@@ -233,7 +233,7 @@ impl<H: Dispatch> ReplayConsumer<H> {
     {
         let Instance { db, store, .. } = self.processor.instance();
         let lock = &store.rebuild_lock;
-        let tx = Tx::open(db, read_committed(db)).await?;
+        let tx = Tx::open_without_calls(db, read_committed(db)).await?;
         let attempt = async {
             match lock.lock_exclusive(&tx, rebuild).await? {
                 RebuildPhase::Cleared => return Ok(ClearAttempt::Unnecessary(Cleared::InProgress)),

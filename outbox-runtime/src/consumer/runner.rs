@@ -77,13 +77,15 @@ pub(super) async fn run<H: Dispatch, S: Source>(
             return Ok(());
         }
     };
-    if let Err(Halt::Fatal(error)) = initialized {
-        return Err(error);
-    }
+    let inbox_id = match initialized {
+        Ok(inbox_id) => inbox_id,
+        Err(Halt::Fatal(error)) => return Err(error),
+        Err(_) => return Ok(()),
+    };
     warn_if_pool_is_small(instance, H::HAS_EFFECTS);
     let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
-    let reader =
-        Reader::new(source, ConsumerInfo { name: instance.name.to_string(), allows_reordering }, status.clone());
+    let consumer = ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering };
+    let reader = Reader::new(source, consumer, status.clone());
     let _running = status.running_guard();
 
     let parallelism = parallelism(instance);

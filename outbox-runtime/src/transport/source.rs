@@ -73,6 +73,9 @@ pub trait Source: Send {
 pub struct ConsumerInfo {
     /// The consumer's name, which all of its instances share.
     pub name: String,
+    /// Identifies the consumer's database, so that a source can tell two consumers with the same name apart. Empty if
+    /// the source is read without a consumer, in which case it does not claim its group.
+    pub inbox_id: String,
     /// Whether the source may deliver an event ahead of its predecessor after a crash or a rebalance, if that makes it
     /// faster.
     ///
@@ -85,7 +88,7 @@ impl ConsumerInfo {
     /// Describes a consumer that does not allow reordering. Use this to read a source without a
     /// [`Consumer`](crate::Consumer).
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), allows_reordering: false }
+        Self { name: name.into(), inbox_id: String::new(), allows_reordering: false }
     }
 }
 

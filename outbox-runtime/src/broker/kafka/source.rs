@@ -138,7 +138,7 @@ impl KafkaSource {
         let offsets = Arc::new(OffsetTracker::default());
         let context = RebalanceContext(Arc::clone(&offsets));
         let consumer = self.config.set("group.id", self.group.name()).create_with_context(context);
-        let owner = self.group.consumer().map(|consumer| format!("{OWNER_PREFIX}`{consumer}`"));
+        let owner = self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}"));
         let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner };
         Ok(Arc::clone(self.client.insert(Arc::new(client))))
     }

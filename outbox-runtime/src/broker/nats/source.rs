@@ -213,13 +213,14 @@ impl SubscriptionConfig {
         self.group.check_named()?;
         if self.group.name().contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
             return Err(SourceError::fatal(format!(
-                "invalid NATS group `{}`; set `NatsSource::group` to a name without whitespace, `.`, `*`, `>` or slashes",
+                "invalid NATS group `{}`; set `NatsSource::group` to a name without whitespace, `.`, `*`, `>` or \
+                 slashes",
                 self.group
             )));
         }
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
             durable_name: Some(name),
-            description: self.group.consumer().map(|consumer| format!("{OWNER_PREFIX}`{consumer}`")),
+            description: self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}")),
             filter_subject,
             ack_policy: AckPolicy::Explicit,
             ack_wait: self.ack_wait,

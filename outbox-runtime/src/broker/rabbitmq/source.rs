@@ -230,9 +230,9 @@ impl SubscriptionConfig {
     /// AMQP cannot read an exchange's arguments, but declaring it with another `alternate-exchange` fails. Unlike a
     /// queue, an exchange is available while any node is.
     async fn claim_group(&self, connection: &Connection) -> Result<(), SourceError> {
-        let Some(consumer) = self.group.consumer().filter(|_| self.plain_queue.is_none()) else { return Ok(()) };
+        let Some(owner) = self.group.owner().filter(|_| self.plain_queue.is_none()) else { return Ok(()) };
         let (exchange, mut arguments) = (self.owner_exchange(), FieldTable::default());
-        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(format!("{exchange}.{consumer}").into()));
+        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(owner.into()));
         let declaring = async {
             let channel = connection.create_channel().await?;
             let options = ExchangeDeclareOptions { durable: true, internal: true, ..Default::default() };

@@ -107,12 +107,12 @@ impl RedisSource {
             let joined = self.reading.resume_or_start(|| async move {
                 let connecting = Reader::connect(&client, keys.clone(), member, lease);
                 let mut reader = connecting.await.map_err(SourceError::unavailable)?;
-                if let Some(consumer) = keys.group.consumer()
-                    && let Some(owner) = reader.claim_group(consumer).await.map_err(SourceError::unavailable)?
+                if let Some(consumer) = keys.group.owner()
+                    && let Some(owner) = reader.claim_group(&consumer).await.map_err(SourceError::unavailable)?
                     && owner != consumer
                 {
                     let release = format!("delete the key `{}`", keys.consumer());
-                    return Err(keys.group.conflict(&format!("consumer `{owner}`"), &release));
+                    return Err(keys.group.conflict(&format!("consumer {owner}"), &release));
                 }
                 reader.rebalance().await.map_err(SourceError::unavailable)?;
                 Ok((reader, Vec::new()))

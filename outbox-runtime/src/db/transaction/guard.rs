@@ -16,8 +16,12 @@ use tokio::{
     sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc},
 };
 
-use super::{spawn_on_drop::SpawnOnDrop, sqlite};
-use crate::db::{error::TxError, pool::must_finish_statements, pooler};
+use super::{
+    mysql::{Effect, effect_of},
+    spawn_on_drop::SpawnOnDrop,
+    sqlite,
+};
+use crate::db::{classify::is_outage, error::TxError, pool::must_finish_statements, pooler};
 
 /// Returns options for `READ COMMITTED`, so that statements see everything committed before a lock was acquired.
 ///
@@ -80,6 +84,9 @@ impl TransactionGuard {
             savepoints: Mutex::default(),
             discard: AtomicBool::new(false),
             restores_autocommit: AtomicBool::new(false),
+            allows_ddl: AtomicBool::new(false),
+            refuses_calls: AtomicBool::new(false),
+            has_failed_call: AtomicBool::new(false),
             is_sqlite: db.get_database_backend() == DbBackend::Sqlite && !db.is_mock_connection(),
         };
         Self { tx, top_level: Arc::new(top_level) }
@@ -95,13 +102,75 @@ impl TransactionGuard {
         &self.top_level.discard
     }
 
-    /// Turns off MySQL's autocommit until the top-level transaction ends.
-    pub(super) async fn suspend_autocommit(&self) -> Result<(), DbErr> {
-        if self.get_database_backend() == DbBackend::MySql && self.top_level.connection.is_some() {
-            self.top_level.restores_autocommit.store(true, Ordering::Release);
-            self.execute_unprepared("SET autocommit = 0").await?;
+    /// Allows statements that commit implicitly on MySQL.
+    pub(crate) fn allow_ddl(self) -> Self {
+        self.top_level.allows_ddl.store(true, Ordering::Release);
+        self
+    }
+
+    /// Makes procedure calls fail on MySQL, because a procedure can commit.
+    pub(super) fn refuse_calls(&self) {
+        self.top_level.refuses_calls.store(true, Ordering::Release);
+    }
+
+    /// Returns whether a MySQL procedure was refused, or may have ended the transaction. It then cannot commit.
+    pub(super) fn has_failed_call(&self) -> bool {
+        self.top_level.has_failed_call.load(Ordering::Acquire)
+    }
+
+    /// Returns whether `sql` runs other statements, or an error if it would end a MySQL transaction.
+    fn is_call(&self, sql: &str) -> Result<bool, DbErr> {
+        let TopLevel { connection, allows_ddl, .. } = &*self.top_level;
+        let is_mysql = self.tx.get_database_backend() == DbBackend::MySql && connection.is_some();
+        if !is_mysql || allows_ddl.load(Ordering::Acquire) {
+            return Ok(false);
         }
-        Ok(())
+        match effect_of(sql) {
+            Effect::Ends(keyword) => Err(DbErr::Custom(format!(
+                "cannot run `{keyword}` in a transaction, because MySQL would end the transaction early; run it on \
+                 the pool, or use `DELETE` to empty a table"
+            ))),
+            effect => Ok(effect == Effect::Unknown),
+        }
+    }
+
+    /// Runs a statement like [`run`](Self::run). If it is a call, fails unless the transaction outlasts it.
+    ///
+    /// A savepoint disappears when its transaction ends. Without autocommit, later statements can be rolled back.
+    async fn run_checked<T, F>(
+        &self,
+        is_call: bool,
+        statement: impl FnOnce(Arc<DatabaseTransaction>) -> F + Send + 'static,
+    ) -> Result<T, DbErr>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, DbErr>> + Send + 'static,
+    {
+        if !is_call {
+            return self.run(statement).await;
+        }
+        let top_level = Arc::clone(&self.top_level);
+        let call = async move |tx: Arc<DatabaseTransaction>| {
+            let had_failed = top_level.has_failed_call.swap(true, Ordering::AcqRel);
+            if top_level.refuses_calls.load(Ordering::Acquire) {
+                return Err(DbErr::Custom(
+                    "cannot call a procedure in a batch or a reset, because it could commit".into(),
+                ));
+            }
+            top_level.restores_autocommit.store(true, Ordering::Release);
+            tx.execute_unprepared("SET autocommit = 0; SAVEPOINT outbox_call").await?;
+            let result = statement(Arc::clone(&tx)).await;
+            match tx.execute_unprepared("RELEASE SAVEPOINT outbox_call").await {
+                Ok(_) => top_level.has_failed_call.store(had_failed, Ordering::Release),
+                Err(error) if result.is_ok() => {
+                    let problem = "a procedure ended the transaction by committing or by swallowing a deadlock";
+                    return Err(if is_outage(&error) { error } else { DbErr::Custom(problem.into()) });
+                }
+                Err(_) => {}
+            }
+            result
+        };
+        Box::pin(self.run(call)).await
     }
 
     /// Creates a savepoint. If this fails or is cancelled, the driver may roll back enclosing levels.
@@ -123,7 +192,7 @@ impl TransactionGuard {
         statement: Statement,
         sender: mpsc::Sender<Result<QueryResult, DbErr>>,
     ) -> Result<(), DbErr> {
-        self.run(move |tx| async move {
+        self.run_checked(self.is_call(&statement.sql)?, move |tx| async move {
             let mut rows = sea_orm::StreamTrait::stream_raw(&*tx, statement).await?;
             while let Some(row) = rows.next().await {
                 let row = row?;
@@ -169,6 +238,9 @@ impl TransactionGuard {
         }
         let top_level =
             Arc::into_inner(top_level).ok_or_else(|| DbErr::Custom("cannot commit: a savepoint is open".into()))?;
+        if top_level.has_failed_call.load(Ordering::Acquire) {
+            return Err(DbErr::Custom("cannot commit: a procedure has ended the transaction".into()));
+        }
         if top_level.must_restore_autocommit() {
             return restore_autocommit(top_level.into_transaction()?, "COMMIT").await;
         }
@@ -261,17 +333,17 @@ impl ConnectionTrait for TransactionGuard {
         self.tx.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        self.run(|tx| async move { tx.execute_raw(statement).await }).await
+        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.execute_raw(statement).await }).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
         let sql = sql.to_owned();
-        self.run(|tx| async move { tx.execute_unprepared(&sql).await }).await
+        self.run_checked(self.is_call(&sql)?, |tx| async move { tx.execute_unprepared(&sql).await }).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        self.run(|tx| async move { tx.query_one_raw(statement).await }).await
+        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.query_one_raw(statement).await }).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        self.run(|tx| async move { tx.query_all_raw(statement).await }).await
+        self.run_checked(self.is_call(&statement.sql)?, |tx| async move { tx.query_all_raw(statement).await }).await
     }
     fn support_returning(&self) -> bool {
         self.tx.support_returning()
@@ -289,6 +361,9 @@ struct TopLevel {
     /// The session may have state that a rollback does not undo, so the connection must not be reused.
     discard: AtomicBool,
     restores_autocommit: AtomicBool,
+    allows_ddl: AtomicBool,
+    refuses_calls: AtomicBool,
+    has_failed_call: AtomicBool,
     /// The connection uses sqlx's SQLite driver, which a mock does not.
     is_sqlite: bool,
 }

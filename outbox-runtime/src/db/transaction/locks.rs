@@ -5,7 +5,10 @@
 
 use std::{
     ptr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use sea_orm::DatabaseConnection;
@@ -25,11 +28,12 @@ tokio::task_local! {
 pub(crate) struct Locks {
     pool: PoolInfo,
     keys: Mutex<Vec<Key>>,
+    has_blocked: AtomicBool,
 }
 
 impl Locks {
     pub(crate) fn new(db: &DatabaseConnection) -> Self {
-        Self { pool: PoolInfo::of(db), keys: Mutex::default() }
+        Self { pool: PoolInfo::of(db), keys: Mutex::default(), has_blocked: AtomicBool::new(false) }
     }
 
     pub(crate) fn insert(&self, key: Key) {
@@ -54,7 +58,16 @@ impl Locks {
 
     /// Returns whether another transaction on the same pool holds `key` and encloses the current future.
     pub(crate) fn is_held_by_enclosing(&self, key: impl Fn() -> Key) -> bool {
-        self.any_enclosing(|other| other.keys().contains(&key()))
+        self.any_enclosing(|other| {
+            let is_held = other.keys().contains(&key());
+            other.has_blocked.fetch_or(is_held, Ordering::AcqRel);
+            is_held
+        })
+    }
+
+    /// Returns whether one of these locks has made an operation on another connection fail.
+    pub(crate) fn has_blocked(&self) -> bool {
+        self.has_blocked.load(Ordering::Acquire)
     }
 
     /// Returns whether another transaction on the same pool encloses the current future.

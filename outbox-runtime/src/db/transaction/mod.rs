@@ -5,6 +5,7 @@ pub(super) mod connection;
 pub(super) mod guard;
 pub(super) mod liveness;
 pub(super) mod locks;
+mod mysql;
 pub(super) mod session;
 pub(super) mod spawn_on_drop;
 mod sqlite;

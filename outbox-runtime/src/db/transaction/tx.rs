@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 
 use super::{
     connection::ConnectionRef,
-    guard::{TransactionGuard, begin, default_options},
+    guard::{TransactionGuard, begin},
     liveness::{CancelGuard, Liveness, PROBE},
     locks::Locks,
 };
@@ -181,13 +181,14 @@ impl Tx {
         })
     }
 
-    /// Begins a transaction for a consumer's handlers.
-    ///
-    /// On MySQL, a procedure can swallow a deadlock that has ended the transaction. Without autocommit, the statements
-    /// after it can still be rolled back.
-    pub(crate) async fn open_for_handlers(db: &DatabaseConnection) -> Result<Self, TxError> {
-        let tx = Self::open(db, default_options(db)).await?;
-        tx.inner.suspend_autocommit().await.map_err(TxError::Begin)?;
+    /// Begins a transaction whose bookkeeping covers more than the application code that has run so far, as in a batch
+    /// or a rebuild's reset. A MySQL procedure could commit it early, so calling one fails the transaction.
+    pub(crate) async fn open_without_calls(
+        db: &DatabaseConnection,
+        options: TransactionOptions,
+    ) -> Result<Self, TxError> {
+        let tx = Self::open(db, options).await?;
+        tx.inner.refuse_calls();
         Ok(tx)
     }
 
@@ -221,7 +222,7 @@ impl Tx {
         if self.state.unfinished_saves.load(Ordering::Acquire) > 0 || self.has_open_savepoint() {
             return Err(TxError::Unfinished);
         }
-        if self.is_lost() {
+        if self.is_lost() || self.has_failed_call() {
             return Err(TxError::Aborted);
         }
         if !self.state.failed.load(Ordering::Acquire) {
@@ -254,6 +255,11 @@ impl Tx {
 
     pub(crate) fn saw_failed_statement(&self) -> bool {
         self.state.failed.load(Ordering::Acquire)
+    }
+
+    /// Returns whether a MySQL procedure was refused, or may have ended the transaction.
+    pub(crate) fn has_failed_call(&self) -> bool {
+        self.inner.has_failed_call()
     }
 
     /// Records a transient failure, such as a version conflict. This alone does not prevent a commit.

@@ -120,10 +120,13 @@ impl CleanupTask {
         }))
     }
 
-    /// Sets [`TaskState::requires_archive`] for the log.
+    /// Sets [`TaskState::requires_archive`] for the log. A change revokes the lease, which ends a running pass.
     pub(crate) async fn set_requires_archive(&self, required: bool) -> Result<(), StoreError> {
         if self.load_or_create().await?.requires_archive != required {
-            let sql = format!("UPDATE {LOG_TABLE} SET requires_archive = $2 WHERE task = $1");
+            let sql = format!(
+                "UPDATE {LOG_TABLE} SET requires_archive = $2, fence = fence + 1, lease_until = NULL
+                 WHERE task = $1 AND requires_archive <> $2"
+            );
             autocommit::execute(&self.db, &self.dialect.statement(sql, [self.name().into(), required.into()])).await?;
         }
         Ok(())

@@ -97,7 +97,7 @@ pub(crate) async fn run(
     action: Action,
 ) -> Result<Vec<Schema>, MigrateError> {
     let dialect = Dialect::of(db)?;
-    let session = Session { tx: begin(db, read_committed(db)).await.map_err(StoreError::Tx)?, dialect };
+    let session = Session { tx: begin(db, read_committed(db)).await.map_err(StoreError::Tx)?.allow_ddl(), dialect };
     SpawnOnDrop::new(async move {
         let result = session.perform(schemas, action).await;
         let unlocked = session.unlock().await;

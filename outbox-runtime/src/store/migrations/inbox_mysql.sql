@@ -9,6 +9,7 @@
 -- A single row, inserted when the rest of the migration has succeeded.
 CREATE TABLE consumer_meta (
   only_row tinyint(1) PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  inbox_id varchar(64) NOT NULL,
   schema_version integer NOT NULL
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;

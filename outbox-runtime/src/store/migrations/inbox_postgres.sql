@@ -3,6 +3,7 @@
 -- A single row, inserted when the rest of the migration has succeeded.
 CREATE TABLE consumer_meta (
   only_row boolean PRIMARY KEY DEFAULT true CHECK (only_row),
+  inbox_id text NOT NULL,
   schema_version integer NOT NULL
 );
 

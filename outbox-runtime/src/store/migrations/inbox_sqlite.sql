@@ -5,6 +5,7 @@
 -- A single row, inserted when the rest of the migration has succeeded.
 CREATE TABLE consumer_meta (
   only_row INTEGER PRIMARY KEY DEFAULT 1 CHECK (only_row = 1),
+  inbox_id TEXT NOT NULL,
   schema_version INTEGER NOT NULL
 );
 

@@ -134,7 +134,7 @@ impl Schema {
         // An unrelated table of the same name may have a version column too, but it has no `only_row`.
         let columns = match self {
             Self::Outbox => "only_row, lanes, schema_version",
-            Self::Inbox => "only_row, schema_version",
+            Self::Inbox => "only_row, inbox_id, schema_version",
         };
         // Query the table before the catalog. MySQL's catalog would make a missing privilege look like a missing table.
         let select = dialect.statement(format!("SELECT {columns} FROM {table}"), []);
@@ -170,7 +170,7 @@ pub(crate) async fn check_outbox(db: &DatabaseConnection) -> Result<u16, StoreEr
     u16::try_from(lanes).map_err(|_| StoreError::Corrupt { table: "outbox_meta", found: format!("lanes = {lanes}") })
 }
 
-/// Checks the inbox schema version.
-pub(crate) async fn check_inbox(db: &DatabaseConnection) -> Result<(), StoreError> {
-    Schema::Inbox.check(db).await
+/// Checks the inbox schema version and returns the inbox ID.
+pub(crate) async fn check_inbox(db: &DatabaseConnection) -> Result<String, StoreError> {
+    Ok(Schema::Inbox.read_meta(db).await?.try_get("", "inbox_id")?)
 }

@@ -17,18 +17,24 @@ pub(crate) fn create(schema: Schema, dialect: Dialect, lanes: u16) -> String {
     };
     let rows = match schema {
         Schema::Outbox => outbox_rows(dialect, lanes),
-        Schema::Inbox => "INSERT INTO consumer_meta (schema_version) VALUES (1);\n".to_owned(),
+        Schema::Inbox => {
+            format!("INSERT INTO consumer_meta (inbox_id, schema_version) VALUES ({}, 1);\n", random_id(dialect))
+        }
     };
     format!("{}\n{rows}", tables.replace('\r', ""))
 }
 
-fn outbox_rows(dialect: Dialect, lanes: u16) -> String {
-    // The database generates the ID, because one printed script may create many outboxes.
-    let producer_id = match dialect {
+/// The database generates the ID, because one printed script may create many schemas.
+fn random_id(dialect: Dialect) -> &'static str {
+    match dialect {
         Dialect::Postgres => "right(replace(gen_random_uuid()::text, '-', ''), 16)",
         Dialect::MySql => "LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 16)",
         Dialect::Sqlite => "lower(hex(randomblob(8)))",
-    };
+    }
+}
+
+fn outbox_rows(dialect: Dialect, lanes: u16) -> String {
+    let producer_id = random_id(dialect);
     let values = (0..lanes).map(|lane| format!("({lane})")).collect::<Vec<_>>().join(", ");
     format!(
         "INSERT INTO outbox_lanes (lane) VALUES {values};\n\

@@ -1,0 +1,224 @@
+//! Batches, rebuilds, requests and cleanup, combined with statements or deployments that interfere with them.
+
+use std::{sync::Arc, time::Duration};
+
+use outbox_runtime::{
+    CleanupConfig, Consumer, Delivery, HandlerError, IdempotencyKey, Incoming, Relay, Retention, SourceError, Tx,
+    prelude::*,
+    replay::{Replay, ReplayError, Selection},
+    transact_once,
+};
+use sea_orm::ConnectionTrait as _;
+use tokio::{
+    sync::{Notify, mpsc},
+    time::{sleep, timeout},
+};
+
+use super::{
+    fixture::{Added, add, effects, event, make_ledger, parked},
+    shop::{book, shop, unbook},
+};
+use crate::{
+    fixtures,
+    fixtures::tally::Tally,
+    relay::save_orders,
+    retention::{
+        archive::{RecordingSink, SinkMode},
+        policy::{HOUR, published_long_ago},
+    },
+    support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
+};
+
+async fn soon<F: Future>(future: F) -> F::Output {
+    timeout(Duration::from_secs(12), future).await.expect("timed out")
+}
+
+/// Queues events `1..=count` of aggregate `a` and closes the source.
+async fn backlog(count: i64) -> mpsc::Receiver<Incoming> {
+    let (deliveries, source) = mpsc::channel(64);
+    for sequence in 1..=count {
+        let acknowledge = async move || Ok::<(), SourceError>(());
+        assert!(deliveries.send(Incoming::new(event("a", sequence), acknowledge)).await.is_ok());
+    }
+    source
+}
+
+/// If event 2 committed the inbox rows of the whole batch, the failure of event 4 would lose the later events.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn implicit_commit_in_a_batch_loses_no_event() {
+    for (size, sql) in [(64_usize, "CALL commits()"), (64, "TRUNCATE TABLE scratch"), (1, "TRUNCATE TABLE scratch")] {
+        let db = TestDb::new(Kind::MariaDb).await;
+        db.run("CREATE PROCEDURE commits() COMMIT").await;
+        make_ledger(&db.conn).await;
+        db.run("CREATE TABLE scratch (id integer)").await;
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(size).on(
+            async move |event: Added, delivery: Delivery, tx: &Tx| {
+                if delivery.aggregate_sequence() == 2 {
+                    add(event, delivery, tx).await?;
+                    return Ok(tx.execute_unprepared(sql).await.map(drop)?);
+                }
+                if delivery.aggregate_sequence() == 4 {
+                    return Err(HandlerError::msg("no good"));
+                }
+                add(event, delivery, tx).await
+            },
+        );
+        let source = backlog(10).await;
+        soon(consumer.run(source)).await.unwrap();
+        let (applied, waiting) = (effects(&db.conn, "a").await, parked(&db.conn, "a").await);
+        let is_parked = |sequence: i64| waiting.iter().any(|row| row.starts_with(&format!("{sequence} ")));
+        let lost: Vec<i64> = (1..=10_i64).filter(|n| !applied.contains(n) && !is_parked(*n)).collect();
+        assert!(lost.is_empty(), "`{sql}` with batch({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn rebuild_whose_reset_truncated_and_failed_does_not_apply_events_twice() {
+    for sql in ["TRUNCATE TABLE scratch", "CALL clear()"] {
+        let db = TestDb::new(Kind::MariaDb).await;
+        shop(&db, 3, 4).await;
+        db.run("CREATE TABLE scratch (id integer)").await;
+        db.run("CREATE PROCEDURE clear() TRUNCATE TABLE scratch").await;
+        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
+        soon(Replay::redeliver(db.conn.clone(), Selection::all(), billing).run()).await.unwrap();
+        assert_eq!(db.rows("ledger").await, 12);
+
+        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
+        let reset = async move |tx: &Tx| {
+            tx.execute_unprepared(sql).await?;
+            Err(HandlerError::msg("failed to clear the ledger"))
+        };
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), billing, reset);
+        let id = replay.id();
+        let error = soon(replay.run()).await.unwrap_err();
+        assert!(matches!(&error, ReplayError::Reset(_)), "{error:?}");
+        let inbox = db.rows("processed_events").await;
+
+        let billing = Consumer::builder(db.conn.clone(), "billing").on(book);
+        let resumed = soon(Replay::resume_rebuild(db.conn.clone(), id, billing, unbook).run()).await;
+        let is_ok = resumed.is_ok();
+        assert_eq!(
+            db.rows("ledger").await,
+            12,
+            "inbox rows after the failed reset: {inbox}; resume succeeded: {is_ok}"
+        );
+    }
+}
+
+/// Runs a request that becomes a deadlock victim inside a procedure that ignores errors, and retries it after an error.
+/// Returns how many writes from before and from after the call are stored.
+async fn request_with_swallowed_deadlock(once: bool) -> (i64, i64) {
+    let db = TestDb::new(Kind::MariaDb).await;
+    db.run("CREATE TABLE total (id integer PRIMARY KEY, count bigint NOT NULL)").await;
+    db.run("INSERT INTO total VALUES (0, 0), (1, 0)").await;
+    for table in ["debits", "credits", "ballast"] {
+        db.run(&format!("CREATE TABLE {table} (id integer)")).await;
+    }
+    db.run(
+        "CREATE PROCEDURE bump() BEGIN
+           DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN END;
+           UPDATE total SET count = count + 1 WHERE id = 1; END",
+    )
+    .await;
+    // InnoDB rolls back the smaller transaction.
+    let other = db.begin().await;
+    let ballast = format!("INSERT INTO ballast VALUES {}", vec!["(1)"; 500].join(", "));
+    other.execute_unprepared("INSERT INTO ballast VALUES (0)").await.unwrap();
+    other.execute_unprepared(&ballast).await.unwrap();
+    other.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 1").await.unwrap();
+
+    let locked = Arc::new(Notify::new());
+    let signal = Arc::clone(&locked);
+    let work = async move |tx: &Tx| -> Result<i32, Failed> {
+        tx.execute_unprepared("INSERT INTO debits VALUES (1)").await?;
+        tx.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 0").await?;
+        signal.notify_one();
+        tx.execute_unprepared("CALL bump()").await?;
+        tx.execute_unprepared("INSERT INTO credits VALUES (1)").await?;
+        Ok(1)
+    };
+    let client = async {
+        for _ in 0..3 {
+            let result: Result<i32, Failed> = if once {
+                let key = IdempotencyKey::new("key", "body");
+                Box::pin(transact_once(&db.conn, key, TxPolicy::default(), work.clone())).await
+            } else {
+                Box::pin(transact(&db.conn, TxPolicy::default(), work.clone())).await
+            };
+            if result.is_ok() {
+                break;
+            }
+        }
+    };
+    let rival = async move {
+        locked.notified().await;
+        other.execute_unprepared("UPDATE total SET count = count + 1 WHERE id = 0").await.expect("wrong victim");
+        other.commit().await.unwrap();
+    };
+    soon(futures_util::future::join(client, rival)).await;
+    (db.rows("debits").await, db.rows("credits").await)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn request_with_a_swallowed_deadlock_is_stored_once_and_completely() {
+    let once = Box::pin(request_with_swallowed_deadlock(true)).await;
+    let plain = Box::pin(request_with_swallowed_deadlock(false)).await;
+    assert_eq!([once, plain], [(1, 1), (1, 1)], "(debits, credits) of transact_once and transact");
+}
+
+// A rolling deployment adds the archive while an old relay is in the middle of a pass.
+each_database! {
+    async fn running_pass_stops_deleting_once_a_relay_has_an_archive(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        save_orders(&db, 100, 4).await;
+        published_long_ago(&db).await;
+        let slow = CleanupConfig::default().interval(Duration::from_millis(100)).batch(1).pause_factor(20);
+        let old = Relay::builder(db.conn.clone(), Recorder::new()).retention(Retention::For(HOUR)).cleanup_config(slow);
+        let old = old.start().await.unwrap();
+        let mut status = old.status();
+        soon(status.wait_for(|status| status.cleanup.deleted >= 1)).await.map(drop).unwrap();
+
+        let sink = RecordingSink::new(SinkMode::Succeed);
+        let new = Relay::builder(db.conn.clone(), Recorder::new()).retention(Retention::For(HOUR)).cleanup_config(slow);
+        let new = new.archive(sink.clone()).start().await.unwrap();
+        let left = db.rows("outbox_events").await;
+        assert!(left > 20, "the pass was too fast for this test");
+        sleep(Duration::from_secs(6)).await;
+        let deleted = left - db.rows("outbox_events").await;
+        let archived = i64::try_from(sink.batches().iter().map(Vec::len).sum::<usize>()).unwrap();
+        old.stop().await.unwrap();
+        new.stop().await.unwrap();
+        // One batch may have been in flight.
+        assert!(deleted <= archived + 1, "{deleted} deleted and {archived} archived since the archive was required");
+    }
+}
+
+/// Event 2 makes a best-effort save on the pool. Only in a batch does event 1 still hold that aggregate's lock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL"]
+async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() {
+    for size in [1_usize, 64] {
+        let db = TestDb::new(Kind::Postgres).await;
+        fixtures::create_tables(&db).await;
+        let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
+        let pool = db.conn.clone();
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(size).on(
+            async move |_: Added, delivery: Delivery, tx: &Tx| {
+                if delivery.aggregate_sequence() == 1 {
+                    drop(Tally::load(tx, 1).await?);
+                } else {
+                    let mut tally = Tally::from(model.clone());
+                    tally.raise(1);
+                    let _ = tally.save(&pool).await;
+                }
+                Ok::<(), HandlerError>(())
+            },
+        );
+        let source = backlog(2).await;
+        soon(consumer.run(source)).await.unwrap();
+        assert_eq!((db.rows("processed_events").await, db.rows("outbox_events").await), (2, 2), "batch({size})");
+    }
+}
