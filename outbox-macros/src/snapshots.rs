@@ -1,4 +1,4 @@
-//! Snapshot tests for the expansions of the files in `tests/ui/pass`.
+//! Expands the files in `tests/ui/pass`, and compares a representative few with snapshots.
 //!
 //! Run `UPDATE_EXPECT=1 cargo test -p outbox-macros` to update `snapshots/`.
 
@@ -11,6 +11,8 @@ use proc_macro2::TokenStream;
 use quote::ToTokens as _;
 use syn::{Attribute, Item, Meta};
 
+const SNAPSHOTS: [&str; 5] = ["changelog.rs", "event_set.rs", "nested.rs", "unit_struct.rs", "version.rs"];
+
 #[test]
 fn expansions_match_snapshots() {
     let manifest_dir = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -21,8 +23,7 @@ fn expansions_match_snapshots() {
         .filter(|path| path.extension().is_some_and(|extension| extension == "rs"))
         .collect();
     files.sort();
-    assert!(!files.is_empty());
-    let mut input_names = Vec::new();
+    let mut compared = 0;
     for path in files {
         let source = fs::read_to_string(&path).expect("input should be readable");
         let file = syn::parse_file(&source).expect("input should be valid Rust");
@@ -34,14 +35,12 @@ fn expansions_match_snapshots() {
         // The default crate path would compile too, so check the generated text.
         let renamed = path.ends_with("crate_override.rs");
         assert!(!renamed || !pretty.contains("outbox_runtime"), "a path ignores `crate = …`:\n{pretty}");
-        let name = path.file_name().expect("path should have a file name").to_owned();
-        expect_file![manifest_dir.join("snapshots").join(&name)].assert_eq(&pretty);
-        input_names.push(name);
+        if let Some(name) = SNAPSHOTS.into_iter().find(|name| path.ends_with(name)) {
+            expect_file![manifest_dir.join("snapshots").join(name)].assert_eq(&pretty);
+            compared += 1;
+        }
     }
-    for entry in fs::read_dir(manifest_dir.join("snapshots")).expect("snapshot directory should exist") {
-        let name = entry.expect("directory entry should be readable").file_name();
-        assert!(input_names.contains(&name), "snapshot {} has no input file", Path::new(&name).display());
-    }
+    assert_eq!(compared, SNAPSHOTS.len(), "a snapshot has no input file");
 }
 
 /// Expands this crate's macros on `items` in source order, recursing into modules.

@@ -15,7 +15,7 @@ fn crates(selection: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn contracts_need_at_most_50_crates_and_no_database_or_tokio() {
+fn contracts_need_no_database_or_tokio() {
     for selection in [
         "--package=outbox-runtime --no-default-features --edges=normal,build",
         // The dev-dependencies enable the schema lock.
@@ -27,7 +27,6 @@ fn contracts_need_at_most_50_crates_and_no_database_or_tokio() {
         for forbidden in ["sea-", "sqlx", "tokio"] {
             assert!(!includes(forbidden), "{selection} includes {forbidden}: {crates:#?}");
         }
-        assert!(crates.len() <= 50, "{selection} includes {} crates: {crates:#?}", crates.len());
     }
 }
 

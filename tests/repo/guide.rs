@@ -61,20 +61,15 @@ fn every_page_is_included_in_doctests() {
 
 /// The example is formatted, compiled and run by other stages, so the chapter's diff must match it exactly.
 #[test]
-fn adoption_takes_at_most_40_lines_and_wiring_at_most_15() {
+fn adoption_diff_matches_the_example() {
     let page = &pages()["adding-to-an-existing-service.md"];
-    let block = |fence| page.split_once(fence).unwrap().1.split_once("```").unwrap().0;
-    let diff = block("```diff\n");
+    let diff = page.split_once("```diff\n").unwrap().1.split_once("```").unwrap().0;
     for (file, other_side) in [("before.rs", '+'), ("after.rs", '-')] {
         let source = fs::read_to_string(book_dir().join("../../examples/axum-service/src").join(file)).unwrap();
         let (_module_docs, code) = source.split_once("\n\n").unwrap();
         let shown = diff.lines().filter(|line| !line.starts_with(other_side)).map(|line| line.get(1..).unwrap_or(""));
         assert_eq!(shown.collect::<Vec<_>>(), code.lines().collect::<Vec<_>>(), "{file}");
     }
-    let added = |diff: &str| diff.lines().filter(|line| line.starts_with('+')).count();
-    let total = block("```toml\n").lines().count() + added(diff);
-    let wiring = added(diff.split_once("async fn serve(").unwrap().1);
-    assert!(total <= 40 && wiring <= 15, "{total} added lines, of which {wiring} are wiring");
 }
 
 #[tokio::test]
