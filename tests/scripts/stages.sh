@@ -3,7 +3,7 @@
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
 FULL_STAGES=(versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized simulation model
-  features entities asyncapi benchmarks plain)
+  fuzz features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -191,6 +191,33 @@ stage_simulation() {
 }
 
 stage_model() { nextest "$MODEL" --profile full; }
+
+# Saves failing inputs in target/fuzz-artifacts. Sanitizers require nightly Rust, and the library has no unsafe code.
+stage_fuzz() {
+  local build=$CARGO_TARGET_DIR/fuzz artifacts=target/fuzz-artifacts host target seeds failed=()
+  host=$(rustc --print host-tuple)
+  cargo fmt --manifest-path tests/fuzz/Cargo.toml --check
+  # cargo-fuzz has no `--locked` option.
+  cargo fetch --quiet --locked --manifest-path tests/fuzz/Cargo.toml --target "$host"
+  require_crate cargo-fuzz@0.13.2
+  cargo-fuzz build --fuzz-dir tests/fuzz --sanitizer none --target "$host" --target-dir "$build"
+  for target in cloudevents lock_file upcast; do
+    seeds=tests/fuzz/seeds/$target
+    [[ $target != lock_file ]] || seeds=examples/versioning/schemas
+    mkdir -p "$artifacts" "$SCRATCH/corpus/$target"
+    # libFuzzer writes new inputs only to the first directory.
+    if TMPDIR=$SCRATCH "$build/$host/release/$target" -max_total_time="${OUTBOX_FUZZ_SECONDS:-20}" -timeout=10 \
+      -dict="tests/fuzz/dictionaries/$target.dict" -artifact_prefix="$artifacts/$target-" \
+      "$SCRATCH/corpus/$target" "$seeds" &>"$SCRATCH/output"; then
+      echo "$target: $(tail -n 1 "$SCRATCH/output")"
+    else
+      tail -n 60 "$SCRATCH/output" >&2
+      echo "to reproduce, run: $build/$host/release/$target $artifacts/FILE" >&2
+      failed+=("$target")
+    fi
+  done
+  ((${#failed[@]} == 0)) || die "fuzz targets failed: ${failed[*]}; the inputs are in $artifacts"
+}
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {

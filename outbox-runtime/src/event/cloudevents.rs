@@ -221,7 +221,9 @@ fn invalid_body(source: serde_json::Error) -> CloudEventError {
 
 fn parse_time(time: &str) -> Result<DateTime<Utc>, CloudEventError> {
     let time = DateTime::parse_from_rfc3339(time).map_err(|_| invalid("time", "not an RFC 3339 timestamp"))?;
-    Ok(time.with_timezone(&Utc))
+    // The offset can move a time to a year that RFC 3339 cannot represent in UTC.
+    let time = Some(time.with_timezone(&Utc)).filter(|time| (0..=9999).contains(&chrono::Datelike::year(time)));
+    time.ok_or_else(|| invalid("time", "outside the years 0 to 9999"))
 }
 
 fn decode_structured(body: &[u8]) -> Result<Envelope, CloudEventError> {
