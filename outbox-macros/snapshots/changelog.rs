@@ -243,9 +243,33 @@ impl ::outbox_runtime::DomainEvent for PurchasePlaced {}
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV2 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV3 >,
     ::outbox_runtime::__private::schema_of:: < PurchasePlacedV4 >,
-    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< PurchasePlaced as
-    ::outbox_runtime::Payload > ::load(raw)),
+    ::outbox_runtime::__private::schema_of:: < PurchasePlaced >], show : & [| raw | <
+    PurchasePlacedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
+    .order_id).show()), ("amount", ::outbox_runtime::__private::Show::new(& _event
+    .amount).show()), ("coupon", ::outbox_runtime::__private::Show::new(& _event.coupon)
+    .show())])), | raw | < PurchasePlacedV2 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("order_id",
+    ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("amount",
+    ::outbox_runtime::__private::Show::new(& _event.amount).show()), ("currency",
+    ::outbox_runtime::__private::Show::new(& _event.currency).show()), ("coupon",
+    ::outbox_runtime::__private::Show::new(& _event.coupon).show())])), | raw | <
+    PurchasePlacedV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
+    .order_id).show()), ("total", ::outbox_runtime::__private::Show::new(& _event.total)
+    .show()), ("currency", ::outbox_runtime::__private::Show::new(& _event.currency)
+    .show()), ("coupon", ::outbox_runtime::__private::Show::new(& _event.coupon)
+    .show())])), | raw | < PurchasePlacedV4 as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("order_id",
+    ::outbox_runtime::__private::Show::new(& _event.order_id).show()), ("total",
+    ::outbox_runtime::__private::Show::new(& _event.total).show()), ("currency",
+    ::outbox_runtime::__private::Show::new(& _event.currency).show())])), | raw | <
+    PurchasePlaced as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("order_id", ::outbox_runtime::__private::Show::new(& _event
+    .order_id).show()), ("total", ::outbox_runtime::__private::Show::new(& _event.total)
+    .show()), ("currency", ::outbox_runtime::__private::Show::new(& _event.currency)
+    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    PurchasePlaced as ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `guest.registered` payload, generated from the changelog of [`GuestRegistered`].
 #[allow(private_interfaces)]
@@ -381,8 +405,22 @@ impl ::outbox_runtime::DomainEvent for GuestRegistered {}
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < GuestRegisteredV1 >,
     ::outbox_runtime::__private::schema_of:: < GuestRegisteredV2 >,
-    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< GuestRegistered as
+    ::outbox_runtime::__private::schema_of:: < GuestRegistered >], show : & [| raw | <
+    GuestRegisteredV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("age", ::outbox_runtime::__private::Show::new(& _event.age)
+    .show()), ("visits", ::outbox_runtime::__private::Show::new(& _event.visits).show()),
+    ("name", ::outbox_runtime::__private::Show::new(& _event.name).show())])), | raw | <
+    GuestRegisteredV2 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("first", ::outbox_runtime::__private::Show::new(& _event
+    .first).show()), ("last", ::outbox_runtime::__private::Show::new(& _event.last)
+    .show()), ("age", ::outbox_runtime::__private::Show::new(& _event.age).show()),
+    ("visits", ::outbox_runtime::__private::Show::new(& _event.visits).show())])), | raw
+    | < GuestRegistered as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("first", ::outbox_runtime::__private::Show::new(& _event
+    .first).show()), ("last", ::outbox_runtime::__private::Show::new(& _event.last)
+    .show()), ("age", ::outbox_runtime::__private::Show::new(& _event.age).show()),
+    ("visits", ::outbox_runtime::__private::Show::new(& _event.visits).show())]))],
+    upcast : | raw | ::outbox_runtime::__private::upcast_to_json(< GuestRegistered as
     ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSentV2`].
@@ -448,7 +486,13 @@ const _: ::core::marker::PhantomData<(InvoiceSentV1, InvoiceSentV2)> = ::core::m
     ::core::stringify!(InvoiceSentV2)), retired : true, redactions : & [], check : | raw
     | < InvoiceSentV2 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop),
     } schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV1 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], upcast : | _ |
+    ::outbox_runtime::__private::schema_of:: < InvoiceSentV2 >], show : & [| raw | <
+    InvoiceSentV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("lines", ::outbox_runtime::__private::Show::new(& _event
+    .lines).show())])), | raw | < InvoiceSentV2 as ::outbox_runtime::Payload >
+    ::load(raw).map(| _event | ::std::vec::Vec::from([("lines",
+    ::outbox_runtime::__private::Show::new(& _event.lines).show()), ("vat",
+    ::outbox_runtime::__private::Show::new(& _event.vat).show())]))], upcast : | _ |
     ::core::result::Result::Ok(::core::option::Option::None),
 }
 ///Version 3 of the `invoice.sent` payload, generated from the changelog of [`InvoiceSent`].
@@ -559,9 +603,15 @@ impl ::outbox_runtime::DomainEvent for InvoiceSent {}
     ::core::stringify!(InvoiceSent)), retired : false, redactions : & [], check : | raw |
     < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < InvoiceSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< InvoiceSent as
-    ::outbox_runtime::Payload > ::load(raw)),
+    ::outbox_runtime::__private::schema_of:: < InvoiceSent >], show : & [| raw | <
+    InvoiceSentV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("rows", ::outbox_runtime::__private::Show::new(& _event.rows)
+    .show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat).show())])), |
+    raw | < InvoiceSent as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("lines", ::outbox_runtime::__private::Show::new(& _event
+    .lines).show()), ("vat", ::outbox_runtime::__private::Show::new(& _event.vat)
+    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    InvoiceSent as ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `crate.sent` payload, generated from the changelog of [`CrateSent`].
 #[doc(hidden)]
@@ -707,9 +757,15 @@ impl ::outbox_runtime::DomainEvent for CrateSent {}
     : false, redactions : & [], check : | raw | < CrateSent as ::outbox_runtime::Payload
     > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CrateSentV3 >,
-    ::outbox_runtime::__private::schema_of:: < CrateSent >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< CrateSent as ::outbox_runtime::Payload
-    > ::load(raw)),
+    ::outbox_runtime::__private::schema_of:: < CrateSent >], show : & [| raw | <
+    CrateSentV3 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(& _event
+    .weight).show())])), | raw | < CrateSent as ::outbox_runtime::Payload > ::load(raw)
+    .map(| _event | ::std::vec::Vec::from([("weight",
+    ::outbox_runtime::__private::Show::new(& _event.weight).show()), ("fragile",
+    ::outbox_runtime::__private::Show::new(& _event.fragile).show())]))], upcast : | raw
+    | ::outbox_runtime::__private::upcast_to_json(< CrateSent as
+    ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTakenV1 {
@@ -730,8 +786,11 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTakenV1)), retired : true, redactions : & [], check : | raw |
     < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], upcast : | _
-    | ::core::result::Result::Ok(::core::option::Option::None),
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTakenV1 >], show : & [|
+    raw | < SeatTakenV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("row_and_number", ::outbox_runtime::__private::Show::new(&
+    _event.row_and_number).show())]))], upcast : | _ |
+    ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for SeatTaken {
@@ -772,9 +831,12 @@ impl ::outbox_runtime::DomainEvent for SeatTaken {}
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(SeatTaken)), retired : false, redactions : & [], check : | raw | <
     SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], upcast : | raw
-    | ::outbox_runtime::__private::upcast_to_json(< SeatTaken as
-    ::outbox_runtime::Payload > ::load(raw)),
+    schemas : & [::outbox_runtime::__private::schema_of:: < SeatTaken >], show : & [| raw
+    | < SeatTaken as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("row", ::outbox_runtime::__private::Show::new(& _event.row)
+    .show()), ("number", ::outbox_runtime::__private::Show::new(& _event.number)
+    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    SeatTaken as ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `wire.formed` payload, generated from the changelog of [`WireFormed`].
 #[allow(private_interfaces)]
@@ -940,7 +1002,27 @@ impl ::outbox_runtime::DomainEvent for WireFormed {}
     < WireFormed as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
     schemas : & [::outbox_runtime::__private::schema_of:: < WireFormedV1 >,
     ::outbox_runtime::__private::schema_of:: < WireFormedV2 >,
-    ::outbox_runtime::__private::schema_of:: < WireFormed >], upcast : | raw |
+    ::outbox_runtime::__private::schema_of:: < WireFormed >], show : & [| raw | <
+    WireFormedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("inner_name", ::outbox_runtime::__private::Show::new(& _event
+    .inner_name).show()), ("perhaps", ::outbox_runtime::__private::Show::new(& _event
+    .perhaps).show()), ("shape", ::outbox_runtime::__private::Show::new(& _event.shape)
+    .show()), ("tree", ::outbox_runtime::__private::Show::new(& _event.tree).show()),
+    ("old_name", ::outbox_runtime::__private::Show::new(& _event.old_name).show())])), |
+    raw | < WireFormedV2 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("inner_name", ::outbox_runtime::__private::Show::new(& _event
+    .inner_name).show()), ("with_default", ::outbox_runtime::__private::Show::new(&
+    _event.with_default).show()), ("perhaps", ::outbox_runtime::__private::Show::new(&
+    _event.perhaps).show()), ("shape", ::outbox_runtime::__private::Show::new(& _event
+    .shape).show()), ("tree", ::outbox_runtime::__private::Show::new(& _event.tree)
+    .show()), ("old_name", ::outbox_runtime::__private::Show::new(& _event.old_name)
+    .show())])), | raw | < WireFormed as ::outbox_runtime::Payload > ::load(raw).map(|
+    _event | ::std::vec::Vec::from([("outer_name",
+    ::outbox_runtime::__private::Show::new(& _event.outer_name).show()), ("with_default",
+    ::outbox_runtime::__private::Show::new(& _event.with_default).show()), ("perhaps",
+    ::outbox_runtime::__private::Show::new(& _event.perhaps).show()), ("shape",
+    ::outbox_runtime::__private::Show::new(& _event.shape).show()), ("tree",
+    ::outbox_runtime::__private::Show::new(& _event.tree).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< WireFormed as ::outbox_runtime::Payload
     > ::load(raw)),
 }
@@ -1015,7 +1097,12 @@ impl ::outbox_runtime::DomainEvent for TimerStarted {}
     retired : false, redactions : & [], check : | raw | < TimerStarted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < TimerStartedV1 >,
-    ::outbox_runtime::__private::schema_of:: < TimerStarted >], upcast : | raw |
+    ::outbox_runtime::__private::schema_of:: < TimerStarted >], show : & [| raw | <
+    TimerStartedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("length", ::outbox_runtime::__private::Show::new(& _event
+    .length).show())])), | raw | < TimerStarted as ::outbox_runtime::Payload >
+    ::load(raw).map(| _event | ::std::vec::Vec::from([("length",
+    ::outbox_runtime::__private::Show::new(& _event.length).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< TimerStarted as
     ::outbox_runtime::Payload > ::load(raw)),
 }
@@ -1086,9 +1173,14 @@ impl ::outbox_runtime::DomainEvent for FlatLaid {}
     ::core::stringify!(FlatLaid)), retired : false, redactions : & [], check : | raw | <
     FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas
     : & [::outbox_runtime::__private::schema_of:: < FlatLaidV1 >,
-    ::outbox_runtime::__private::schema_of:: < FlatLaid >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< FlatLaid as ::outbox_runtime::Payload >
-    ::load(raw)),
+    ::outbox_runtime::__private::schema_of:: < FlatLaid >], show : & [| raw | <
+    FlatLaidV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("base", ::outbox_runtime::__private::Show::new(& _event.base)
+    .show())])), | raw | < FlatLaid as ::outbox_runtime::Payload > ::load(raw).map(|
+    _event | ::std::vec::Vec::from([("base", ::outbox_runtime::__private::Show::new(&
+    _event.base).show()), ("height", ::outbox_runtime::__private::Show::new(& _event
+    .height).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    FlatLaid as ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `badge.printed` payload, generated from the changelog of [`BadgePrinted`].
 #[allow(private_interfaces)]
@@ -1171,8 +1263,15 @@ impl ::outbox_runtime::DomainEvent for BadgePrinted {}
     retired : false, redactions : & [], check : | raw | < BadgePrinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < BadgePrintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< BadgePrinted as
+    ::outbox_runtime::__private::schema_of:: < BadgePrinted >], show : & [| raw | <
+    BadgePrintedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("type_", ::outbox_runtime::__private::Show::new(& _event
+    .type_).show()), ("copies", ::outbox_runtime::__private::Show::new(& _event.copies)
+    .show()), ("size", ::outbox_runtime::__private::Show::new(& _event.size).show())])),
+    | raw | < BadgePrinted as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("kind", ::outbox_runtime::__private::Show::new(& _event.kind)
+    .show()), ("size", ::outbox_runtime::__private::Show::new(& _event.size).show())]))],
+    upcast : | raw | ::outbox_runtime::__private::upcast_to_json(< BadgePrinted as
     ::outbox_runtime::Payload > ::load(raw)),
 }
 ///Version 1 of the `coin.minted` payload, generated from the changelog of [`CoinMinted`].
@@ -1245,7 +1344,13 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     ::outbox_runtime::Redaction::Fields(& [])], check : | raw | < CoinMinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
-    ::outbox_runtime::__private::schema_of:: < CoinMinted >], upcast : | raw |
+    ::outbox_runtime::__private::schema_of:: < CoinMinted >], show : & [| raw | <
+    CoinMintedV1 as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(& _event
+    .weight).show()), ("mint", ::outbox_runtime::__private::Show::new(& _event.mint)
+    .show())])), | raw | < CoinMinted as ::outbox_runtime::Payload > ::load(raw).map(|
+    _event | ::std::vec::Vec::from([("weight", ::outbox_runtime::__private::Show::new(&
+    _event.weight).show())]))], upcast : | raw |
     ::outbox_runtime::__private::upcast_to_json(< CoinMinted as ::outbox_runtime::Payload
     > ::load(raw)),
 }

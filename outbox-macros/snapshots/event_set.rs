@@ -19,9 +19,11 @@ impl ::outbox_runtime::DomainEvent for CustomerRenamed {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerRenamed)),
     retired : false, redactions : & [], check : | raw | < CustomerRenamed as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< CustomerRenamed as
-    ::outbox_runtime::Payload > ::load(raw)),
+    [::outbox_runtime::__private::schema_of:: < CustomerRenamed >], show : & [| raw | <
+    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("name", ::outbox_runtime::__private::Show::new(& _event.name)
+    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    CustomerRenamed as ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerMoved {
@@ -44,9 +46,11 @@ impl ::outbox_runtime::DomainEvent for CustomerMoved {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CustomerMoved)),
     retired : false, redactions : & [], check : | raw | < CustomerMoved as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< CustomerMoved as
-    ::outbox_runtime::Payload > ::load(raw)),
+    [::outbox_runtime::__private::schema_of:: < CustomerMoved >], show : & [| raw | <
+    CustomerMoved as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("address", ::outbox_runtime::__private::Show::new(& _event
+    .address).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    CustomerMoved as ::outbox_runtime::Payload > ::load(raw)),
 }
 #[automatically_derived]
 impl ::outbox_runtime::Payload for CustomerDetailsChanged {
@@ -69,7 +73,11 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     ::core::stringify!(CustomerDetailsChanged)), retired : true, redactions : & [], check
     : | raw | < CustomerDetailsChanged as ::outbox_runtime::Payload > ::load(raw)
     .map(::core::mem::drop), } schemas : & [::outbox_runtime::__private::schema_of:: <
-    CustomerDetailsChanged >], upcast : | _ |
+    CustomerDetailsChanged >], show : & [| raw | < CustomerDetailsChanged as
+    ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("name", ::outbox_runtime::__private::Show::new(& _event.name)
+    .show()), ("address", ::outbox_runtime::__private::Show::new(& _event.address)
+    .show())]))], upcast : | _ |
     ::core::result::Result::Ok(::core::option::Option::None),
 }
 #[automatically_derived]

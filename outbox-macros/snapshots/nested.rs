@@ -18,9 +18,11 @@ impl ::outbox_runtime::DomainEvent for LineAdded {}
     > ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(LineAdded)), retired : false, redactions : & [], check : | raw | <
     LineAdded as ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), }
-    schemas : & [::outbox_runtime::__private::schema_of:: < LineAdded >], upcast : | raw
-    | ::outbox_runtime::__private::upcast_to_json(< LineAdded as
-    ::outbox_runtime::Payload > ::load(raw)),
+    schemas : & [::outbox_runtime::__private::schema_of:: < LineAdded >], show : & [| raw
+    | < LineAdded as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("sku", ::outbox_runtime::__private::Show::new(& _event.sku)
+    .show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    LineAdded as ::outbox_runtime::Payload > ::load(raw)),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]

@@ -19,9 +19,11 @@ impl ::outbox_runtime::DomainEvent for AccountDebited {}
     ::core::concat!(::core::module_path!(), "::", ::core::stringify!(AccountDebited)),
     retired : false, redactions : & [], check : | raw | < AccountDebited as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
-    [::outbox_runtime::__private::schema_of:: < AccountDebited >], upcast : | raw |
-    ::outbox_runtime::__private::upcast_to_json(< AccountDebited as
-    ::outbox_runtime::Payload > ::load(raw)),
+    [::outbox_runtime::__private::schema_of:: < AccountDebited >], show : & [| raw | <
+    AccountDebited as ::outbox_runtime::Payload > ::load(raw).map(| _event |
+    ::std::vec::Vec::from([("cents", ::outbox_runtime::__private::Show::new(& _event
+    .cents).show())]))], upcast : | raw | ::outbox_runtime::__private::upcast_to_json(<
+    AccountDebited as ::outbox_runtime::Payload > ::load(raw)),
 }
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, Eq, DeriveEntityModel)]

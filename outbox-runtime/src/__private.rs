@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
 #[cfg(feature = "_schemas")]
-pub use crate::event::{schema_of, upcast_to_json};
+pub use crate::event::{Show, schema_of, upcast_to_json};
 pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
 #[cfg(feature = "_database")]
 pub use crate::{aggregate::generated::*, db::ConnectionRef};

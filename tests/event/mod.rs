@@ -3,6 +3,7 @@
 mod floats;
 mod invalid_payloads;
 mod malformed_input;
+mod read_back;
 mod redact;
 mod round_trip;
 mod upcasters;

@@ -32,8 +32,8 @@ fn changed_metadata_passes_and_is_refreshed_on_request() {
 
     locks.add("documented");
     assert!(locks.check("documented").unwrap().outdated.is_empty());
-    locks.add("undocumented");
-    assert_eq!(locks.read("locked.posted.json"), before);
+    locks.lock().accept("locked.posted").check_events(super::events_in("undocumented")).unwrap();
+    assert_eq!(locks.read("locked.posted.json").replace("    \"x-accepted-changes\": 1,\n", ""), before);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use std::{path::Path, process::Command};
 
 use outbox_runtime::schema::LockProblem;
 
-use super::{LockDir, events_in, single_problem};
+use super::{LockDir, events_in, single_problem, values};
 
 fn git(directory: &Path, arguments: &[&str]) {
     let settings = ["-c", "user.name=test", "-c", "user.email=test@example.com"];
@@ -93,7 +93,30 @@ fn changed_metadata_is_accepted() {
     for module in ["documented", "undocumented"] {
         git(locks.path(), &["add", "."]);
         git(locks.path(), &["commit", "--quiet", "--message=locked"]);
-        locks.add(module);
+        locks.lock().accept("locked.posted").check_events(events_in(module)).unwrap();
         locks.lock().against("main").check_events(events_in(module)).unwrap_or_else(|error| panic!("{error}"));
+    }
+}
+
+#[test]
+#[ignore = "requires git"]
+fn values_and_redaction_rules_change_only_if_accepted() {
+    for (before, after) in [("added_30", "added_14"), ("person", "person_public")] {
+        let locks = values::locked(&[before]);
+        git(locks.path(), &["init", "--quiet", "--initial-branch=main"]);
+        git(locks.path(), &["add", "."]);
+        git(locks.path(), &["commit", "--quiet", "--message=locked"]);
+        std::fs::remove_file(locks.path().join("valued.json")).unwrap();
+        let (problem, _) = single_problem(values::check(&locks.lock().add_missing(true).against("main"), after));
+        assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
+
+        git(locks.path(), &["checkout", "--quiet", "."]);
+        if before == "person" {
+            locks.replace("valued.json", "\"x-redact\"", "\"description\"");
+            let (problem, _) = single_problem(values::check(&locks.lock().against("main"), after));
+            assert!(matches!(problem, LockProblem::Overwritten { version: 1, .. }), "{problem:?}");
+            git(locks.path(), &["checkout", "--quiet", "."]);
+        }
+        values::check(&locks.lock().accept("valued").against("main"), after).unwrap_or_else(|error| panic!("{error}"));
     }
 }

@@ -56,11 +56,9 @@ fn new_version_with_matching_changelog_is_added() {
     std::fs::remove_file(locks.path().join("locked.grown.json")).unwrap();
     let (problem, text) = locks.problem("second");
     assert!(matches!(problem, LockProblem::NotLocked { version: 2, .. }), "{problem:?}");
-    assert!(
-        text.contains("breaking for consumers and producers") && text.contains("deploy all consumers first"),
-        "{text}"
-    );
+    assert!(text.contains("breaking for consumers and producers"), "{text}");
     let report = locks.add("second");
+    assert!(report.to_string().contains("deploy consumers first, including those in other languages"), "{report}");
     assert!(report.to_string().contains("`locked.packed` version 2 added, breaking for consumers"), "{report}");
     locks.check("second").unwrap();
 }

@@ -7,6 +7,7 @@ mod git_baseline;
 mod lock;
 mod payloads;
 mod upgrade;
+mod values;
 mod versions;
 
 use std::path::Path;

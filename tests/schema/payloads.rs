@@ -37,12 +37,15 @@ fn upcast_failure_on_example_is_reported() {
 }
 
 #[test]
-fn explicit_example_is_required_when_generation_fails() {
+fn older_version_reuses_the_values_of_an_explicit_example() {
     let locks = LockDir::new();
-    let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in("explicit_example")));
+    locks.add("explicit_example");
+    assert_eq!(locked(&locks, "locked.dated", "2")["examples"], json!([{ "day": "Monday", "hour": 7 }]));
+    assert_eq!(locked(&locks, "locked.dated", "1")["x-generated-example"], json!({ "day": "Monday" }));
+    locks.replace("locked.dated.json", "\"x-generated-example\"", "\"description\"");
+    let (problem, text) = locks.problem("explicit_example");
     assert!(matches!(problem, LockProblem::MissingExample { version: 1, .. }), "{problem:?}");
     assert!(text.contains("#[schemars(example = …)]"), "{text}");
-    assert_eq!(locked(&locks, "locked.dated", "2")["examples"], json!([{ "day": "Monday", "hour": 7 }]));
     locks.replace("locked.dated.json", "\"properties\"", "\"examples\": [{ \"day\": \"Sunday\" }], \"properties\"");
     locks.check("explicit_example").unwrap_or_else(|error| panic!("{error}"));
 }
@@ -51,7 +54,7 @@ fn explicit_example_is_required_when_generation_fails() {
 fn skipped_field_without_default_is_reported() {
     let locks = LockDir::new();
     let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in("skipped_field")));
-    assert!(matches!(problem, LockProblem::RequiredFieldOmitted { .. }), "{problem:?}");
+    assert!(matches!(problem, LockProblem::Unreadable { .. }), "{problem:?}");
     assert!(text.contains("missing field `parts`") && text.contains("#[serde(default)]"), "{text}");
 }
 
@@ -59,15 +62,16 @@ fn skipped_field_without_default_is_reported() {
 fn skipped_field_without_default_in_old_version_is_reported() {
     let locks = LockDir::new();
     let (problem, text) = single_problem(locks.lock().add_missing(true).check_events(events_in("defaulted")));
-    assert!(matches!(problem, LockProblem::RequiredFieldOmitted { version: 1, .. }), "{problem:?}");
+    assert!(matches!(problem, LockProblem::Unreadable { version: 1, .. }), "{problem:?}");
     assert!(text.contains("missing field `tags`") && text.contains("field-level"), "{text}");
 }
 
 #[test]
-fn generated_example_omits_map_keys_of_unknown_format() {
+fn generated_example_has_a_map_key_that_decodes() {
     let locks = LockDir::new();
     locks.add("keyed");
-    assert_eq!(locked(&locks, "locked.counted", "1")["x-generated-example"], json!({ "pieces": {} }));
+    let example = json!({ "pieces": { "01941f29-7c00-7000-8000-000000000001": 2 } });
+    assert_eq!(locked(&locks, "locked.counted", "1")["x-generated-example"], example);
     locks.lock().random_payloads(50).check_events(events_in("keyed")).unwrap();
 }
 

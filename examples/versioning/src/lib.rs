@@ -1,7 +1,8 @@
 //! Six kinds of event schema change, one per module. Each struct defines the current version, and its `#[changed]`
 //! attributes describe the history.
 //!
-//! `schemas/` holds the locked schema of every version, and `tests/schemas.rs` checks the code against it.
+//! `schemas/` holds the locked schema and sample values of every version, and `tests/schemas.rs` checks the code
+//! against them. `tests/mistakes.rs` shows edits that they reject.
 #![allow(missing_docs, reason = "example code")]
 
 pub mod added;

@@ -37,6 +37,8 @@ pub(super) struct EventDefinition {
     pub(super) attributes: Vec<Attribute>,
     /// `#[allow]` attributes to copy to generated items.
     pub(super) lint_allows: Vec<TokenStream>,
+    /// The fields of the latest version.
+    pub(super) fields: Vec<PayloadField>,
     /// All versions, oldest first.
     pub(super) versions: Vec<Version>,
     /// The redaction rule of each version that has a struct. Empty if no field is redacted.
@@ -64,7 +66,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
     let compatible_versions =
         compatible.filter_map(|change| change.version.as_ref()?.base10_parse::<u16>().ok()).collect();
     let attributes = serialization_attributes(&input.attrs);
-    let (versions, redactions) = match &input.data {
+    let (fields, versions, redactions) = match &input.data {
         Data::Struct(data) if !matches!(data.fields, Fields::Unnamed(_)) => {
             let mut fields: Vec<PayloadField> = data.fields.iter().filter_map(payload_field).collect();
             if !args.retired {
@@ -77,9 +79,9 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
                 reconstruct_versions(&input.ident, &input.vis, fields.clone(), since, version, changes, errors)
             });
             let redactions = redact::redactions(&versions, &fields, &attributes);
-            (versions, redactions)
+            (fields, versions, redactions)
         }
-        _ => (Vec::new(), Vec::new()),
+        _ => (Vec::new(), Vec::new(), Vec::new()),
     };
     EventDefinition {
         is_union: matches!(input.data, Data::Union(_)),
@@ -94,6 +96,7 @@ pub(super) fn check(input: DeriveInput, args: Args, mut changes: Vec<Change>, er
         vis: input.vis,
         lint_allows: lint_allows(&input.attrs),
         attributes,
+        fields,
         versions,
         redactions,
         omissible_types,

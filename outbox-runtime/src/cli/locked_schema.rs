@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Map, Number, Value};
 
 use super::{args::DisplayArgs, error::CliError};
@@ -25,6 +25,11 @@ pub(super) struct LockedSchema {
     /// `None` if the sensitive fields are unknown.
     #[serde(rename = "x-redact")]
     pub(super) redaction: Option<Vec<RedactionRule>>,
+    // Only the lock test uses these keywords. They are listed to keep them out of `keywords`.
+    #[serde(default, rename = "x-samples")]
+    _samples: IgnoredAny,
+    #[serde(default, rename = "x-accepted-changes")]
+    _accepted: IgnoredAny,
     #[serde(flatten)]
     pub(super) keywords: Map<String, Value>,
 }

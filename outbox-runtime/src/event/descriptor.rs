@@ -50,6 +50,9 @@ pub struct EventDescriptor {
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
+    #[cfg(feature = "_schemas")]
+    #[doc(hidden)]
+    pub show: &'static [super::show::ShowFields],
     /// Decodes an event and serializes its latest version. Returns `None` for a retired event.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]

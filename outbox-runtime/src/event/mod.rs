@@ -15,6 +15,8 @@ mod foreign;
 mod headers;
 mod payload;
 mod redact;
+#[cfg(feature = "_schemas")]
+mod show;
 mod upcaster;
 mod validate;
 
@@ -41,7 +43,13 @@ pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 pub use redact::redacted;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
+#[cfg(feature = "_schemas")]
+pub use show::Show;
+#[cfg(feature = "testing")]
+pub(crate) use show::ShowFields;
 pub(crate) use upcaster::LocalUpcasters;
 pub use upcaster::{ExternalFrom, ExternalFromJson, ExternalStep, Upcaster, UpcasterDescriptor, UpcasterError};
+#[cfg(feature = "testing")]
+pub(crate) use validate::find_key;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
 pub(crate) use validate::{to_payload, to_validated_json};

@@ -1,21 +1,21 @@
 //! Payload validation, which rejects values that cannot be stored before they reach the database.
 //!
-//! `serde_json` writes NaN and infinities as `null`, so a separate serialization pass detects them. All other checks
-//! run on the resulting JSON.
+//! `serde_json` writes NaN and infinities as `null` and keeps only the last of two equal keys, so a separate
+//! serialization pass detects them. All other checks run on the resulting JSON.
 
-use std::fmt;
+use std::{any::type_name, borrow::Cow, cell::RefCell, collections::BTreeMap, fmt};
 
 use serde::ser::{self, Serialize};
 use serde_json::Value;
 
-use super::{payload::DomainEvent, redact::Redactor};
+use super::{envelope::RawEvent, error::DecodeError, payload::DomainEvent, redact::Redactor};
 
 /// The maximum nesting depth of objects and arrays in a payload.
 ///
 /// `serde_json` parses up to 128 levels. The remainder is reserved for the envelope and structured wire formats.
 pub const MAX_PAYLOAD_DEPTH: usize = 100;
 
-/// An error returned when a payload cannot be stored as JSON.
+/// An error returned when a payload cannot be stored as JSON, or cannot be read back.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PayloadError {
@@ -45,13 +45,31 @@ pub enum PayloadError {
         /// The serializer's error message.
         message: String,
     },
+    /// An object has the same key twice, or a key of a flattened map would be read as a field.
+    #[error("the key `{path}` is used twice, so a value would be lost; remove it from the map or rename the field")]
+    DuplicateKey {
+        /// The path of the key.
+        path: String,
+    },
+    /// The event's own type fails to deserialize the payload, or drops one of its fields.
+    #[error("`{path}` cannot be deserialized again: {message}")]
+    Unreadable {
+        /// The path of the value that failed to deserialize, or of an enum or struct that contains it.
+        path: String,
+        /// The deserializer's error message.
+        message: String,
+    },
 }
 
 impl PayloadError {
     /// Removes the contents of redacted fields: the path may contain map keys, and the message may quote a value.
     pub(crate) fn redacted(mut self, event_type: &str, version: u16) -> Self {
-        let (Self::NotFinite { path } | Self::Nul { path } | Self::TooDeep { path } | Self::Serialize { path, .. }) =
-            &mut self;
+        let (Self::NotFinite { path }
+        | Self::Nul { path }
+        | Self::TooDeep { path }
+        | Self::Serialize { path, .. }
+        | Self::DuplicateKey { path }
+        | Self::Unreadable { path, .. }) = &mut self;
         if let Some(redacted_path) = Redactor::new(event_type, version).redact_path(path) {
             *path = redacted_path;
             if let Self::Serialize { message, .. } = &mut self {
@@ -64,24 +82,108 @@ impl PayloadError {
 
 /// Serializes `payload` to JSON that every supported database can store and a consumer can parse.
 pub(crate) fn to_validated_json<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
-    let mut track = serde_path_to_error::Track::new();
-    let probe = serde_path_to_error::Serializer::new(FiniteFloatProbe, &mut track);
-    if payload.serialize(probe) == Err(ProbeError::NotFinite) {
-        return Err(PayloadError::NotFinite { path: track.path().to_string() });
+    serialize(payload, &FieldKeys::default())
+}
+
+/// Serializes an event like [`to_validated_json`], and checks that its type can read the result. Keeps the contents of
+/// redacted fields out of errors.
+pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
+    let (written, read) = (FieldKeys::default(), FieldKeys::default());
+    let redacted = |error: PayloadError| error.redacted(E::TYPE, E::VERSION);
+    let raw = RawEvent::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
+    // Decoding errors are already redacted.
+    let decoded = E::load(&raw).map_err(|error| match error {
+        DecodeError::Payload { path, source, .. } => PayloadError::Unreadable { path, message: source.to_string() },
+        other => PayloadError::Unreadable { path: ".".into(), message: other.to_string() },
+    })?;
+    let result = decoded.serialize(Probe(&read));
+    if written != read || result.is_err() {
+        check_keys_are_read(&raw.payload, &decoded, written.into_inner(), &read.into_inner()).map_err(redacted)?;
     }
-    // Any other error from the probe recurs here with its original message.
-    let mut track = serde_path_to_error::Track::new();
-    let serializer = serde_path_to_error::Serializer::new(serde_json::value::Serializer, &mut track);
-    let value = payload
-        .serialize(serializer)
-        .map_err(|error| PayloadError::Serialize { path: track.path().to_string(), message: error.to_string() })?;
+    Ok(raw.payload)
+}
+
+/// Fails if decoding drops a field or moves an entry of a flattened map, which serde does without an error.
+fn check_keys_are_read<E: Serialize>(
+    payload: &Value,
+    decoded: &E,
+    mut written: Vec<FieldKey>,
+    read: &[FieldKey],
+) -> Result<(), PayloadError> {
+    let again = match serialize_with_path(decoded) {
+        Ok(again) => again,
+        // A flattened map also receives the keys of a flattened enum.
+        Err(error @ PayloadError::DuplicateKey { .. }) => return Err(error),
+        Err(_) => return Ok(()),
+    };
+    let mut counts = BTreeMap::new();
+    for key in read {
+        *counts.entry(key).or_insert(0_usize) += 1;
+    }
+    written.retain(|key| {
+        let count = counts.get_mut(key).filter(|count| **count > 0);
+        count.map(|count| *count -= 1).is_none()
+    });
+    let is_lost = |key: &str, is_entry| written.iter().any(|lost| lost.name == key && lost.is_entry == is_entry);
+    // A field that was omitted, or has an alias, takes the entry with its name.
+    if let Some(path) = find_key(payload, &again, &|key, _, _| is_lost(key, true)) {
+        return Err(PayloadError::DuplicateKey { path });
+    }
+    let Some(path) = find_key(payload, &again, &|key, _, read| read.is_none() && is_lost(key, false)) else {
+        return Ok(());
+    };
+    let message = "it would be dropped, because the value is read as another variant or as `None`".into();
+    Err(PayloadError::Unreadable { path, message })
+}
+
+fn serialize<T: Serialize>(payload: &T, flattened: &FieldKeys) -> Result<Value, PayloadError> {
+    // Tracking the path is slow, so do it only after a failure.
+    let value = match payload.serialize(Probe(flattened)).ok().and_then(|()| serde_json::to_value(payload).ok()) {
+        Some(value) => value,
+        None => serialize_with_path(payload)?,
+    };
     validate_value(&value, &mut Vec::new())?;
     Ok(value)
 }
 
-/// Serializes an event like [`to_validated_json`], keeping the contents of redacted fields out of errors.
-pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
-    to_validated_json(event).map_err(|error| error.redacted(E::TYPE, E::VERSION))
+fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
+    let (mut track, flattened) = (serde_path_to_error::Track::new(), FieldKeys::default());
+    match payload.serialize(serde_path_to_error::Serializer::new(Probe(&flattened), &mut track)) {
+        Err(ProbeError::NotFinite) => return Err(PayloadError::NotFinite { path: track.path().to_string() }),
+        Err(ProbeError::DuplicateKey(key)) => {
+            let object = track.path();
+            let path = if object.iter().len() == 0 { key } else { format!("{object}.{key}") };
+            return Err(PayloadError::DuplicateKey { path });
+        }
+        // The error recurs below with its original message.
+        Ok(()) | Err(ProbeError::Other) => {}
+    }
+    let mut track = serde_path_to_error::Track::new();
+    payload
+        .serialize(serde_path_to_error::Serializer::new(serde_json::value::Serializer, &mut track))
+        .map_err(|error| PayloadError::Serialize { path: track.path().to_string(), message: error.to_string() })
+}
+
+/// Selects an entry by its key, its value, and the value that the same object has for that key after a round trip.
+type EntryFilter<'a> = &'a dyn Fn(&str, &Value, Option<&Value>) -> bool;
+
+/// Returns the path of the first entry of `written` that `is_wanted`. Searches the objects that `read` has too.
+pub(crate) fn find_key(written: &Value, read: &Value, is_wanted: EntryFilter<'_>) -> Option<String> {
+    let join = |head: &str, tail: String| format!("{head}{}{tail}", if tail.starts_with('[') { "" } else { "." });
+    match (written, read) {
+        (Value::Array(written), Value::Array(read)) => {
+            written.iter().zip(read).enumerate().find_map(|(index, pair)| {
+                find_key(pair.0, pair.1, is_wanted).map(|tail| join(&format!("[{index}]"), tail))
+            })
+        }
+        (Value::Object(written), Value::Object(read)) => written.iter().find_map(|(key, value)| {
+            if is_wanted(key, value, read.get(key)) {
+                return Some(key.clone());
+            }
+            find_key(value, read.get(key)?, is_wanted).map(|tail| join(key, tail))
+        }),
+        _ => None,
+    }
 }
 
 fn validate_value<'v>(value: &'v Value, path: &mut Vec<PathSegment<'v>>) -> Result<(), PayloadError> {
@@ -133,19 +235,49 @@ fn format_path(path: &[PathSegment<'_>]) -> String {
     if text.is_empty() { ".".into() } else { text }
 }
 
-/// A serializer that produces no output and fails on the first non-finite float.
-#[derive(Clone, Copy)]
-struct FiniteFloatProbe;
+/// A field, even if it is omitted, or an entry of a flattened map.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FieldKey {
+    name: Cow<'static, str>,
+    is_entry: bool,
+}
 
-#[derive(Debug, PartialEq)]
+type FieldKeys = RefCell<Vec<FieldKey>>;
+
+/// A serializer that produces no output, and fails on a non-finite float or a repeated key.
+#[derive(Clone, Copy)]
+struct Probe<'a>(&'a FieldKeys);
+
+/// Collects the keys of a map or struct.
+struct ObjectProbe<'a> {
+    probe: Probe<'a>,
+    keys: Vec<Cow<'static, str>>,
+    /// Serde writes a struct with flattened fields as a map of unknown length.
+    is_flattening: bool,
+}
+
+impl<'a> ObjectProbe<'a> {
+    fn new(probe: Probe<'a>, len: Option<usize>) -> Self {
+        Self { probe, keys: Vec::with_capacity(len.unwrap_or(0)), is_flattening: len.is_none() }
+    }
+
+    fn check_keys(mut self) -> Result<(), ProbeError> {
+        self.keys.sort_unstable();
+        let repeated = self.keys.iter().zip(self.keys.iter().skip(1)).find(|(key, next)| key == next);
+        repeated.map_or(Ok(()), |(key, _)| Err(ProbeError::DuplicateKey(key.to_string())))
+    }
+}
+
+#[derive(Debug)]
 enum ProbeError {
     NotFinite,
+    DuplicateKey(String),
     Other,
 }
 
 impl fmt::Display for ProbeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("not finite")
+        f.write_str("invalid payload")
     }
 }
 impl std::error::Error for ProbeError {}
@@ -161,16 +293,16 @@ macro_rules! ignore_scalars {
     };
 }
 
-impl ser::Serializer for FiniteFloatProbe {
+impl<'a> ser::Serializer for Probe<'a> {
     type Ok = ();
     type Error = ProbeError;
     type SerializeSeq = Self;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
-    type SerializeMap = Self;
-    type SerializeStruct = Self;
-    type SerializeStructVariant = Self;
+    type SerializeMap = ObjectProbe<'a>;
+    type SerializeStruct = ObjectProbe<'a>;
+    type SerializeStructVariant = ObjectProbe<'a>;
 
     ignore_scalars! {
         serialize_bool: bool,
@@ -221,14 +353,20 @@ impl ser::Serializer for FiniteFloatProbe {
     fn serialize_tuple_variant(self, _: &'static str, _: u32, _: &'static str, _: usize) -> Result<Self, ProbeError> {
         Ok(self)
     }
-    fn serialize_map(self, _: Option<usize>) -> Result<Self, ProbeError> {
-        Ok(self)
+    fn serialize_map(self, len: Option<usize>) -> Result<ObjectProbe<'a>, ProbeError> {
+        Ok(ObjectProbe::new(self, len))
     }
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Self, ProbeError> {
-        Ok(self)
+    fn serialize_struct(self, _: &'static str, len: usize) -> Result<ObjectProbe<'a>, ProbeError> {
+        Ok(ObjectProbe::new(self, Some(len)))
     }
-    fn serialize_struct_variant(self, _: &'static str, _: u32, _: &'static str, _: usize) -> Result<Self, ProbeError> {
-        Ok(self)
+    fn serialize_struct_variant(
+        self,
+        _: &'static str,
+        _: u32,
+        _: &'static str,
+        len: usize,
+    ) -> Result<ObjectProbe<'a>, ProbeError> {
+        Ok(ObjectProbe::new(self, Some(len)))
     }
     // Must match `serde_json`, so that types serialize the same way in both passes.
     fn is_human_readable(&self) -> bool {
@@ -236,36 +374,66 @@ impl ser::Serializer for FiniteFloatProbe {
     }
 }
 
-macro_rules! impl_compound {
-    ($($trait:ident { $($method:ident),* })*) => {
-        $(impl ser::$trait for FiniteFloatProbe {
+macro_rules! impl_sequence {
+    ($($trait:ident { $method:ident })*) => {
+        $(impl ser::$trait for Probe<'_> {
             type Ok = ();
             type Error = ProbeError;
-            $(fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ProbeError> {
-                value.serialize(Self)
-            })*
-            fn end(self) -> Result<(), ProbeError> { Ok(()) }
-        })*
-    };
-}
-impl_compound! {
-    SerializeSeq { serialize_element }
-    SerializeTuple { serialize_element }
-    SerializeTupleStruct { serialize_field }
-    SerializeTupleVariant { serialize_field }
-    SerializeMap { serialize_key, serialize_value }
-}
-
-macro_rules! impl_compound_with_keys {
-    ($($trait:ident),*) => {
-        $(impl ser::$trait for FiniteFloatProbe {
-            type Ok = ();
-            type Error = ProbeError;
-            fn serialize_field<T: Serialize + ?Sized>(&mut self, _: &'static str, value: &T) -> Result<(), ProbeError> {
-                value.serialize(Self)
+            fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ProbeError> {
+                value.serialize(*self)
             }
             fn end(self) -> Result<(), ProbeError> { Ok(()) }
         })*
     };
 }
-impl_compound_with_keys!(SerializeStruct, SerializeStructVariant);
+impl_sequence! {
+    SerializeSeq { serialize_element }
+    SerializeTuple { serialize_element }
+    SerializeTupleStruct { serialize_field }
+    SerializeTupleVariant { serialize_field }
+}
+
+impl ser::SerializeMap for ObjectProbe<'_> {
+    type Ok = ();
+    type Error = ProbeError;
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), ProbeError> {
+        key.serialize(self.probe)?;
+        let key = match serde_json::to_value(key).map_err(|_| ProbeError::Other)? {
+            Value::String(key) => key,
+            other => other.to_string(),
+        };
+        if self.is_flattening {
+            // Serde passes the name of a field as a `str`, and the key of a map by reference.
+            let is_entry = type_name::<T>() != type_name::<str>();
+            self.probe.0.borrow_mut().push(FieldKey { name: key.clone().into(), is_entry });
+        }
+        self.keys.push(key.into());
+        Ok(())
+    }
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ProbeError> {
+        value.serialize(self.probe)
+    }
+    fn end(self) -> Result<(), ProbeError> {
+        self.check_keys()
+    }
+}
+
+macro_rules! impl_struct {
+    ($($trait:ident),*) => {
+        $(impl ser::$trait for ObjectProbe<'_> {
+            type Ok = ();
+            type Error = ProbeError;
+            fn serialize_field<T: Serialize + ?Sized>(&mut self, key: &'static str, value: &T) -> Result<(), ProbeError> {
+                self.keys.push(key.into());
+                ser::$trait::skip_field(self, key)?;
+                value.serialize(self.probe)
+            }
+            fn skip_field(&mut self, key: &'static str) -> Result<(), ProbeError> {
+                self.probe.0.borrow_mut().push(FieldKey { name: key.into(), is_entry: false });
+                Ok(())
+            }
+            fn end(self) -> Result<(), ProbeError> { self.check_keys() }
+        })*
+    };
+}
+impl_struct!(SerializeStruct, SerializeStructVariant);

@@ -2,15 +2,13 @@
 //!
 //! The check is conservative: a reader keyword that it does not interpret must have the same value in the writer.
 
-use std::fmt;
+use std::{collections::BinaryHeap, fmt};
 
 use serde_json::{Map, Value};
 
 use super::normalize::fingerprint;
 
 /// The compatibility of a schema version with its predecessor.
-///
-/// The `Display` output includes the recommended deployment order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Compatibility {
@@ -33,22 +31,10 @@ impl Compatibility {
 impl fmt::Display for Compatibility {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match (self.breaks_consumers, self.breaks_producers) {
-            (false, false) => {
-                "additive: old and new payloads match both schemas; deploy consumers first, because they park events \
-                 of a newer version until they are upgraded, unless it is declared `compatible`"
-            }
-            (true, false) => {
-                "breaking for consumers: new payloads do not match the old schema; deploy all consumers first, \
-                 including those in other languages"
-            }
-            (false, true) => {
-                "breaking for producers: old payloads do not match the new schema and are upcast when read; deploy \
-                 consumers first"
-            }
-            (true, true) => {
-                "breaking for consumers and producers: neither version's payloads match the other's schema; deploy \
-                 all consumers first, including those in other languages, which must also upcast old payloads"
-            }
+            (false, false) => "additive",
+            (true, false) => "breaking for consumers",
+            (false, true) => "breaking for producers",
+            (true, true) => "breaking for consumers and producers",
         })
     }
 }
@@ -83,6 +69,62 @@ pub(super) fn is_equivalent(one: &Value, other: &Value) -> bool {
         || (contains_ref(one)
             && compare(one, other, Strictness::Lossless, true).is_ok()
             && compare(other, one, Strictness::Lossless, true).is_ok())
+}
+
+/// Returns whether two normalized schemas differ at most in the names of fields and variants.
+pub(super) fn is_renamed(one: &Value, other: &Value) -> bool {
+    without_names(one) == without_names(other)
+}
+
+fn without_names(schema: &Value) -> String {
+    let sorted =
+        |parts: &mut dyn Iterator<Item = &Value>| parts.map(without_names).collect::<BinaryHeap<_>>().into_sorted_vec();
+    let Value::Object(keywords) = schema else { return schema.to_string() };
+    let describe = |(keyword, value): (&String, &Value)| match (keyword.as_str(), value) {
+        ("properties", Value::Object(fields)) => format!("{keyword}[{}]", sorted(&mut fields.values()).join(",")),
+        ("enum" | "required", Value::Array(names)) => format!("{keyword}:{}", names.len()),
+        (_, Value::Array(parts)) => format!("{keyword}[{}]", sorted(&mut parts.iter()).join(",")),
+        _ => format!("{keyword}:{}", without_names(value)),
+    };
+    format!("{{{}}}", keywords.iter().map(describe).collect::<Vec<_>>().join(","))
+}
+
+/// Returns the path of an untagged enum in which one variant accepts every value of a later one.
+pub(super) fn find_hidden_variant(root: &Value) -> Option<String> {
+    let accepts = |earlier: &Value, later: &Value| {
+        let (strictness, in_progress) = (Strictness::Lenient, Vec::new());
+        let mut comparison = Comparison { reader: root, writer: root, strictness, is_exact: false, in_progress };
+        // An `Option` adds its `null` as the last branch, and a flattened one adds `true`.
+        let is_added = later.get("type").is_some_and(|ty| ty == "null") || *later == true;
+        earlier == later || (!is_added && comparison.check(earlier, later, false).is_ok())
+    };
+    let has_hidden_branch = |schema: &Value| {
+        let branches = schema.get("anyOf").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+        let mut indexed = branches.iter().enumerate();
+        indexed.any(|(index, later)| branches.iter().take(index).any(|earlier| accepts(earlier, later)))
+    };
+    find_paths(root, &has_hidden_branch).into_iter().next()
+}
+
+/// Returns the paths of the fields whose schema, or that of their items or variants, satisfies `predicate`.
+pub(super) fn find_paths(schema: &Value, predicate: &dyn Fn(&Value) -> bool) -> Vec<String> {
+    let mut found: Vec<String> = predicate(schema).then(String::new).into_iter().collect();
+    for (keyword, value) in schema.as_object().into_iter().flatten() {
+        match (keyword.as_str(), value) {
+            ("properties", Value::Object(fields)) => {
+                for (name, field) in fields {
+                    found.extend(
+                        find_paths(field, predicate).into_iter().filter_map(|path| prefix_path(name, Err(path)).err()),
+                    );
+                }
+            }
+            (_, Value::Array(parts)) => found.extend(parts.iter().flat_map(|part| find_paths(part, predicate))),
+            (_, part) => found.extend(find_paths(part, predicate)),
+        }
+    }
+    found.sort_unstable();
+    found.dedup();
+    found
 }
 
 struct Comparison<'a> {
@@ -244,8 +286,15 @@ impl Comparison<'_> {
         }
         let was_written = |name: &&String| writer_fields.is_some_and(|fields| fields.contains_key(*name));
         let reader_only = reader_fields.into_iter().flat_map(Map::keys).find(|name| !was_written(name));
+        // A new field would take its key away from a flattened map.
+        let is_map = |keywords: &Map<String, Value>| {
+            let mut values =
+                ["additionalProperties", "unevaluatedProperties"].into_iter().filter_map(|key| keywords.get(key));
+            values.any(|schema| *schema != false)
+        };
+        let is_closed = is_root || (is_map(writer_keywords) && is_map(reader_keywords));
         let rejects_reader_only =
-            self.strictness == Strictness::Additive || (is_root && self.strictness == Strictness::Lossless);
+            self.strictness == Strictness::Additive || (is_closed && self.strictness == Strictness::Lossless);
         match reader_only {
             Some(name) if rejects_reader_only => Err(name.clone()),
             _ => Ok(()),

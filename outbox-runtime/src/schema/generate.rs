@@ -7,64 +7,12 @@ use super::compatibility::{narrow_to_type, resolve_ref};
 
 /// The maximum number of nested `$ref`s followed for a random payload.
 const MAX_RECURSION: u32 = 3;
+const TEXTS: [&str; 7] = ["text", "", " ", "Grüße, 世界 🦀", "1", "a\"b\\c\n", "null"];
 
 /// Generates the fixed example that is locked when the user provides none. Returns `None` if generation fails, for
 /// example because the schema requires recursion.
 pub(super) fn example_payload(schema: &Value) -> Option<Value> {
-    Generator { root: schema, rng: None, fill_maps: true }.value(schema, 0)
-}
-
-/// Generates an example with empty maps, for key types whose format the schema does not describe.
-pub(super) fn example_payload_with_empty_maps(schema: &Value) -> Option<Value> {
-    Generator { root: schema, rng: None, fill_maps: false }.value(schema, 0)
-}
-
-/// Returns one copy of `payload` per optional field, with that field removed.
-pub(super) fn omit_each_optional_field(schema: &Value, payload: &Value) -> Vec<Value> {
-    let mut optional_fields = Vec::new();
-    collect_optional_fields(schema, schema, payload, &mut Vec::new(), &mut optional_fields);
-    let without = |(path, field): (Vec<String>, String)| {
-        let mut reduced = payload.clone();
-        let object = path.iter().try_fold(&mut reduced, |value, segment| match value {
-            Value::Array(items) => items.first_mut(),
-            value => value.get_mut(segment),
-        });
-        object?.as_object_mut()?.remove(&field);
-        Some(reduced)
-    };
-    optional_fields.into_iter().filter_map(without).collect()
-}
-
-fn collect_optional_fields(
-    root: &Value,
-    schema: &Value,
-    payload: &Value,
-    path: &mut Vec<String>,
-    optional_fields: &mut Vec<(Vec<String>, String)>,
-) {
-    let schema = resolve_ref(root, schema);
-    let required = schema.get("required").and_then(Value::as_array);
-    match payload {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                let Some(field) = schema.get("properties").and_then(|fields| fields.get(name)) else { continue };
-                if required.is_none_or(|names| names.iter().all(|required| required != name)) {
-                    optional_fields.push((path.clone(), name.clone()));
-                }
-                path.push(name.clone());
-                collect_optional_fields(root, field, value, path, optional_fields);
-                path.pop();
-            }
-        }
-        Value::Array(items) => {
-            if let (Some(schema), Some(first)) = (schema.get("items"), items.first()) {
-                path.push("0".into());
-                collect_optional_fields(root, schema, first, path, optional_fields);
-                path.pop();
-            }
-        }
-        _ => {}
-    }
+    Generator { root: schema, rng: None }.value(schema, 0)
 }
 
 /// Generates a random payload for a locked schema, for use in property tests. Equal seeds give equal payloads.
@@ -85,14 +33,12 @@ fn collect_optional_fields(
 /// }
 /// ```
 pub fn random_payload(schema: &Value, seed: u64) -> Option<Value> {
-    Generator { root: schema, rng: Some(Rng::with_seed(seed)), fill_maps: true }.value(schema, 0)
+    Generator { root: schema, rng: Some(Rng::with_seed(seed)) }.value(schema, 0)
 }
 
 struct Generator<'a> {
     root: &'a Value,
     rng: Option<Rng>,
-    /// Whether maps get an entry when there is no `rng`.
-    fill_maps: bool,
 }
 
 impl Generator<'_> {
@@ -165,73 +111,19 @@ impl Generator<'_> {
             "null" => Value::Null,
             "boolean" => (self.choose_index(2) == 0).into(),
             "integer" => self.integer(keywords),
-            "number" => self.number(keywords)?.into(),
-            "string" => self.string(keywords)?.into(),
+            "number" => self.choose(&number_candidates(keywords, &[1.5, 0.0, -2.25, 1e9, 0.1]))?.into(),
+            "string" => self.choose(&string_candidates(keywords, &TEXTS))?.into(),
             "array" => return self.array(keywords, depth),
             _ => return self.object(keywords, depth),
         })
     }
 
-    fn number(&mut self, keywords: &Map<String, Value>) -> Option<f64> {
-        let limit = |keyword| keywords.get(keyword).and_then(Value::as_f64);
-        let low = limit("minimum").or(limit("exclusiveMinimum")).unwrap_or(f64::MIN);
-        let high = limit("maximum").or(limit("exclusiveMaximum")).unwrap_or(f64::MAX);
-        let allowed = |number: &f64| {
-            (low..=high).contains(number)
-                && limit("exclusiveMinimum") != Some(*number)
-                && limit("exclusiveMaximum") != Some(*number)
-        };
-        let candidates = [1.5, 0.0, -2.25, 1e9, 0.1, low, high, f64::midpoint(low, high)];
-        self.choose(&candidates.into_iter().filter(allowed).collect::<Vec<_>>())
-    }
-
     fn integer(&mut self, keywords: &Map<String, Value>) -> Value {
-        let format = keywords.get("format").and_then(Value::as_str).unwrap_or_default();
-        // Payloads cannot contain integers wider than 64 bits.
-        let (low, high): (i128, i128) = match format {
-            "int8" => (i8::MIN.into(), i8::MAX.into()),
-            "int16" => (i16::MIN.into(), i16::MAX.into()),
-            "int32" => (i32::MIN.into(), i32::MAX.into()),
-            "uint8" => (0, u8::MAX.into()),
-            "uint16" => (0, u16::MAX.into()),
-            "uint32" => (0, u32::MAX.into()),
-            "uint" | "uint64" | "uint128" => (0, u64::MAX.into()),
-            _ => (i64::MIN.into(), i64::MAX.into()),
-        };
-        let limit = |keyword| keywords.get(keyword).and_then(Value::as_number).and_then(Number::as_i128);
-        let low = limit("minimum").or(limit("exclusiveMinimum").map(|min| min + 1)).map_or(low, |l| l.max(low));
-        let high = limit("maximum").or(limit("exclusiveMaximum").map(|max| max - 1)).map_or(high, |h| h.min(high));
+        let (low, high) = integer_range(keywords);
         let one = 1_i128.max(low).min(high);
         let random = self.rng.as_mut().map_or(one, |rng| rng.i128(low..=high.max(low)));
         let generated = self.choose(&[one, low, high, random]).unwrap_or(one);
         Number::from_i128(generated).map_or(Value::Null, Value::Number)
-    }
-
-    fn string(&mut self, keywords: &Map<String, Value>) -> Option<String> {
-        let samples: &[&str] = match keywords.get("format").and_then(Value::as_str) {
-            Some("uuid") => &["01941f29-7c00-7000-8000-000000000001", "00000000-0000-0000-0000-000000000000"],
-            Some("date-time") => &["2026-01-02T03:04:05Z", "1969-12-31T23:59:59.999999+07:00"],
-            Some("partial-date-time") => &["2026-01-02T03:04:05", "2026-12-31T00:00:00.000001"],
-            Some("date") => &["2026-01-02", "2024-02-29"],
-            Some("time" | "partial-time") => &["03:04:05", "23:59:59.5"],
-            Some("ip" | "ipv4") => &["192.0.2.1", "0.0.0.0"],
-            Some("ipv6") => &["2001:db8::1", "::"],
-            Some("uri") => &["https://example.com/", "urn:isbn:0451450523"],
-            Some("email") => &["ada@example.com"],
-            Some("duration") => &["PT1S"],
-            // Most patterns describe numbers.
-            _ if keywords.contains_key("pattern") => &["1"],
-            _ => &[],
-        };
-        if !samples.is_empty() {
-            return self.choose(samples).map(str::to_owned);
-        }
-        let length = |keyword| keywords.get(keyword).and_then(Value::as_u64).and_then(|n| usize::try_from(n).ok());
-        let text = self.choose(&["text", "", " ", "Grüße, 世界 🦀", "1", "a\"b\\c\n", "null"])?;
-        let padded = text.chars().chain(std::iter::repeat('x'));
-        let len =
-            text.chars().count().max(length("minLength").unwrap_or(0)).min(length("maxLength").unwrap_or(usize::MAX));
-        Some(padded.take(len).collect())
     }
 
     fn array(&mut self, keywords: &Map<String, Value>, depth: u32) -> Option<Value> {
@@ -278,7 +170,7 @@ impl Generator<'_> {
         let by_name = keywords.get("additionalProperties").filter(|schema| schema.is_object());
         for (schema, keys) in [(by_name, ["key", "other key"]), (by_pattern, ["1", "2"])] {
             let Some(schema) = schema else { continue };
-            let entries = if self.rng.is_some() { self.choose_index(3) } else { usize::from(self.fill_maps) };
+            let entries = if self.rng.is_some() { self.choose_index(3) } else { 1 };
             for key in keys.into_iter().take(entries) {
                 if let Some(value) = self.value(schema, depth) {
                     generated.insert(key.into(), value);
@@ -291,4 +183,64 @@ impl Generator<'_> {
     fn unconstrained(&mut self) -> Option<Value> {
         self.choose(&[json!("text"), Value::Null, json!(1), json!([true]), json!({ "key": "value" })])
     }
+}
+
+/// Returns those of `preferred` that the schema allows, followed by its bounds and their midpoint.
+pub(super) fn number_candidates(keywords: &Map<String, Value>, preferred: &[f64]) -> Vec<f64> {
+    let limit = |keyword| keywords.get(keyword).and_then(Value::as_f64);
+    let low = limit("minimum").or(limit("exclusiveMinimum")).unwrap_or(f64::MIN);
+    let high = limit("maximum").or(limit("exclusiveMaximum")).unwrap_or(f64::MAX);
+    let allowed = |number: &f64| {
+        (low..=high).contains(number)
+            && limit("exclusiveMinimum") != Some(*number)
+            && limit("exclusiveMaximum") != Some(*number)
+    };
+    preferred.iter().copied().chain([low, high, f64::midpoint(low, high)]).filter(allowed).collect()
+}
+
+/// Returns the smallest and largest integer that the schema allows.
+pub(super) fn integer_range(keywords: &Map<String, Value>) -> (i128, i128) {
+    let format = keywords.get("format").and_then(Value::as_str).unwrap_or_default();
+    // Payloads cannot contain integers wider than 64 bits.
+    let (low, high): (i128, i128) = match format {
+        "int8" => (i8::MIN.into(), i8::MAX.into()),
+        "int16" => (i16::MIN.into(), i16::MAX.into()),
+        "int32" => (i32::MIN.into(), i32::MAX.into()),
+        "uint8" => (0, u8::MAX.into()),
+        "uint16" => (0, u16::MAX.into()),
+        "uint32" => (0, u32::MAX.into()),
+        "uint" | "uint64" | "uint128" => (0, u64::MAX.into()),
+        _ => (i64::MIN.into(), i64::MAX.into()),
+    };
+    let limit = |keyword| keywords.get(keyword).and_then(Value::as_number).and_then(Number::as_i128);
+    let low = limit("minimum").or(limit("exclusiveMinimum").map(|min| min + 1)).map_or(low, |l| l.max(low));
+    let high = limit("maximum").or(limit("exclusiveMaximum").map(|max| max - 1)).map_or(high, |h| h.min(high));
+    (low, high)
+}
+
+/// Returns strings in the schema's format or, if it has none, `texts` with an allowed length.
+pub(super) fn string_candidates(keywords: &Map<String, Value>, texts: &[&str]) -> Vec<String> {
+    let samples: &[&str] = match keywords.get("format").and_then(Value::as_str) {
+        Some("uuid") => &["01941f29-7c00-7000-8000-000000000001", "00000000-0000-0000-0000-000000000000"],
+        Some("date-time") => &["2026-01-02T03:04:05Z", "1969-12-31T23:59:59.999999+07:00"],
+        Some("partial-date-time") => &["2026-01-02T03:04:05", "2026-12-31T00:00:00.000001"],
+        Some("date") => &["2026-01-02", "2024-02-29"],
+        Some("time" | "partial-time") => &["03:04:05", "23:59:59.5"],
+        Some("ip" | "ipv4") => &["192.0.2.1", "0.0.0.0"],
+        Some("ipv6") => &["2001:db8::1", "::"],
+        Some("uri") => &["https://example.com/", "urn:isbn:0451450523"],
+        Some("email") => &["ada@example.com"],
+        Some("duration") => &["PT1S"],
+        // Most patterns describe numbers.
+        _ if keywords.contains_key("pattern") => &["1"],
+        _ => &[],
+    };
+    if !samples.is_empty() {
+        return samples.iter().map(|sample| (*sample).to_owned()).collect();
+    }
+    let length = |keyword| keywords.get(keyword).and_then(Value::as_u64).and_then(|n| usize::try_from(n).ok());
+    let (min, max) = (length("minLength").unwrap_or(0), length("maxLength").unwrap_or(usize::MAX));
+    let resize =
+        |text: &&str| text.chars().chain(std::iter::repeat('x')).take(text.chars().count().max(min).min(max)).collect();
+    texts.iter().map(resize).collect()
 }

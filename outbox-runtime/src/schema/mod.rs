@@ -2,12 +2,16 @@
 //!
 //! The compiler verifies that each version of an event can be upcast to the next (see
 //! [`DomainEvent`](macro@crate::DomainEvent)), but not that those versions match the payloads already stored. Lock
-//! files close that gap by recording the JSON Schema of every version in your repository.
+//! files close that gap by recording the JSON Schema of every version in your repository, with sample payloads and the
+//! values that they decode to.
 //!
 //! [`assert_schemas_locked!`](crate::assert_schemas_locked) fails if:
 //!
 //! - a schema changed without a new version,
 //! - the `#[changed]` attributes do not reproduce a locked schema,
+//! - a sample payload decodes or upcasts to another value than before,
+//! - an event cannot read back the payloads that it writes,
+//! - a field is no longer redacted,
 //! - older readers cannot read a version that is declared `compatible`,
 //! - a locked event type is no longer declared, or
 //! - an example payload cannot be upcast to the latest version.
@@ -26,7 +30,8 @@
 //! | Command | Effect |
 //! | --- | --- |
 //! | `cargo test` | Checks the lock files without modifying them |
-//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and updates metadata, but never changes a locked schema |
+//! | `OUTBOX_LOCK=add cargo test` | Adds missing versions and updates metadata, but never changes a locked schema or value |
+//! | `OUTBOX_LOCK_ACCEPT=order.placed cargo test` | Also accepts changed values and removed redaction rules of these event types, separated by commas |
 //! | `OUTBOX_LOCK_AGAINST=origin/main cargo test` | Also checks that versions locked in that revision are unchanged |
 
 mod compatibility;
@@ -34,7 +39,9 @@ mod descriptions;
 mod generate;
 mod lock;
 mod normalize;
+mod samples;
 mod suggest;
+mod value;
 
 pub use compatibility::Compatibility;
 pub use generate::random_payload;
@@ -65,7 +72,8 @@ macro_rules! assert_schemas_locked {
     ($directory:expr $(,)?) => {{
         let manifest_dir = ::std::path::Path::new(::core::env!("CARGO_MANIFEST_DIR"));
         match $crate::schema::SchemaLock::from_env(manifest_dir.join($directory)).check() {
-            ::core::result::Result::Ok(report) if report.added.is_empty() && report.outdated.is_empty() => {}
+            ::core::result::Result::Ok(report)
+                if report.added.is_empty() && report.outdated.is_empty() && report.notes.is_empty() => {}
             // Write to stderr directly, because the test harness hides `eprintln!` output of passing tests.
             ::core::result::Result::Ok(report) => {
                 use ::std::io::Write as _;

@@ -1,4 +1,5 @@
-//! Measures a relay's CPU use while idle, and the delay caused by events that it cannot publish yet.
+//! Measures the cost of validating payloads, a relay's CPU use while idle, and the delay caused by events that it
+//! cannot publish yet.
 
 use std::{
     fs,
@@ -7,11 +8,12 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
-use sea_orm::ConnectionTrait as _;
+use sea_orm::{ConnectionTrait as _, DbBackend, Schema};
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
     database::{BenchDatabase, DatabaseKind},
+    order::{self, DirectOrder},
     report::{Case, Goal, IS_SET, RunOptions, Side},
 };
 
@@ -47,6 +49,7 @@ impl Publisher for CountingPublisher {
 
 pub(crate) async fn run(arguments: &OverheadArguments) -> Result<()> {
     let OverheadArguments { seconds, blocked, options } = arguments;
+    validation(options).await?;
     let mut case = Case::pair("overhead", "idle".into(), "CPU µs", "relay", "one core", Goal::AtMost(0.01));
     let db = BenchDatabase::create(DatabaseKind::Postgres).await?;
     let relay = Relay::builder(db.conn.clone(), CountingPublisher::default()).start().await?;
@@ -66,6 +69,27 @@ pub(crate) async fn run(arguments: &OverheadArguments) -> Result<()> {
     case.measure(options, async |side| drain_millis(*blocked, side == Side::Ours).await).await?;
     case.print(options);
     Ok(())
+}
+
+/// Compares all of `emit`, which serializes a payload and reads it back, with the fastest kind of save.
+async fn validation(options: &RunOptions) -> Result<()> {
+    let count: u32 = if options.quick { 50 } else { 2_000 };
+    let name = "emit, including payload validation".into();
+    let mut case = Case::pair("overhead", name, "µs", "emit", "save", Goal::AtMost(0.03));
+    let db = BenchDatabase::create(DatabaseKind::Postgres).await?;
+    db.conn.execute(&Schema::new(DbBackend::Postgres).create_table_from_entity(order::Entity)).await?;
+    for _ in 0..options.round_count {
+        let started = Instant::now();
+        let orders: Vec<_> = (0..count).map(|cents| DirectOrder::place(cents.into())).collect();
+        case.record(Side::Ours, started.elapsed().as_secs_f64() * 1e6 / f64::from(count));
+        let started = Instant::now();
+        for mut order in orders {
+            order.save(&db.conn).await?;
+        }
+        case.record(Side::Baseline, started.elapsed().as_secs_f64() * 1e6 / f64::from(count));
+    }
+    case.print(options);
+    db.drop().await
 }
 
 /// Returns the CPU time of this process's live threads. `/proc/self/stat` is too coarse for an idle process.

@@ -5,8 +5,14 @@ mod history;
 
 use proc_macro2::TokenStream;
 use quote::quote;
+use syn::ext::IdentExt as _;
 
-use super::{check::EventDefinition, model::Shape, redact::Redaction};
+use super::{
+    check::EventDefinition,
+    model::{PayloadField, Shape, Version},
+    redact::Redaction,
+    serde_attrs::find_serde_key,
+};
 
 pub(super) fn event(event: &EventDefinition) -> TokenStream {
     let EventDefinition {
@@ -39,6 +45,7 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
         let ident = &version.ident;
         quote!(#krate::__private::schema_of::<#ident>)
     });
+    let show = with_struct().map(|version| show_fields(event, version));
     let oldest = with_struct().map(|version| version.number).min().unwrap_or(*version);
     let redactions = redactions.iter().map(|redaction| match redaction {
         Redaction::Fields(names) => {
@@ -75,9 +82,22 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
                 check: |raw| <#ident as #krate::Payload>::load(raw).map(::core::mem::drop),
             }
             schemas: &[#(#schemas),*],
+            show: &[#(#show),*],
             upcast: #upcast,
         }
     }
+}
+
+/// Generates a closure that decodes an event as `version` and formats its stored fields.
+fn show_fields(event: &EventDefinition, Version { ident, shape, .. }: &Version) -> TokenStream {
+    let krate = &event.krate;
+    let fields = if let Shape::Fields(fields) = shape { fields } else { &event.fields };
+    let stored = fields.iter().filter(|field| find_serde_key(&field.attributes, &["skip"]).is_none());
+    let shown = stored.map(|PayloadField { name, .. }| {
+        let text = name.unraw().to_string();
+        quote!((#text, #krate::__private::Show::new(&_event.#name).show()))
+    });
+    quote!(|raw| <#ident as #krate::Payload>::load(raw).map(|_event| ::std::vec::Vec::from([#(#shown),*])))
 }
 
 /// Generates stub impls and types for an invalid event, to avoid follow-up errors where it is used.

@@ -226,21 +226,95 @@ pub enum LockProblem {
         /// The path of the lock file.
         path: PathBuf,
     },
-    /// A field that serialization may omit is required for deserialization.
+    /// A version can serialize payloads that it cannot deserialize, or its types are stricter than their schemas.
     #[error(
-        "`{rust_path}` version {version} can serialize payloads that it cannot deserialize: {}\n\
-         help: a field with `skip_serializing_if` needs a field-level `#[serde(default)]`, because older versions do \
-         not inherit the struct's default",
-        crate::event::chain(.source)
+        "`{rust_path}` version {version} cannot read a payload that its schema allows: {reason}\n  {payload}\n\
+         help: {}",
+        unreadable_help(.reason)
     )]
-    RequiredFieldOmitted {
+    Unreadable {
         /// The path of the event struct.
         rust_path: &'static str,
         /// The schema version.
         version: u16,
+        /// A payload that does not decode.
+        payload: serde_json::Value,
         /// The decode error.
-        #[source]
-        source: Box<DecodeError>,
+        reason: String,
+    },
+    /// A variant of an untagged enum would be read as an earlier variant.
+    #[error(
+        "`{rust_path}` has an untagged enum{} in which one variant accepts every value of a later one\n\
+         help: put the more specific variant first, or add a tag; if the first one validates its value, state that in \
+         its schema, as with `#[schemars(pattern(…))]`",
+        location_suffix(.field_path)
+    )]
+    HiddenVariant {
+        /// The path of the event struct.
+        rust_path: &'static str,
+        /// The path of the enum, or an empty string if it is flattened or recursive.
+        field_path: String,
+    },
+    /// An event has another value after it is saved and read.
+    #[error(
+        "`{event_type}` does not read back the value that it saves\n  saved:   {saved}\n  payload: {payload}\n  \
+         read:    {read}\n\
+         help: make serialization and deserialization agree or, if serialization normalizes the value on purpose, run \
+         `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
+    )]
+    ValueNotPreserved {
+        /// The event type.
+        event_type: String,
+        /// The value before serialization.
+        saved: String,
+        /// The serialized value.
+        payload: Box<serde_json::Value>,
+        /// The value that `payload` decodes to.
+        read: String,
+    },
+    /// A locked sample decodes or upcasts to another value than before, or no longer does.
+    #[error(
+        "stored events of `{event_type}` version {version} would be {} differently{}\n  payload: {payload}\n  \
+         locked:  {locked}\n  now:     {current}\n\
+         help: {}; to accept the new values, run `OUTBOX_LOCK_ACCEPT={event_type} cargo test`",
+        if .reader == .version { "read".to_owned() } else { format!("upcast to version {}", .reader) },
+        location_suffix(.field_path),
+        if .reader == .version {
+            "revert the change, or make it in a new version and give the old types and attributes to `retyped`"
+        } else {
+            "revert the change, or convert the value in a new version"
+        }
+    )]
+    ValueChanged {
+        /// The event type.
+        event_type: String,
+        /// The schema version of the sample.
+        version: u16,
+        /// The version as which the sample is decoded. It is higher than `version` if an upcaster is involved.
+        reader: u16,
+        /// The path of the Rust field that differs, or an empty string for the whole value.
+        field_path: String,
+        /// The sample payload.
+        payload: Box<serde_json::Value>,
+        /// The locked value.
+        locked: String,
+        /// The current value, or the error.
+        current: String,
+    },
+    /// Redacted data would become visible, because a rule was removed or an upcaster moves it to another field.
+    #[error(
+        "`{event_type}` version {version} would show redacted data in `{}`\n\
+         help: list each field in `redact(…)`, under its latest name even if it was removed; to show it, run \
+         `OUTBOX_LOCK_ACCEPT={event_type} cargo test`",
+        .fields.join("`, `")
+    )]
+    RedactionRemoved {
+        /// The event type.
+        event_type: String,
+        /// The schema version.
+        version: u16,
+        /// The JSON names of the fields.
+        fields: Vec<String>,
     },
     /// A locked version differs from the one in the base revision.
     #[error(
@@ -333,6 +407,16 @@ fn location_suffix(field_path: &str) -> String {
     if field_path.is_empty() { String::new() } else { format!(" at `{field_path}`") }
 }
 
+fn unreadable_help(reason: &str) -> &'static str {
+    if reason.contains("missing field") {
+        "a field with `skip_serializing_if` needs a field-level `#[serde(default)]`, because older versions do not \
+         inherit the struct's default"
+    } else {
+        "if the type is stricter than its schema, add `#[schemars(example = …)]` to it, its field or the event; \
+         otherwise change the type, because saving such an event fails"
+    }
+}
+
 fn provenance_note(from_changelog: bool) -> &'static str {
     if from_changelog {
         "the locked schema was reconstructed from an earlier changelog and may be wrong; if stored payloads match the \
@@ -343,5 +427,5 @@ fn provenance_note(from_changelog: bool) -> &'static str {
 }
 
 fn compatibility_note(compatibility: Option<Compatibility>) -> String {
-    compatibility.map_or_else(String::new, |compatibility| format!("\nnote: this change is {compatibility}"))
+    compatibility.map_or_else(String::new, |compatibility| format!(" (the change is {compatibility})"))
 }

@@ -5,20 +5,21 @@ use std::{
     path::Path,
 };
 
-use schemars::{Schema, generate::Contract};
 use serde_json::Value;
 
 use super::{
+    declared::{DeclaredVersion, declared_versions, type_names},
     error::LockProblem,
     file::{LockEntry, LockFile},
+    metadata::{leaked_fields, refresh_metadata},
     report::{LockReport, LockedVersion},
+    values::{ValueChecker, has_same_values},
 };
 use crate::{
     event::{DecodeError, EventDescriptor, RawEvent, UpcasterError, diff::diff},
     schema::{
-        compatibility::{Compatibility, Strictness, check_readable, is_equivalent},
-        generate::{example_payload, example_payload_with_empty_maps, omit_each_optional_field, random_payload},
-        normalize::normalize,
+        compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent, is_renamed},
+        generate::{example_payload, random_payload},
         suggest::suggest_changed_attribute,
     },
 };
@@ -27,16 +28,9 @@ use crate::{
 pub(super) struct LockOptions<'a> {
     pub(super) directory: &'a Path,
     pub(super) add_missing: bool,
+    pub(super) is_accepted: bool,
     pub(super) random_payloads: u32,
     pub(super) allow_missing_upcasters: bool,
-}
-
-/// A schema version as declared in the code.
-struct DeclaredVersion {
-    event: &'static EventDescriptor,
-    writer_schema: Value,
-    reader_schema: Value,
-    examples: Vec<Value>,
 }
 
 /// Checks the lock file for one current or former name of an event type.
@@ -47,9 +41,10 @@ struct FileChecker<'a> {
     options: &'a LockOptions<'a>,
 }
 
-/// Checks the lock files for all names of an event type. Only the file for the current name is updated.
+/// Checks the lock files for all names of an event type. Only the file for the current name gains versions.
 ///
-/// `descriptors` must be sorted by version.
+/// The files are brought up to date in memory, and written only if none has a problem. `descriptors` must be sorted by
+/// version.
 pub(super) fn check_event_type(
     options: &LockOptions<'_>,
     event_type: &str,
@@ -60,76 +55,89 @@ pub(super) fn check_event_type(
     let declared = &declared_versions(descriptors);
     let Some(latest) = descriptors.last() else { return };
     let problem_count = problems.len();
-    check_optional_fields(event_type, declared, latest, problems);
-    let former_names = descriptors.iter().flat_map(|event| type_names(event)).filter(|name| *name != event_type);
-    for former in former_names.collect::<BTreeSet<&str>>() {
-        match LockFile::read(options.directory, former) {
-            Ok(file) => FileChecker { event_type: former, declared, latest, options }.check_file(&file, problems),
+    let current = LockFile::read(options.directory, event_type);
+    let last_locked = current.ok().and_then(|file| file.versions.into_keys().last()).unwrap_or(0);
+    let (mut changed, mut added, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+    for name in descriptors.iter().flat_map(|event| type_names(event)).collect::<BTreeSet<_>>() {
+        let mut file = match LockFile::read(options.directory, name) {
+            Ok(file) => file,
+            Err(problem) => return problems.push(problem),
+        };
+        let (stored, count) = (file.versions.clone(), problems.len());
+        let checker = FileChecker { event_type: name, declared, latest, options };
+        // Add examples before checking, because they may resolve a `MissingExample` problem.
+        if name == event_type && options.add_missing {
+            add_examples(&mut file, declared);
+        }
+        checker.check_file(&file, problems);
+        if name == event_type {
+            problems.extend(checker.check_compatible_version(&file));
+            added = checker.add_versions(&mut file);
+        }
+        if problems.len() == count {
+            let (is_accepted, notes) = (options.is_accepted, &mut notes);
+            ValueChecker { event_type: name, declared, is_accepted, problems, notes }.check(&mut file);
+            let leak = checker.check_new_version(descriptors, &file, last_locked).filter(|_| !is_accepted);
+            problems.extend(refresh_metadata(name, descriptors, is_accepted, &mut file).into_iter().chain(leak));
+        }
+        for (&version, entry) in &mut file.versions {
+            if !stored.contains_key(&version) && entry.payloads().is_empty() {
+                entry.generated = entry.samples.first().map(|sample| sample.payload.clone());
+            }
+            let gains_samples = |stored: &LockEntry| stored.samples.is_empty() && !entry.samples.is_empty();
+            if !options.add_missing && stored.get(&version).is_none_or(gains_samples) {
+                let compatibility =
+                    added.iter().find(|added| added.version == version).and_then(|new| new.compatibility);
+                let (event_type, path) = (name.to_owned(), file.path.clone());
+                problems.push(LockProblem::NotLocked { event_type, version, path, compatibility });
+            }
+        }
+        if file.versions != stored {
+            changed.push((checker, file));
+        }
+    }
+    if problems.len() > problem_count {
+        return;
+    }
+    if !options.add_missing {
+        return report.outdated.extend(changed.iter().map(|(checker, _)| checker.event_type.to_owned()));
+    }
+    for (checker, file) in changed {
+        match file.write() {
+            // The examples of the new entries have not been checked yet.
+            Ok(()) => checker.check_payloads(&file, problems),
             Err(problem) => problems.push(problem),
         }
     }
-    let mut file = match LockFile::read(options.directory, event_type) {
-        Ok(file) => file,
-        Err(problem) => return problems.push(problem),
+    notes.extend(added.last().and_then(|added| wide_integer_note(event_type, declared.get(&added.version)?)));
+    report.added.extend(added);
+    report.notes.extend(notes);
+}
+
+/// Lists the integers that can exceed JavaScript's `Number.MAX_SAFE_INTEGER`.
+fn wide_integer_note(event_type: &str, version: &DeclaredVersion) -> Option<String> {
+    let is_wide = |schema: &Value| {
+        let is_safe = |bound| schema.get(bound).and_then(Value::as_f64).is_some_and(|at| at.abs() < 2_f64.powi(53));
+        let bits = schema.get("format").and_then(Value::as_str).and_then(|format| format.split_once("int"));
+        matches!(bits, Some(("" | "u", "" | "64" | "128"))) && !(is_safe("minimum") && is_safe("maximum"))
     };
-    // Add examples before checking, because they may resolve a `MissingExample` problem.
-    let mut is_changed = options.add_missing && add_examples(&mut file, declared);
-    let checker = FileChecker { event_type, declared, latest, options };
-    checker.check_file(&file, problems);
-    problems.extend(checker.check_compatible_version(&file));
-    let mut added = Vec::new();
-    for (number, version) in declared {
-        if file.versions.contains_key(number) {
-            continue;
-        }
-        // Prefer the locked schema, which is more reliable than one reconstructed from the changelog.
-        let locked = file.versions.get(&(number - 1)).map(|previous| &previous.schema);
-        let previous = locked.or(declared.get(&(number - 1)).map(|previous| &previous.writer_schema));
-        let compatibility =
-            previous.map(|previous| Compatibility::between(previous, &version.writer_schema, &version.reader_schema));
-        let event_type = event_type.to_owned();
-        if options.add_missing {
-            file.versions.insert(*number, checker.new_entry(*number, version));
-            added.push(LockedVersion { event_type, version: *number, compatibility });
-            is_changed = true;
-        } else {
-            let path = file.path.clone();
-            problems.push(LockProblem::NotLocked { event_type, version: *number, path, compatibility });
-        }
-    }
-    if problems.len() > problem_count || !is_changed {
-        return;
-    }
-    match file.write() {
-        Ok(()) => {
-            // The examples of the new entries have not been checked yet.
-            checker.check_payloads(&file, problems);
-            report.added.extend(added);
-        }
-        Err(problem) => problems.push(problem),
-    }
+    let mut paths = find_paths(&version.writer_schema, &is_wide);
+    paths.iter_mut().filter(|path| path.is_empty()).for_each(|path| path.push('.'));
+    (!paths.is_empty()).then(|| {
+        format!("`{event_type}` has 64-bit integers, which JavaScript rounds above 2^53: `{}`", paths.join("`, `"))
+    })
 }
 
-/// Returns the current and former names of an event type that can have a lock file.
-pub(super) fn type_names(event: &'static EventDescriptor) -> impl Iterator<Item = &'static str> {
-    // Another producer's name for the event has no lock file, and may not be a valid file name.
-    let is_file_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c));
-    std::iter::once(event.event_type).chain(event.formerly.iter().copied().filter(is_file_name))
-}
-
-/// Adds newly declared examples to locked versions. Returns whether `file` changed.
-fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) -> bool {
-    let mut is_changed = false;
+/// Adds newly declared examples to locked versions.
+fn add_examples(file: &mut LockFile, declared: &BTreeMap<u16, DeclaredVersion>) {
     for (number, version) in declared {
         let Some(locked) = file.versions.get_mut(number) else { continue };
         for example in &version.examples {
             if !locked.examples.contains(example) {
                 locked.examples.push(example.clone());
-                is_changed = true;
             }
         }
     }
-    is_changed
 }
 
 impl FileChecker<'_> {
@@ -144,9 +152,8 @@ impl FileChecker<'_> {
         // Start with the latest version. Older versions are derived from it, so a change to it would otherwise be
         // reported for each of them.
         for (&version, locked) in file.versions.iter().rev() {
-            let Some(DeclaredVersion { event, writer_schema, reader_schema, .. }) = self.declared.get(&version) else {
-                continue;
-            };
+            let Some(declared) = self.declared.get(&version) else { continue };
+            let DeclaredVersion { event, writer_schema, reader_schema, .. } = declared;
             if is_equivalent(&locked.schema, writer_schema) {
                 continue;
             }
@@ -164,6 +171,10 @@ impl FileChecker<'_> {
                     compatibility,
                 });
                 return;
+            }
+            // Schemas omit aliases, so only the samples show whether former names are still read.
+            if is_renamed(&locked.schema, writer_schema) && has_same_values(declared, version, locked) {
+                continue;
             }
             if let Err(field_path) = check_readable(reader_schema, &locked.schema, Strictness::Lossless) {
                 let from_changelog = locked.from_changelog;
@@ -204,6 +215,21 @@ impl FileChecker<'_> {
         })
     }
 
+    /// Checks that a version after `last_locked` redacts the data that its predecessors do, under whichever name.
+    fn check_new_version(
+        &self,
+        descriptors: &[&'static EventDescriptor],
+        file: &LockFile,
+        last_locked: u16,
+    ) -> Option<LockProblem> {
+        let (&version, latest) = self.declared.last_key_value()?;
+        let earlier = file.versions.iter().filter(|(number, _)| (last_locked..version).contains(number));
+        let fields: BTreeSet<_> =
+            earlier.flat_map(|(&number, entry)| leaked_fields(descriptors, latest, number, entry)).collect();
+        let (event_type, fields) = (self.event_type.to_owned(), Vec::from_iter(fields));
+        (!fields.is_empty()).then_some(LockProblem::RedactionRemoved { event_type, version, fields })
+    }
+
     /// Checks that the examples and random payloads of every locked version upcast to the latest version.
     fn check_payloads(&self, file: &LockFile, problems: &mut Vec<LockProblem>) {
         for (&version, locked) in &file.versions {
@@ -236,7 +262,7 @@ impl FileChecker<'_> {
     }
 
     fn decode(&self, version: u16, payload: &Value) -> Result<(), DecodeError> {
-        decode(self.latest, self.event_type, version, payload)
+        (self.latest.check)(&RawEvent::new(self.event_type, version, payload.clone()))
     }
 
     /// Returns whether `payload` deserializes as `version`, even if upcasting then fails.
@@ -244,66 +270,27 @@ impl FileChecker<'_> {
         !matches!(self.decode(version, payload), Err(DecodeError::Payload { version: failed, .. }) if failed == version)
     }
 
-    fn new_entry(&self, number: u16, version: &DeclaredVersion) -> LockEntry {
-        let candidates = || {
-            [example_payload(&version.writer_schema), example_payload_with_empty_maps(&version.writer_schema)]
-                .into_iter()
-                .flatten()
-        };
-        let is_needed = version.examples.is_empty();
-        let generated = is_needed.then(|| candidates().find(|payload| self.deserializes(number, payload))).flatten();
-        LockEntry {
-            schema: version.writer_schema.clone(),
-            examples: version.examples.clone(),
-            generated,
-            from_changelog: number < self.latest.latest_version,
-            ..LockEntry::default()
+    /// Adds the declared versions that `file` lacks, without samples.
+    fn add_versions(&self, file: &mut LockFile) -> Vec<LockedVersion> {
+        let mut added = Vec::new();
+        for (&number, DeclaredVersion { writer_schema, reader_schema, examples, .. }) in self.declared {
+            if file.versions.contains_key(&number) {
+                continue;
+            }
+            let previous = file.versions.get(&(number - 1));
+            let compatibility = previous.map(|old| Compatibility::between(&old.schema, writer_schema, reader_schema));
+            let generated = example_payload(writer_schema)
+                .filter(|payload| examples.is_empty() && self.deserializes(number, payload));
+            let entry = LockEntry {
+                schema: writer_schema.clone(),
+                examples: examples.clone(),
+                generated,
+                from_changelog: number < self.latest.latest_version,
+                ..LockEntry::default()
+            };
+            file.versions.insert(number, entry);
+            added.push(LockedVersion { event_type: self.event_type.to_owned(), version: number, compatibility });
         }
+        added
     }
-}
-
-fn decode(event: &'static EventDescriptor, event_type: &str, version: u16, payload: &Value) -> Result<(), DecodeError> {
-    (event.check)(&RawEvent::new(event_type, version, payload.clone()))
-}
-
-/// Checks that each version still deserializes without a field that serialization may omit.
-fn check_optional_fields(
-    event_type: &str,
-    declared: &BTreeMap<u16, DeclaredVersion>,
-    latest: &'static EventDescriptor,
-    problems: &mut Vec<LockProblem>,
-) {
-    for (&version, DeclaredVersion { writer_schema, event, .. }) in declared {
-        let payload_error = |payload: &Value| match decode(latest, event_type, version, payload) {
-            Err(error @ DecodeError::Payload { version: failed, .. }) if failed == version => Some(error),
-            _ => None,
-        };
-        let Some(complete) = example_payload(writer_schema).filter(|complete| payload_error(complete).is_none()) else {
-            continue;
-        };
-        let missing =
-            omit_each_optional_field(writer_schema, &complete).into_iter().find_map(|reduced| payload_error(&reduced));
-        if let Some(source) = missing {
-            let (rust_path, source) = (event.rust_path, Box::new(source));
-            problems.push(LockProblem::RequiredFieldOmitted { rust_path, version, source });
-            return;
-        }
-    }
-}
-
-fn declared_versions(descriptors: &[&'static EventDescriptor]) -> BTreeMap<u16, DeclaredVersion> {
-    let mut declared = BTreeMap::new();
-    for event in descriptors {
-        for (number, schema) in (event.oldest_version..).zip(event.schemas) {
-            let writer_schema = schema(Contract::Serialize);
-            let examples = declared_examples(&writer_schema);
-            let (writer_schema, reader_schema) = (normalize(writer_schema), normalize(schema(Contract::Deserialize)));
-            declared.insert(number, DeclaredVersion { event, writer_schema, reader_schema, examples });
-        }
-    }
-    declared
-}
-
-fn declared_examples(schema: &Schema) -> Vec<Value> {
-    schema.get("examples").and_then(Value::as_array).cloned().unwrap_or_default()
 }

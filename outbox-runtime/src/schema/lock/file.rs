@@ -1,4 +1,4 @@
-//! Reading and writing of `<event type>.json`, which holds the schema and example payloads of each version.
+//! Reading and writing of `<event type>.json`, which holds the schema, examples and samples of each version.
 
 use std::{
     collections::BTreeMap,
@@ -7,6 +7,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::LockProblem;
@@ -22,6 +23,8 @@ const GENERATED_EXAMPLE_KEY: &str = "x-generated-example";
 const FROM_CHANGELOG_KEY: &str = "x-from-changelog";
 const DESCRIPTIONS_KEY: &str = "x-descriptions";
 const REDACTION_KEY: &str = "x-redact";
+const ACCEPTED_KEY: &str = "x-accepted-changes";
+const SAMPLES_KEY: &str = "x-samples";
 
 /// Keeps temporary file names unique within the process.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
@@ -37,7 +40,54 @@ pub(super) struct LockEntry {
     pub(super) from_changelog: bool,
     pub(super) descriptions: Descriptions,
     /// The redaction rules, which the CLI interprets. `None` if they are unknown.
-    pub(super) redaction: Option<Value>,
+    pub(super) redaction: Option<Vec<RedactionRule>>,
+    pub(super) samples: Vec<Sample>,
+    /// Counts the accepted changes to values and redaction rules, which tells them apart from a regenerated file.
+    pub(super) accepted: u32,
+}
+
+/// The stored form of a [`Redaction`](crate::Redaction).
+#[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum RedactionRule {
+    Fields(Vec<String>),
+    AllExcept(Vec<String>),
+}
+
+/// A payload and the values that it decodes to.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Sample {
+    pub(super) payload: Value,
+    /// The value as the payload's own version and as the next. `None` if decoding or upcasting fails.
+    pub(super) values: BTreeMap<u16, Option<String>>,
+}
+
+impl Sample {
+    fn from_fields(mut fields: Map<String, Value>) -> Result<Self, serde_json::Error> {
+        let invalid = |problem| <serde_json::Error as serde::de::Error>::custom(format!("a sample has {problem}"));
+        let payload = fields.remove("payload").ok_or_else(|| invalid("no `payload`"))?;
+        let values = fields.into_iter().map(|(key, value)| {
+            let version = key.strip_prefix('v').and_then(|number| number.parse().ok());
+            Ok((version.ok_or_else(|| invalid("an unknown key"))?, serde_json::from_value(value)?))
+        });
+        Ok(Self { payload, values: values.collect::<Result<_, serde_json::Error>>()? })
+    }
+
+    /// Puts the payload and each value on one line.
+    fn to_text(&self) -> String {
+        let values =
+            self.values.iter().map(|(version, value)| format!("\"v{version}\": {}", Value::from(value.clone())));
+        let lines: Vec<_> =
+            [format!("\"payload\": {}", sort_keys(self.payload.clone()))].into_iter().chain(values).collect();
+        format!("{{\n      {}\n    }}", lines.join(",\n      "))
+    }
+}
+
+fn take<T: serde::de::DeserializeOwned + Default>(
+    keywords: &mut Map<String, Value>,
+    key: &str,
+) -> serde_json::Result<T> {
+    keywords.remove(key).map_or_else(|| Ok(T::default()), serde_json::from_value)
 }
 
 impl LockEntry {
@@ -53,30 +103,38 @@ impl LockEntry {
         };
         let generated = keywords.remove(GENERATED_EXAMPLE_KEY);
         let from_changelog = keywords.remove(FROM_CHANGELOG_KEY) == Some(Value::Bool(true));
-        let descriptions: Descriptions =
-            keywords.remove(DESCRIPTIONS_KEY).map(serde_json::from_value).transpose()?.unwrap_or_default();
-        let redaction = keywords.remove(REDACTION_KEY);
+        let (descriptions, redaction) = (take(&mut keywords, DESCRIPTIONS_KEY)?, take(&mut keywords, REDACTION_KEY)?);
+        let samples: Vec<_> = take(&mut keywords, SAMPLES_KEY)?;
+        let samples = samples.into_iter().map(Sample::from_fields).collect::<Result<_, _>>()?;
+        let accepted = take(&mut keywords, ACCEPTED_KEY)?;
         // The file may have been edited, or written by a release that normalized less.
         let schema = normalize(keywords.into());
-        Ok(Self { schema, examples, generated, from_changelog, descriptions, redaction })
+        Ok(Self { schema, examples, generated, from_changelog, descriptions, redaction, samples, accepted })
     }
 
-    fn to_value(&self) -> Value {
-        let mut value = self.schema.clone();
-        if let Value::Object(keywords) = &mut value {
-            if !self.examples.is_empty() {
-                keywords.insert(EXAMPLES_KEY.into(), self.examples.clone().into());
-            }
-            if !self.descriptions.is_empty() {
-                keywords.insert(DESCRIPTIONS_KEY.into(), self.descriptions.clone().into_iter().collect());
-            }
-            keywords.extend(self.redaction.clone().map(|rules| (REDACTION_KEY.to_owned(), rules)));
-            if self.from_changelog {
-                keywords.insert(FROM_CHANGELOG_KEY.into(), true.into());
-            }
-            keywords.extend(self.generated.clone().map(|payload| (GENERATED_EXAMPLE_KEY.to_owned(), payload)));
+    fn to_text(&self) -> Result<String, serde_json::Error> {
+        let mut keywords = self.schema.as_object().cloned().unwrap_or_default();
+        if !self.examples.is_empty() {
+            keywords.insert(EXAMPLES_KEY.into(), self.examples.clone().into());
         }
-        value
+        if !self.descriptions.is_empty() {
+            keywords.insert(DESCRIPTIONS_KEY.into(), self.descriptions.clone().into_iter().collect());
+        }
+        if let Some(rules) = &self.redaction {
+            keywords.insert(REDACTION_KEY.into(), serde_json::to_value(rules)?);
+        }
+        if self.from_changelog {
+            keywords.insert(FROM_CHANGELOG_KEY.into(), true.into());
+        }
+        if self.accepted > 0 {
+            keywords.insert(ACCEPTED_KEY.into(), self.accepted.into());
+        }
+        keywords.extend(self.generated.clone().map(|payload| (GENERATED_EXAMPLE_KEY.to_owned(), payload)));
+        let separator = if keywords.is_empty() { "" } else { "," };
+        let text = serde_json::to_string_pretty(&sort_keys(keywords.into()))?;
+        let open = text.strip_suffix('}').unwrap_or_default().trim_end();
+        let samples: Vec<_> = self.samples.iter().map(Sample::to_text).collect();
+        Ok(format!("{open}{separator}\n  \"{SAMPLES_KEY}\": [\n    {}\n  ]\n}}", samples.join(",\n    ")))
     }
 }
 
@@ -109,8 +167,7 @@ impl LockFile {
         // Format the outer object manually to keep the versions in numeric order.
         let mut versions = Vec::new();
         for (version, entry) in &self.versions {
-            let schema =
-                serde_json::to_string_pretty(&sort_keys(entry.to_value())).map_err(|error| io_error(error.into()))?;
+            let schema = entry.to_text().map_err(|error| io_error(error.into()))?;
             versions.push(format!("  \"{version}\": {}", schema.replace('\n', "\n  ")));
         }
         let text = format!("{{\n{}\n}}\n", versions.join(",\n"));

@@ -4,7 +4,8 @@ use std::{path::Path, process::Command};
 
 use super::{
     error::LockProblem,
-    file::{LockEntry, LockFile, parse},
+    file::{LockEntry, LockFile, Sample, parse},
+    metadata::revealed_fields,
 };
 
 pub(super) fn check_against_revision(directory: &Path, revision: &str, problems: &mut Vec<LockProblem>) {
@@ -46,12 +47,22 @@ pub(super) fn check_against_revision(directory: &Path, revision: &str, problems:
     }
 }
 
-/// Returns whether `entry` preserves the schema and examples of `locked`. Adding examples is allowed.
+/// Returns whether `entry` preserves the schema, examples, samples and redaction rules of `locked`. Additions are allowed.
 fn is_preserved(locked: &LockEntry, entry: &LockEntry) -> bool {
     // A schema reconstructed from the changelog may be replaced, because the changelog may have been wrong.
     let is_reconstructed = locked.from_changelog && entry.from_changelog;
     let is_same = locked.schema == entry.schema && locked.generated == entry.generated;
-    (is_reconstructed || is_same) && locked.examples.iter().all(|payload| entry.examples.contains(payload))
+    let has_sample = |old: &Sample| {
+        let has_values = |new: &Sample| {
+            old.values.iter().all(|(version, value)| value.is_none() || new.values.get(version) == Some(value))
+        };
+        entry.samples.iter().any(|new| new.payload == old.payload && has_values(new))
+    };
+    let has_samples = locked.schema != entry.schema || locked.samples.iter().all(has_sample);
+    let is_redacted = revealed_fields(locked.redaction.as_deref().unwrap_or_default(), entry).is_empty();
+    (is_reconstructed || is_same)
+        && locked.examples.iter().all(|payload| entry.examples.contains(payload))
+        && (entry.accepted > locked.accepted || (has_samples && is_redacted))
 }
 
 fn run_git(working_dir: &Path, arguments: &[&str]) -> Result<String, String> {

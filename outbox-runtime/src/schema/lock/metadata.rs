@@ -1,62 +1,111 @@
 //! Stores descriptions and redaction rules in the lock files, for programs that do not link the event types.
-//!
-//! Neither affects the wire format, so a difference is reported but never fails a check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value};
 
 use super::{
+    declared::DeclaredVersion,
     error::LockProblem,
-    event_type::{LockOptions, type_names},
-    file::LockFile,
-    report::LockReport,
+    file::{LockEntry, LockFile, RedactionRule},
+    values::upcast,
 };
 use crate::{
     event::{EventDescriptor, Redaction},
     schema::descriptions::extract_descriptions,
 };
 
-/// Updates the lock files for all names of an event type or, in a read-only check, reports them as outdated.
+/// Updates `file` in memory. Returns a problem for each version with fields that would no longer be redacted, unless
+/// the change `is_accepted`.
 ///
 /// `descriptors` must be sorted by version.
 pub(super) fn refresh_metadata(
-    options: &LockOptions<'_>,
+    event_type: &str,
     descriptors: &[&'static EventDescriptor],
-    report: &mut LockReport,
-) -> Result<(), LockProblem> {
+    is_accepted: bool,
+    file: &mut LockFile,
+) -> Vec<LockProblem> {
     // The generated structs of older versions have placeholder docs, so those versions keep their stored descriptions.
     let handwritten: BTreeMap<_, _> = descriptors.iter().filter_map(|event| event.schemas().last()).collect();
-    for name in descriptors.iter().flat_map(|event| type_names(event)).collect::<BTreeSet<_>>() {
-        let mut file = LockFile::read(options.directory, name)?;
-        let stored = file.versions.clone();
-        for (version, entry) in &mut file.versions {
-            entry.redaction = redaction_rules(descriptors, *version);
-            if let Some(declared) = handwritten.get(version) {
-                entry.descriptions = extract_descriptions(declared.as_value(), &entry.schema);
-            }
+    let mut problems = Vec::new();
+    for (&version, entry) in &mut file.versions {
+        let stored = entry.redaction.replace(redaction_rules(descriptors, version));
+        let fields = revealed_fields(&stored.unwrap_or_default(), entry);
+        if is_accepted {
+            entry.accepted = entry.accepted.saturating_add((!fields.is_empty()).into());
+        } else if !fields.is_empty() {
+            problems.push(LockProblem::RedactionRemoved { event_type: event_type.to_owned(), version, fields });
         }
-        if file.versions == stored {
-            continue;
-        }
-        if options.add_missing {
-            file.write()?;
-        } else {
-            report.outdated.push(name.to_owned());
+        if let Some(declared) = handwritten.get(&version) {
+            entry.descriptions = extract_descriptions(declared.as_value(), &entry.schema);
         }
     }
-    Ok(())
+    problems
 }
 
-/// Returns the rules that [`redacted`](crate::redacted) applies to `version`, or `None` if it has no struct.
-fn redaction_rules(descriptors: &[&'static EventDescriptor], version: u16) -> Option<Value> {
+/// Returns the fields of `entry` that the `former` rules redact and its own do not. `*` stands for a map's entries, or
+/// for a payload that is not an object.
+pub(super) fn revealed_fields(former: &[RedactionRule], entry: &LockEntry) -> Vec<String> {
+    let rules = entry.redaction.as_deref().unwrap_or_default();
+    let payloads = entry.samples.iter().map(|sample| &sample.payload);
+    let objects = entry.schema.get("properties").into_iter().chain(payloads).filter_map(Value::as_object);
+    let names: BTreeSet<&str> = objects.flat_map(|fields| fields.keys().map(String::as_str)).collect();
+    let is_revealed = |name: &&str| hides(former, name) && !hides(rules, name);
+    let mut revealed: Vec<_> = names.iter().copied().filter(is_revealed).map(str::to_owned).collect();
+    if names.is_empty() && is_revealed(&"*") {
+        revealed.push("*".into());
+    }
+    revealed
+}
+
+/// Returns the visible fields of the latest version that an upcaster derives from a redacted field of `entry`.
+pub(super) fn leaked_fields(
+    descriptors: &[&'static EventDescriptor],
+    latest: &DeclaredVersion,
+    version: u16,
+    entry: &LockEntry,
+) -> BTreeSet<String> {
+    let rules = entry.redaction.clone().unwrap_or_else(|| redaction_rules(descriptors, version));
+    let latest_rules = redaction_rules(descriptors, latest.event.latest_version);
+    let payloads = || entry.samples.iter().filter_map(|sample| sample.payload.as_object());
+    let upcast = |payload: &Map<String, Value>| upcast(latest, version, &payload.clone().into());
+    let mut leaked = BTreeSet::new();
+    let Some((base, Value::Object(before))) = payloads().find_map(|base| Some((base, upcast(base)?))) else {
+        return leaked;
+    };
+    for (name, value) in payloads().flatten().filter(|(name, _)| hides(&rules, name)) {
+        let mut changed = base.clone();
+        changed.insert(name.clone(), value.clone());
+        let (Some(Value::Object(after)), Some(again)) = (upcast(&changed), upcast(base)) else { continue };
+        // A flag reveals too little to matter, and a random value nothing.
+        let is_derived = |(name, value): &(&String, &Value)| {
+            !value.is_boolean() && after.get(*name) != Some(*value) && again.get(*name) == Some(*value)
+        };
+        leaked.extend(
+            before.iter().filter(is_derived).map(|(name, _)| name).filter(|name| !hides(&latest_rules, name)).cloned(),
+        );
+    }
+    leaked
+}
+
+fn hides(rules: &[RedactionRule], field: &str) -> bool {
+    rules.iter().any(|rule| match rule {
+        RedactionRule::Fields(names) => names.iter().any(|name| name == field),
+        RedactionRule::AllExcept(names) => names.iter().all(|name| name != field),
+    })
+}
+
+/// Returns the rules that [`redacted`](crate::redacted) applies to `version`. Without a struct, it hides everything.
+fn redaction_rules(descriptors: &[&'static EventDescriptor], version: u16) -> Vec<RedactionRule> {
     let rule_of = |version: u16| descriptors.iter().find_map(|event| event.redaction(version));
-    let mut rules = vec![rule_of(version)?, rule_of(descriptors.last()?.latest_version)?];
+    let latest = descriptors.last().and_then(|latest| rule_of(latest.latest_version));
+    let mut rules: Vec<_> = [rule_of(version).unwrap_or(Redaction::AllExcept(&[]))].into_iter().chain(latest).collect();
     rules.dedup();
+    let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
     let rules = rules.into_iter().filter_map(|rule| match rule {
         Redaction::Fields([]) => None,
-        Redaction::Fields(names) => Some(json!({ "fields": names })),
-        Redaction::AllExcept(names) => Some(json!({ "all-except": names })),
+        Redaction::Fields(names) => Some(RedactionRule::Fields(owned(names))),
+        Redaction::AllExcept(names) => Some(RedactionRule::AllExcept(owned(names))),
     });
-    Some(rules.collect())
+    rules.collect()
 }

@@ -1,6 +1,7 @@
 //! Lock files and the checks that compare them with the code.
 
 mod aggregates;
+mod declared;
 mod error;
 mod event_type;
 mod file;
@@ -8,6 +9,7 @@ mod git;
 mod metadata;
 mod report;
 mod schema_lock;
+mod values;
 
 pub use error::{LockError, LockProblem};
 pub use report::{LockReport, LockedVersion};

@@ -30,9 +30,11 @@ pub struct LockReport {
     pub event_types: usize,
     /// The versions that this check added to the lock files.
     pub added: Vec<LockedVersion>,
-    /// The event types whose stored descriptions or redaction rules differ from the code.
+    /// The event types whose lock files lack examples or values, or have other descriptions or redaction rules.
     /// [`add_missing`](crate::schema::SchemaLock::add_missing) updates them instead.
     pub outdated: Vec<String>,
+    /// Remarks on what this check added, such as 64-bit integers or samples that an upcaster rejects.
+    pub notes: Vec<String>,
 }
 
 /// A version that a check added to a lock file. See [`LockReport`].
@@ -57,10 +59,22 @@ impl fmt::Display for LockReport {
                 write!(f, ", {compatibility}")?;
             }
         }
+        let changes = || self.added.iter().filter_map(|added| added.compatibility);
+        if changes().next().is_some() {
+            let others = changes().any(|change| change.breaks_consumers);
+            write!(
+                f,
+                "\nnote: deploy consumers first{}",
+                if others { ", including those in other languages" } else { "" }
+            )?;
+        }
+        for note in &self.notes {
+            write!(f, "\nnote: {note}")?;
+        }
         if !self.outdated.is_empty() {
             write!(
                 f,
-                "\nthe descriptions or redaction rules of `{}` are outdated; run `OUTBOX_LOCK=add cargo test`",
+                "\nthe lock files of `{}` are outdated; run `OUTBOX_LOCK=add cargo test`",
                 self.outdated.join("`, `")
             )?;
         }

@@ -9,11 +9,11 @@ use serde_json::Value;
 
 use super::{
     aggregates::check_aggregate_names,
+    declared::type_names,
     error::{LockError, LockProblem},
-    event_type::{LockOptions, check_event_type, type_names},
+    event_type::{LockOptions, check_event_type},
     file::{LockFile, list_event_types},
     git::check_against_revision,
-    metadata::refresh_metadata,
     report::LockReport,
 };
 use crate::event::EventDescriptor;
@@ -46,6 +46,7 @@ use crate::event::EventDescriptor;
 pub struct SchemaLock {
     directory: PathBuf,
     add_missing: bool,
+    accepted: Vec<String>,
     revision: Option<String>,
     random_payloads: u32,
     allow_missing_upcasters: bool,
@@ -57,6 +58,7 @@ impl SchemaLock {
         Self {
             directory: directory.into(),
             add_missing: false,
+            accepted: Vec::new(),
             revision: None,
             random_payloads: 0,
             allow_missing_upcasters: false,
@@ -65,20 +67,31 @@ impl SchemaLock {
 
     /// Creates a check configured from the environment.
     ///
-    /// `OUTBOX_LOCK=add` enables [`add_missing`](Self::add_missing), and `OUTBOX_LOCK_AGAINST=<revision>` sets
-    /// [`against`](Self::against).
+    /// `OUTBOX_LOCK=add` enables [`add_missing`](Self::add_missing), `OUTBOX_LOCK_ACCEPT=<type>,<type>` calls
+    /// [`accept`](Self::accept), and `OUTBOX_LOCK_AGAINST=<revision>` sets [`against`](Self::against).
     pub fn from_env(directory: impl Into<PathBuf>) -> Self {
         let add_missing = std::env::var_os("OUTBOX_LOCK").is_some_and(|value| value == "add");
         let revision = std::env::var("OUTBOX_LOCK_AGAINST").ok().filter(|revision| !revision.is_empty());
-        Self { add_missing, revision, ..Self::new(directory) }
+        let accepted = std::env::var("OUTBOX_LOCK_ACCEPT").unwrap_or_default();
+        let accepted = accepted.split(',').map(|event_type| event_type.trim().to_owned()).collect();
+        Self { add_missing, accepted, revision, ..Self::new(directory) }
     }
 
     /// Sets whether missing versions, examples and aggregate names are added to the lock files. Defaults to `false`.
     ///
-    /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one. Locked
-    /// schemas are never overwritten, but their descriptions and redaction rules are updated.
+    /// Each version is stored with its `#[schemars(example = …)]` payloads or, if it has none, a generated one, and
+    /// with samples. Locked schemas and values are never overwritten. Descriptions and redaction rules are updated.
     pub fn add_missing(mut self, add_missing: bool) -> Self {
         self.add_missing = add_missing;
+        self
+    }
+
+    /// Accepts changed values and removed redaction rules of an event type, and updates its lock files as
+    /// [`add_missing`](Self::add_missing) does. Review the resulting changes to the files.
+    ///
+    /// Stored events are then read with the new values. A changed schema still needs a new version.
+    pub fn accept(mut self, event_type: impl Into<String>) -> Self {
+        self.accepted.push(event_type.into());
         self
     }
 
@@ -161,21 +174,20 @@ impl SchemaLock {
         }
         check_case_collisions(&types, &mut problems);
         let mut report = LockReport { event_types: types.len(), ..LockReport::default() };
-        let options = LockOptions {
-            directory: &self.directory,
-            add_missing: self.add_missing,
-            random_payloads: self.random_payloads,
-            allow_missing_upcasters: self.allow_missing_upcasters,
-        };
         for (event_type, descriptors) in &mut types {
+            let is_accepted = self.accepted.iter().any(|name| descriptors.iter().any(|event| event.matches_type(name)));
+            let options = LockOptions {
+                directory: &self.directory,
+                add_missing: self.add_missing || is_accepted,
+                is_accepted,
+                random_payloads: self.random_payloads,
+                allow_missing_upcasters: self.allow_missing_upcasters,
+            };
             descriptors.sort_by_key(|event| (event.latest_version, event.rust_path));
             let before = problems.len();
             check_duplicate_versions(descriptors, &mut problems);
             if problems.len() == before {
                 check_event_type(&options, event_type, descriptors, &mut report, &mut problems);
-            }
-            if problems.len() == before {
-                problems.extend(refresh_metadata(&options, descriptors, &mut report).err());
             }
         }
         if !types.is_empty() {

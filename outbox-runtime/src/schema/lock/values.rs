@@ -1,0 +1,284 @@
+//! Locks sample payloads of each version together with the values that they decode to.
+
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
+
+use serde_json::Value;
+
+use super::{
+    declared::DeclaredVersion,
+    error::LockProblem,
+    file::{LockEntry, LockFile, Sample},
+};
+use crate::{
+    event::{DecodeError, RawEvent, UpcasterError, chain, find_key},
+    schema::{
+        compatibility::{find_hidden_variant, find_paths},
+        samples::{Gap, Rejection, generate},
+        value::{Difference, Node, find_difference},
+    },
+};
+
+/// How often a payload is decoded to find the parts that are not deterministic, such as the order of a `HashSet`.
+const REPETITIONS: usize = 12;
+
+/// Why a payload has no value.
+enum Failure {
+    /// The program lacks an `#[upcaster]` function. Another check reports this unless it is allowed.
+    NoUpcaster,
+    Error(String),
+}
+
+impl Failure {
+    fn into_text(self) -> String {
+        if let Self::Error(text) = self { text } else { String::new() }
+    }
+}
+
+/// Checks the samples in the lock file for one name of an event type, and adds missing ones in memory.
+pub(super) struct ValueChecker<'a> {
+    pub(super) event_type: &'a str,
+    pub(super) declared: &'a BTreeMap<u16, DeclaredVersion>,
+    /// Whether changed values replace the locked ones.
+    pub(super) is_accepted: bool,
+    pub(super) problems: &'a mut Vec<LockProblem>,
+    pub(super) notes: &'a mut Vec<String>,
+}
+
+impl ValueChecker<'_> {
+    pub(super) fn check(&mut self, file: &mut LockFile) {
+        let (mut changed_readers, mut own_values) = (Vec::new(), BTreeMap::new());
+        for (&version, entry) in file.versions.iter_mut().rev() {
+            self.add_samples(version, entry);
+            // Later steps are checked with the samples of later versions.
+            let next = self.declared.keys().copied().find(|reader| *reader > version);
+            let recorded = entry.samples.iter().flat_map(|sample| sample.values.keys().copied());
+            let mut readers: Vec<u16> = recorded.chain([version]).chain(next).collect();
+            readers.sort_unstable();
+            readers.dedup();
+            for reader in readers {
+                let Some(problem) = self.check_reader(version, reader, entry, own_values.entry(reader).or_default())
+                else {
+                    continue;
+                };
+                // A change to a reader also affects the payloads that are upcast to it.
+                if !changed_readers.contains(&reader) {
+                    self.problems.push(problem);
+                }
+                changed_readers.push(version);
+                break;
+            }
+            if !changed_readers.contains(&version) {
+                self.check_round_trip(version, entry);
+            }
+        }
+    }
+
+    /// Returns the declaration of `version` if events of that version can be emitted.
+    fn emitted(&self, version: u16) -> Option<&DeclaredVersion> {
+        let declared = self.declared.get(&version);
+        declared.filter(|declared| declared.event.latest_version == version && !declared.event.retired)
+    }
+
+    fn add_samples(&mut self, version: u16, entry: &mut LockEntry) {
+        let mut payloads = entry.examples.clone();
+        if let Some(declared) = self.declared.get(&version).filter(|_| entry.samples.is_empty()) {
+            // Older versions have no examples of their own, but share most fields with the latest.
+            let inherited = self.declared.values().flat_map(|declared| declared.examples.iter().cloned());
+            let examples: Vec<_> = payloads.iter().cloned().chain(inherited).collect();
+            let decode = |payload: &Value| {
+                let result = attempt(|| (declared.show)(&raw(declared, version, payload))).map(drop);
+                result.map_err(|failure| Rejection { payload: payload.clone(), reason: failure.into_text() })
+            };
+            let (generated, gaps) = generate(&declared.source_schema, &examples, &decode);
+            payloads.splice(..0, generated);
+            for Gap { path, rejection: Rejection { payload, reason } } in gaps {
+                if self.emitted(version).is_some() || reason.contains("missing field") {
+                    let rust_path = declared.event.rust_path;
+                    self.problems.push(LockProblem::Unreadable { rust_path, version, payload, reason });
+                } else {
+                    let (event_type, part) = (self.event_type, if path.is_empty() { "." } else { &path });
+                    self.notes.push(format!("no sample of `{event_type}` version {version} covers `{part}`: {reason}"));
+                }
+            }
+        }
+        for payload in payloads {
+            if !entry.samples.iter().any(|sample| sample.payload == payload) {
+                entry.samples.push(Sample { payload, values: BTreeMap::new() });
+            }
+        }
+    }
+
+    /// Compares the samples of `version`, as `reader` decodes them, with their locked values. Records missing values.
+    ///
+    /// `own_values` holds the locked and current values of the reader's own samples, which must be checked first. They
+    /// contain every variant, so they tell a renamed variant from an upcaster that chooses another one.
+    fn check_reader(
+        &mut self,
+        version: u16,
+        reader: u16,
+        entry: &mut LockEntry,
+        own_values: &mut Vec<(Node, Node)>,
+    ) -> Option<LockProblem> {
+        let declared = self.declared.get(&reader)?;
+        let mut current = Vec::new();
+        for sample in &entry.samples {
+            current.push(match read(declared, version, &sample.payload) {
+                Err(Failure::NoUpcaster) => return None,
+                result => result.map_err(Failure::into_text),
+            });
+        }
+        let samples = entry.samples.iter().zip(&current);
+        let locked =
+            samples.filter_map(|(sample, current)| Some((sample, sample.values.get(&reader)?.as_ref()?, current)));
+        let locked: Vec<_> = locked.collect();
+        let pairs: Option<Vec<_>> =
+            locked.iter().map(|(_, text, current)| Some((Node::parse(text), current.as_ref().ok()?.clone()))).collect();
+        let failed = locked.iter().position(|(.., current)| current.is_err());
+        let pairs = [pairs.unwrap_or_default(), own_values.clone()].concat();
+        let difference =
+            failed.map(|index| Difference { index, path: String::new() }).or_else(|| find_difference(&pairs));
+        if reader == version && difference.is_none() {
+            *own_values = pairs;
+        }
+        if let Some(Difference { index, path }) = difference.clone().filter(|_| !self.is_accepted) {
+            let (sample, locked, current) = locked.get(index).or(locked.first())?;
+            return Some(LockProblem::ValueChanged {
+                event_type: self.event_type.to_owned(),
+                version,
+                reader,
+                field_path: path,
+                payload: Box::new(sample.payload.clone()),
+                locked: (*locked).clone(),
+                current: current.as_ref().map_or_else(|error| format!("error: {error}"), Node::to_string),
+            });
+        }
+        entry.accepted = entry.accepted.saturating_add(difference.is_some().into());
+        let mut new_failure = None;
+        for (sample, current) in entry.samples.iter_mut().zip(current) {
+            let previous = sample.values.get(&reader);
+            if previous.is_none() {
+                new_failure =
+                    new_failure.or(current.as_ref().err().map(|error| (sample.payload.clone(), error.clone())));
+            }
+            if difference.is_some() || previous.is_none_or(Option::is_none) {
+                let value = current.ok().map(|value| masked(value, declared, version, &sample.payload).to_string());
+                sample.values.insert(reader, value);
+            }
+        }
+        if let Some((payload, error)) = new_failure {
+            self.notes.push(format!("consumers would quarantine the sample {payload}: {error}"));
+        }
+        None
+    }
+
+    /// Checks that the events which the samples decode to keep their values when they are saved and read.
+    fn check_round_trip(&mut self, version: u16, entry: &mut LockEntry) {
+        let Some(declared) = self.declared.get(&version).filter(|_| self.emitted(version).is_some()) else { return };
+        let rust_path = declared.event.rust_path;
+        if let Some(field_path) = find_hidden_variant(&declared.reader_schema) {
+            return self.problems.push(LockProblem::HiddenVariant { rust_path, field_path });
+        }
+        for sample in &mut entry.samples {
+            let saved = upcast(declared, version, &sample.payload);
+            let (Some(mut payload), Ok(value)) = (saved, read(declared, version, &sample.payload)) else { continue };
+            payload.sort_all_objects();
+            let is_complete = !drops_data(&declared.writer_schema, &sample.payload, &payload);
+            let is_same = |again: &Node| {
+                let masked = || masked(value.clone(), declared, version, &sample.payload);
+                *again == value
+                    || find_difference(&[(masked(), again.clone()), (value.clone(), value.clone())]).is_none()
+            };
+            let reason = match read(declared, version, &payload) {
+                Ok(again) if is_complete && is_same(&again) => continue,
+                // The type normalizes its values, so the sample is replaced by one that it can write.
+                Ok(again) if self.is_accepted => {
+                    let values = [(version, Some(masked(again, declared, version, &payload).to_string()))].into();
+                    *sample = Sample { payload, values };
+                    entry.accepted = entry.accepted.saturating_add(1);
+                    continue;
+                }
+                Ok(_) if !is_complete => {
+                    let (event_type, saved) = (self.event_type.to_owned(), sample.payload.to_string());
+                    let (payload, read) = (sample.payload.clone().into(), value.to_string());
+                    return self.problems.push(LockProblem::ValueNotPreserved { event_type, payload, saved, read });
+                }
+                Ok(again) => {
+                    let (event_type, saved, read) = (self.event_type.to_owned(), value.to_string(), again.to_string());
+                    return self.problems.push(LockProblem::ValueNotPreserved {
+                        event_type,
+                        payload: payload.into(),
+                        saved,
+                        read,
+                    });
+                }
+                Err(failure) => failure.into_text(),
+            };
+            return self.problems.push(LockProblem::Unreadable { rust_path, version, payload, reason });
+        }
+    }
+}
+
+fn raw(reader: &DeclaredVersion, version: u16, payload: &Value) -> RawEvent {
+    RawEvent::new(reader.event.event_type, version, payload.clone())
+}
+
+/// Decodes a payload of `version` as `reader`.
+fn read(reader: &DeclaredVersion, version: u16, payload: &Value) -> Result<Node, Failure> {
+    attempt(|| (reader.show)(&raw(reader, version, payload))).map(|fields| Node::from_fields(&fields))
+}
+
+/// Masks the parts of `value` that differ when its payload is decoded again.
+fn masked(mut value: Node, reader: &DeclaredVersion, version: u16, payload: &Value) -> Node {
+    for again in (0..REPETITIONS).filter_map(|_| read(reader, version, payload).ok()) {
+        value.mask_differences(&again);
+    }
+    value
+}
+
+/// Decodes a payload of `version` and serializes the latest version. Returns `None` if that is retired or fails.
+pub(super) fn upcast(latest: &DeclaredVersion, version: u16, payload: &Value) -> Option<Value> {
+    attempt(|| (latest.event.upcast)(&raw(latest, version, payload))).ok()?
+}
+
+/// Returns whether decoding a sample and serializing it again rounds an integer or drops a field that is always
+/// written. Serde has then chosen another variant, or `None` for a flattened `Option`.
+fn drops_data(schema: &Value, sample: &Value, saved: &Value) -> bool {
+    let is_optional = |key: &str| {
+        let declares_optional = |object: &Value| {
+            let required = object.get("required").and_then(Value::as_array);
+            object.get("properties").is_some_and(|fields| fields.get(key).is_some())
+                && required.is_none_or(|names| names.iter().all(|name| name != key))
+        };
+        !find_paths(schema, &declares_optional).is_empty()
+    };
+    let is_required = |key: &str| {
+        let requires = |object: &Value| {
+            object.get("required").and_then(Value::as_array).is_some_and(|names| names.iter().any(|name| name == key))
+        };
+        !find_paths(schema, &requires).is_empty()
+    };
+    let is_dropped = |key: &str, value: &Value, saved: Option<&Value>| match saved {
+        None => is_required(key) && !is_optional(key),
+        Some(saved) => saved.is_f64() && value.as_u64().is_some_and(|integer| integer > 1 << 53),
+    };
+    find_key(sample, saved, &is_dropped).is_some()
+}
+
+/// Runs application code, which may panic on an extreme value.
+fn attempt<T>(decode: impl FnOnce() -> Result<T, DecodeError>) -> Result<T, Failure> {
+    match catch_unwind(AssertUnwindSafe(decode)) {
+        Ok(Err(error)) if UpcasterError::cause_of(&error).is_some() => Err(Failure::NoUpcaster),
+        Ok(result) => result.map_err(|error| Failure::Error(chain(&error))),
+        Err(_) => Err(Failure::Error("decoding or upcasting panicked".into())),
+    }
+}
+
+/// Returns whether `entry` has samples, and `reader` decodes all of them to their locked values.
+pub(super) fn has_same_values(reader: &DeclaredVersion, version: u16, entry: &LockEntry) -> bool {
+    let locked = entry.samples.iter().filter_map(|sample| Some((sample, sample.values.get(&version)?.as_ref()?)));
+    let pairs = locked.map(|(sample, text)| Some((Node::parse(text), read(reader, version, &sample.payload).ok()?)));
+    pairs.collect::<Option<Vec<_>>>().is_some_and(|pairs| !pairs.is_empty() && find_difference(&pairs).is_none())
+}

@@ -1,0 +1,359 @@
+//! Locked values and redaction rules. `pairs/` covers changes to serde attributes.
+#![allow(dead_code, reason = "the lock reads the fields")]
+
+use std::collections::BTreeMap;
+
+use outbox_runtime::{
+    BoxError, EventDescriptor,
+    prelude::*,
+    schema::{LockError, LockProblem, LockReport, SchemaLock},
+};
+
+use super::{LockDir, single_problem};
+
+/// Declares one revision of the event `valued`.
+macro_rules! revision {
+    ($module:ident: $(#[$($attribute:tt)*])* { $($fields:tt)* } $($item:item)*) => {
+        mod $module {
+            use super::*;
+            #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+            $(#[$($attribute)*])*
+            pub struct Event { $($fields)* }
+            $($item)*
+        }
+    };
+}
+
+pub(super) fn check(lock: &SchemaLock, module: &str) -> Result<LockReport, LockError> {
+    let part = format!("::schema::values::{module}::");
+    lock.check_events(EventDescriptor::all().filter(|event| event.rust_path.contains(&part)))
+}
+
+fn add(locks: &LockDir, module: &str) -> Result<LockReport, LockError> {
+    check(&locks.lock().add_missing(true), module)
+}
+
+/// Returns a directory in which the revisions have been locked in turn.
+pub(super) fn locked(modules: &[&str]) -> LockDir {
+    let locks = LockDir::new();
+    for module in modules {
+        add(&locks, module).unwrap_or_else(|error| panic!("{module}: {error}"));
+        let report = check(&locks.lock(), module).unwrap_or_else(|error| panic!("{module}: {error}"));
+        assert!(report.outdated.is_empty() && report.notes.is_empty(), "{module}: {report}");
+    }
+    locks
+}
+
+revision!(amount: #[event(type = "valued", version = 1)] { amount: u32 });
+revision!(added_30: #[event(type = "valued", version = 2)] #[changed(in = 2, added(days = 30))] { amount: u32, days: u8 });
+revision!(added_14: #[event(type = "valued", version = 2)] #[changed(in = 2, added(days = 14))] { amount: u32, days: u8 });
+revision!(added_14_v3:
+    #[event(type = "valued", version = 3)]
+    #[changed(in = 2, added(days = 14))]
+    #[changed(in = 3, renamed(amount => total))]
+    { total: u32, days: u8 }
+);
+revision!(added_inr:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, added(unit = Unit::Inr))] { amount: u32, unit: Unit }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    pub enum Unit { Inr, Eur }
+);
+revision!(added_eur:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, added(unit = Unit::Eur))] { amount: u32, unit: Unit }
+    use super::added_inr::Unit;
+);
+revision!(times_100:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, retyped(amount: u32), external)] { amount: u32 }
+    #[upcaster]
+    fn to_cents(old: EventV1, _: &EventContext) -> Result<EventV2, BoxError> {
+        Ok(EventV2 { amount: old.amount.checked_mul(100).ok_or("overflow")? })
+    }
+);
+revision!(times_1000:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, retyped(amount: u32), external)] { amount: u32 }
+    #[upcaster]
+    fn to_cents(old: EventV1, _: &EventContext) -> Result<EventV2, BoxError> {
+        Ok(EventV2 { amount: old.amount.checked_mul(1_000).ok_or("overflow")? })
+    }
+);
+revision!(json_copy:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, json = convert)] { total: u32 }
+    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "required upcaster signature")]
+    fn convert(old: serde_json::Value, _: &EventContext) -> Result<serde_json::Value, BoxError> {
+        Ok(serde_json::json!({ "total": old["amount"] }))
+    }
+);
+revision!(json_zero:
+    #[event(type = "valued", version = 2)] #[changed(in = 2, json = convert)] { total: u32 }
+    #[allow(clippy::unnecessary_wraps, reason = "required upcaster signature")]
+    fn convert(_: serde_json::Value, _: &EventContext) -> Result<serde_json::Value, BoxError> {
+        Ok(serde_json::json!({ "total": 0 }))
+    }
+);
+
+#[test]
+fn edited_upcaster_fails_until_it_is_accepted() {
+    for (before, after, field, old, new) in [
+        ("added_30", "added_14", "days", "days: 30", "days: 14"),
+        ("added_30", "added_14_v3", "days", "days: 30", "days: 14"),
+        ("added_inr", "added_eur", "unit", "unit: Inr", "unit: Eur"),
+        ("times_100", "times_1000", "amount", "amount: 200 ", "amount: 2000 "),
+        ("json_copy", "json_zero", "total", "total: 2", "total: 0"),
+    ] {
+        let locks = locked(&["amount", before]);
+        let text = locks.read("valued.json");
+        let error = check(&locks.lock().add_missing(true).accept("another"), after).unwrap_err();
+        let [LockProblem::ValueChanged { version: 1, reader: 2, field_path, locked, current, .. }] =
+            &error.problems[..]
+        else {
+            panic!("{after}: {error}")
+        };
+        // A sample that no longer upcasts has no field.
+        assert!(field_path == field || current.contains("overflow"), "{error}");
+        assert!(locked.contains(old) && current.contains(new), "{error}");
+        assert!(error.to_string().contains("OUTBOX_LOCK_ACCEPT=valued"), "{error}");
+        assert_eq!(locks.read("valued.json"), text);
+
+        check(&locks.lock().accept("valued"), after).unwrap_or_else(|error| panic!("{error}"));
+        check(&locks.lock(), after).unwrap_or_else(|error| panic!("{error}"));
+        assert!(locks.read("valued.json").contains(new));
+    }
+}
+
+#[test]
+fn samples_that_an_upcaster_rejects_are_reported_once() {
+    let locks = locked(&["amount"]);
+    let report = add(&locks, "times_100").unwrap().to_string();
+    assert!(report.contains(r#"would quarantine the sample {"amount":4294967295}"#), "{report}");
+    assert!(add(&locks, "times_100").unwrap().notes.is_empty());
+}
+
+#[test]
+fn accepting_does_not_allow_a_changed_schema() {
+    let (problem, _) = single_problem(check(&locked(&["amount"]).lock().accept("valued"), "wide"));
+    assert!(matches!(problem, LockProblem::Changed { .. }), "{problem}");
+}
+
+#[test]
+fn version_without_samples_is_not_locked() {
+    let locks = locked(&["amount"]);
+    let mut file: serde_json::Value = serde_json::from_str(&locks.read("valued.json")).unwrap();
+    file["1"].as_object_mut().unwrap().remove("x-samples").unwrap();
+    std::fs::write(locks.path().join("valued.json"), file.to_string()).unwrap();
+    assert!(matches!(single_problem(check(&locks.lock(), "amount")).0, LockProblem::NotLocked { version: 1, .. }));
+}
+
+revision!(tagged_map:
+    #[event(type = "valued", version = 1)] { stock: Vec<Stock> }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    #[serde(tag = "kind")]
+    pub enum Stock { Empty, Shelved { shelves: BTreeMap<u32, u8> } }
+);
+revision!(hidden_variant:
+    #[event(type = "valued", version = 1)] { party: Option<Party> }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    pub enum Party { Person { name: String }, Company { name: String, vat: String } }
+);
+revision!(hidden_unit:
+    #[event(type = "valued", version = 1)] { state: State }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    pub enum State { Unknown, Withheld, Known(u8) }
+);
+revision!(rounded_integer:
+    #[event(type = "valued", version = 1)] { amount: Amount }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    #[serde(untagged)]
+    pub enum Amount { Float(f64), Integer(i64) }
+);
+revision!(flattened_tagged_map:
+    #[event(type = "valued", version = 1)] { #[serde(flatten)] stock: Option<tagged_map::Stock> }
+);
+revision!(zero_becomes_default:
+    #[event(type = "valued", version = 1)] { #[serde(default = "thirty", skip_serializing_if = "is_zero")] days: u8 }
+    fn thirty() -> u8 { 30 }
+    #[allow(clippy::trivially_copy_pass_by_ref, reason = "required by serde")]
+    fn is_zero(days: &u8) -> bool { *days == 0 }
+);
+
+#[test]
+fn type_that_cannot_read_its_own_values_is_not_locked() {
+    let locks = LockDir::new();
+    let (problem, text) = single_problem(add(&locks, "tagged_map"));
+    assert!(matches!(problem, LockProblem::Unreadable { .. }) && text.contains(r#""shelves":{"1":"#), "{text}");
+    let (problem, _) = single_problem(add(&locks, "hidden_variant"));
+    assert!(matches!(&problem, LockProblem::HiddenVariant { field_path, .. } if field_path == "party"), "{problem}");
+    assert!(matches!(single_problem(add(&locks, "hidden_unit")).0, LockProblem::HiddenVariant { .. }));
+    for module in ["rounded_integer", "flattened_tagged_map"] {
+        assert!(matches!(single_problem(add(&locks, module)).0, LockProblem::ValueNotPreserved { .. }), "{module}");
+    }
+    let (problem, text) = single_problem(add(&locks, "zero_becomes_default"));
+    assert!(matches!(problem, LockProblem::ValueNotPreserved { .. }) && text.contains("{ days: 30 }"), "{text}");
+    assert!(!locks.path().join("valued.json").exists());
+
+    check(&locks.lock().accept("valued"), "zero_becomes_default").unwrap_or_else(|error| panic!("{error}"));
+    check(&locks.lock(), "zero_becomes_default").unwrap_or_else(|error| panic!("{error}"));
+}
+
+/// A string that must start with `SKU-`, which its schema does not state.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(try_from = "String")]
+pub struct Sku(String);
+
+impl TryFrom<String> for Sku {
+    type Error = &'static str;
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        if text.starts_with("SKU-") { Ok(Self(text)) } else { Err("not a SKU") }
+    }
+}
+
+revision!(strict: #[event(type = "valued", version = 1)] { note: String, sku: Option<Sku> });
+revision!(strict_with_examples:
+    #[event(type = "valued", version = 1)]
+    {
+        #[schemars(example = &"SKU-1")] sku: Sku,
+        #[schemars(example = serde_json::json!({ "SKU-2": 1 }))] counts: BTreeMap<Sku, u8>,
+        by_size: BTreeMap<Size, std::net::SocketAddr>,
+    }
+    #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+    pub enum Size {
+        /// With this comment, the schema does not list the keys.
+        Small,
+    }
+);
+
+#[test]
+fn type_that_is_stricter_than_its_schema_needs_an_example() {
+    let (problem, text) = single_problem(add(&LockDir::new(), "strict"));
+    assert!(matches!(problem, LockProblem::Unreadable { .. }) && text.contains("#[schemars(example"), "{text}");
+    let text = locked(&["strict_with_examples"]).read("valued.json");
+    for part in ["sku: Sku('SKU-1')", "counts: { Sku('SKU-2'): ", "by_size: { Small: 192.0.2.1:80 }"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+}
+
+revision!(unusual_fields:
+    #[event(type = "valued", version = 1)] { opaque: Opaque, timed: Timed, set: std::collections::HashSet<String> }
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    pub struct Opaque { count: u8 }
+    impl std::fmt::Debug for Opaque {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result { f.write_str("it's <secret") }
+    }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    pub struct Timed { count: u8, #[serde(skip, default = "uuid::Uuid::now_v7")] id: uuid::Uuid }
+);
+
+mod without_debug {
+    use super::*;
+    #[derive(Serialize, Deserialize, JsonSchema)]
+    pub struct Inner {
+        count: u8,
+    }
+    #[derive(Serialize, Deserialize, JsonSchema, DomainEvent)]
+    #[event(type = "valued", version = 1)]
+    pub struct Event {
+        inner: Inner,
+    }
+}
+
+#[test]
+fn lock_files_are_deterministic_for_any_field_type() {
+    for (module, part) in [("unusual_fields", "id: _ }"), ("without_debug", "{ inner: { 'count': 2 } }")] {
+        let text = locked(&[module]).read("valued.json");
+        assert!(text.contains(part), "{text}");
+        assert_eq!(locked(&[module]).read("valued.json"), text);
+    }
+}
+
+revision!(person: #[event(type = "valued", version = 1, redact(email, name))] { email: String, name: String });
+revision!(person_renamed:
+    #[event(type = "valued", version = 2, redact(email, full_name))]
+    #[changed(in = 2, renamed(name => full_name))]
+    { email: String, full_name: String }
+);
+revision!(person_split:
+    #[event(type = "valued", version = 3, redact(email, first, last))]
+    #[changed(in = 2, renamed(name => full_name))]
+    #[changed(in = 3, removed(full_name: String), added(first = String::new(), last = String::new()))]
+    { email: String, first: String, last: String }
+);
+revision!(person_split_redacted:
+    #[event(type = "valued", version = 3, redact(email, first, last, full_name))]
+    #[changed(in = 2, renamed(name => full_name))]
+    #[changed(in = 3, removed(full_name: String), added(first = String::new(), last = String::new()))]
+    { email: String, first: String, last: String }
+);
+revision!(person_public: #[event(type = "valued", version = 1, redact(email))] { email: String, name: String });
+revision!(person_rewritten:
+    #[event(type = "valued", version = 2, redact(email))]
+    #[changed(in = 2, from = Old, with = convert)]
+    { email: String, name: String }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+    #[event(type = "valued", version = 1, retired, redact(email, name))]
+    pub struct Old { email: String, name: String }
+    #[allow(clippy::unnecessary_wraps, reason = "required upcaster signature")]
+    fn convert(Old { email, name }: Old, _: &EventContext) -> Result<Event, BoxError> { Ok(Event { email, name }) }
+);
+
+revision!(person_moved:
+    #[event(type = "valued", version = 2, redact(email, name))]
+    #[changed(in = 2, renamed(email => old_email), added(email = String::new()))]
+    { email: String, old_email: String, name: String }
+);
+revision!(person_as_json:
+    #[event(type = "valued", version = 2, redact(email))] #[changed(in = 2, json = convert)]
+    { email: String, initial: String, has_name: bool }
+    #[allow(clippy::unnecessary_wraps, clippy::needless_pass_by_value, reason = "required upcaster signature")]
+    fn convert(old: serde_json::Value, _: &EventContext) -> Result<serde_json::Value, BoxError> {
+        let initial: String = old["name"].as_str().unwrap_or_default().chars().take(1).collect();
+        Ok(serde_json::json!({ "email": old["email"], "has_name": !initial.is_empty(), "initial": initial }))
+    }
+);
+
+#[test]
+fn redacted_field_stays_redacted_until_its_removal_is_accepted() {
+    for (history, module, expected) in [
+        (&["person", "person_renamed"][..], "person_split", &[(1, "name"), (2, "full_name")][..]),
+        (&["person"], "person_public", &[(1, "name")]),
+        (&["person"], "person_rewritten", &[(2, "name")]),
+        (&["person"], "person_moved", &[(2, "old_email")]),
+        (&["person"], "person_as_json", &[(2, "initial")]),
+    ] {
+        let locks = locked(history);
+        let text = locks.read("valued.json");
+        let error = add(&locks, module).unwrap_err();
+        let revealed = error.problems.iter().map(|problem| match problem {
+            LockProblem::RedactionRemoved { version, fields, .. } => (*version, fields.join(",")),
+            other => panic!("{other}"),
+        });
+        assert!(revealed.eq(expected.iter().map(|(version, name)| (*version, (*name).to_owned()))), "{error}");
+        assert_eq!(locks.read("valued.json"), text);
+        assert!(check(&locks.lock(), module).unwrap_err().to_string().contains("would show redacted data in `"));
+
+        check(&locks.lock().accept("valued"), module).unwrap_or_else(|error| panic!("{error}"));
+        check(&locks.lock(), module).unwrap_or_else(|error| panic!("{error}"));
+    }
+    locked(&["person", "person_renamed", "person_split_redacted"]);
+}
+
+revision!(wide:
+    #[event(type = "valued", version = 1)]
+    { amount: u32, lines: Vec<Line>, #[schemars(range(max = 100))] percent: u64 }
+    #[derive(Debug, Serialize, Deserialize, JsonSchema)]
+    pub struct Line { cents: Option<i64> }
+);
+
+#[test]
+fn report_notes_64_bit_integers_and_gives_advice_once() {
+    let report = add(&LockDir::new(), "wide").unwrap();
+    assert_eq!(report.notes, ["`valued` has 64-bit integers, which JavaScript rounds above 2^53: `lines.cents`"]);
+    assert_eq!(
+        add(&LockDir::new(), "added_14_v3").unwrap().to_string(),
+        "1 event type is locked\n\
+         `valued` version 1 added\n\
+         `valued` version 2 added, breaking for producers\n\
+         `valued` version 3 added, breaking for consumers and producers\n\
+         note: deploy consumers first, including those in other languages"
+    );
+}
