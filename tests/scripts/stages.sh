@@ -180,7 +180,10 @@ stage_drills() {
 # Each repetition draws new seeds.
 stage_randomized() {
   require_databases
-  nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --stress-count 10
+  # With `--stress-count`, nextest can exit successfully although an earlier iteration failed.
+  for _ in {1..10}; do
+    nextest 'test(/^end_to_end::invariants|^aggregate::model|^retention::cleanup::randomized/)' --profile full
+  done
   OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
 }
 
