@@ -130,8 +130,8 @@ pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, 
 #[cfg(feature = "_database")]
 pub use consumer::{
     CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
-    HandlerError, Handlers, MAX_EFFECT_RESPONSE, NoHandlers, OlderVersions, On, OnEffects, OnSaga, OrderPolicy,
-    ReconcileFuture, Reconciler, UnknownTypes, permanent,
+    Handled, Handler, HandlerError, MAX_EFFECT_RESPONSE, Next, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler,
+    UnknownTypes, permanent,
 };
 #[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};

@@ -159,7 +159,6 @@ impl ServiceBuilder {
     }
 
     /// Adds a consumer. Pass the result of [`Consumer::run`](crate::Consumer::run) without awaiting it.
-    // Takes the future, because no bound on a `Consumer` can require the futures of its handlers to be `Send`.
     pub fn consumer<F>(mut self, consumer: ConsumerFuture<F>) -> Self
     where
         F: Future<Output = Result<(), ConsumeError>> + Send + 'static,

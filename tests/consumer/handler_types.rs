@@ -1,11 +1,15 @@
 //! The event and error types that handlers can use.
 
+use std::sync::{Arc, Mutex};
+
 use anyhow::Context as _;
-use outbox_runtime::{CallError, RawEvent, SKIPPED_EVENT, admin::repair, permanent, prelude::*};
+use outbox_runtime::{
+    CallError, ConsumeError, Handled, Handler, Next, RawEvent, SKIPPED_EVENT, admin::repair, permanent, prelude::*,
+};
 use serde_json::json;
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{Kind, TestDb, each_database};
 
 /// Belongs to no aggregate and no enum.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -99,4 +103,50 @@ each_database! {
             assert_eq!(parked(&db.conn, aggregate).await, ["1 quarantined 1"], "{aggregate}");
         }
     }
+}
+
+type Trace = Arc<Mutex<Vec<String>>>;
+
+fn traced(name: &'static str, trace: Trace) -> impl Handler<Next, Handled> {
+    async move |next: Next, delivery: Delivery, tx: &Tx| {
+        trace.lock().unwrap().push(format!("{name} {}", delivery.aggregate_id()));
+        let result = next.run(tx).await;
+        trace.lock().unwrap().push(format!("{name} {}", result.is_ok()));
+        result.context(name)
+    }
+}
+
+fn only_for<E: Send + 'static>(aggregate: &'static str, handler: impl Handler<E>) -> impl Handler<E> {
+    async move |event: E, delivery: Delivery, tx: &Tx| {
+        if delivery.aggregate_id() == aggregate { handler.handle(event, delivery, tx).await } else { Ok(()) }
+    }
+}
+
+each_database! {
+    async fn middleware_wraps_all_handlers_of_accepted_events(db: TestDb) {
+        make_ledger(&db.conn).await;
+        let trace = Trace::default();
+        let consumer = Consumer::builder(db.conn.clone(), "billing")
+            .on(add::<1>)
+            .middleware(traced("outer", Arc::clone(&trace)))
+            .middleware(traced("inner", Arc::clone(&trace)))
+            .on(only_for("b", reject));
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        for event in [event("a", 1), event("a", 1), event_of("ledger.unknown", 1, "a", 2), event("b", 1)] {
+            broker.settle(&event).await;
+        }
+        let expected = "outer a, inner a, inner true, outer true, outer b, inner b, inner false, outer false";
+        assert_eq!(trace.lock().unwrap().join(", "), expected);
+        assert_eq!(db.count("SELECT count(*) FROM ledger").await, 1);
+        assert_eq!(parked(&db.conn, "b").await, ["1 quarantined 1"]);
+        assert_eq!(last_errors(&db.conn, "b").await, ["outer: inner: billing failed: permanent error: invalid amount"]);
+    }
+}
+
+#[tokio::test]
+async fn consumer_without_handlers_does_not_start() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let result = Consumer::builder(db.conn.clone(), "billing").run(Broker::new().1).await;
+    assert!(matches!(result, Err(ConsumeError::InvalidConfig(_))), "{result:?}");
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, GapAction, Handlers, OrderPolicy, Tx,
+    Consumer, Delivery, GapAction, OrderPolicy, Tx,
     admin::repair::{self, Audit, RepairError, Target},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
@@ -14,7 +14,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use super::fixture::*;
 use crate::support::{TestDb, each_database};
 
-fn ledger(db: DatabaseConnection, order: OrderPolicy) -> Consumer<impl Handlers> {
+fn ledger(db: DatabaseConnection, order: OrderPolicy) -> Consumer {
     Consumer::builder(db, "billing").retries(fast_retries()).order(order).on(add::<1>)
 }
 

@@ -4,7 +4,7 @@
 use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
 use meter_upcasters as _;
 use outbox_runtime::{
-    ConsumeError, EventDescriptor, Handlers, RawEvent, UpcasterError,
+    ConsumeError, EventDescriptor, RawEvent, UpcasterError,
     admin::repair::{self, RepairError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
@@ -113,7 +113,7 @@ async fn rewrite_log(db: &TestDb, event_type: &str, payload: Value) {
         .await;
 }
 
-async fn startup_error(consumer: Consumer<impl Handlers>) -> UpcasterError {
+async fn startup_error(consumer: Consumer) -> UpcasterError {
     let (_, source) = Broker::new();
     match within(Box::pin(consumer.run(source))).await {
         Err(ConsumeError::Upcaster(error)) => error,

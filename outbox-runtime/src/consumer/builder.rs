@@ -13,7 +13,7 @@ use super::{
     effects::Effects,
     error::{ConsumeError, HandlerError},
     future::ConsumerFuture,
-    handler::{Dispatch, Handlers, NoHandlers, On, OnEffects, OnSaga},
+    handler::{Handled, Handler, Handlers, Next},
     instance::Instance,
     memory::MemoryBudget,
     processor::Processor,
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     backoff::RetryPolicy,
-    db::{PoolShare, Tx},
+    db::PoolShare,
     event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
     saga::Saga,
@@ -86,12 +86,12 @@ use crate::{
 /// counts as a failed attempt after at most three occurrences.
 #[must_use = "a consumer does nothing until you call `run` or `run_until`"]
 #[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
-pub struct Consumer<H = NoHandlers> {
+pub struct Consumer {
     db: DatabaseConnection,
     name: Arc<str>,
     config: Config,
     status: StatusReporter,
-    handlers: H,
+    handlers: Handlers,
 }
 
 impl Consumer {
@@ -102,11 +102,9 @@ impl Consumer {
     pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> Self {
         let name: Arc<str> = name.into().into();
         let status = StatusReporter::new(Arc::clone(&name));
-        Self { db, name, config: Config::default(), status, handlers: NoHandlers }
+        Self { db, name, config: Config::default(), status, handlers: Handlers::default() }
     }
-}
 
-impl<H> Consumer<H> {
     /// Returns the name passed to [`Consumer::builder`].
     pub fn name(&self) -> &str {
         &self.name
@@ -338,9 +336,7 @@ impl<H> Consumer<H> {
     pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
         self.status.subscribe()
     }
-}
 
-impl<H: Dispatch> Consumer<H> {
     /// Adds a handler for `E`, which is an enum of events, a single event, or [`RawEvent`](crate::RawEvent) for all
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
     /// [`permanent`](crate::permanent).
@@ -349,31 +345,44 @@ impl<H: Dispatch> Consumer<H> {
     /// The handler is cloned for each call.
     ///
     /// ```
-    /// use outbox_runtime::prelude::*;
+    /// use outbox_runtime::{RawEvent, prelude::*};
     ///
-    /// fn start<A, B>(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), BoxError>
-    /// where
-    ///     A: EventSet + Send + 'static,
-    ///     B: EventSet + Send + 'static,
-    /// {
-    ///     let consumer = Consumer::builder(db, "audit")
-    ///         .on(async |_: A, delivery: Delivery, _: &Tx| {
-    ///             assert!(delivery.attempt() > 0);
-    ///             Ok(())
-    ///         })
-    ///         .on(async |_: B, _: Delivery, _: &Tx| Ok(()));
-    ///     let source = bus.source("audit")?;
-    ///     tokio::spawn(async move { consumer.run(source).await });
-    ///     Ok(())
+    /// fn audit(db: sea_orm::DatabaseConnection) -> Consumer {
+    ///     Consumer::builder(db, "audit").on(async |event: RawEvent, delivery: Delivery, _: &Tx| {
+    ///         tracing::info!(event.event_type, aggregate = delivery.aggregate_id(), "received an event");
+    ///         Ok(())
+    ///     })
     /// }
     /// ```
     #[doc(alias("subscribe", "event handler", "event listener"))]
-    pub fn on<E, F>(self, handler: F) -> Consumer<On<E, F, H>>
-    where
-        E: EventSet,
-        F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
-    {
-        self.map_handlers(|before| On::new(handler, before))
+    pub fn on<E: EventSet + Send + 'static>(mut self, handler: impl Handler<E>) -> Self {
+        self.handlers.add(handler);
+        self
+    }
+
+    /// Wraps all [handlers](Self::on), whether they are added before or after it. The first middleware is the outermost.
+    ///
+    /// It runs once for each attempt of an event that a handler accepts, in the event's transaction and within the
+    /// [`handler_timeout`](Self::handler_timeout). Its errors count as handler errors. It does not wrap decoding,
+    /// [`effects`](Self::effects) closures or sagas, and does not resume after a handler panics or times out.
+    ///
+    /// ```
+    /// use std::time::Instant;
+    /// use outbox_runtime::{Next, prelude::*};
+    ///
+    /// fn timed(db: sea_orm::DatabaseConnection) -> Consumer {
+    ///     Consumer::builder(db, "billing").middleware(async |next: Next, delivery: Delivery, tx: &Tx| {
+    ///         let started = Instant::now();
+    ///         let result = next.run(tx).await;
+    ///         tracing::info!(event = delivery.event_type(), elapsed = ?started.elapsed(), ok = result.is_ok());
+    ///         result
+    ///     })
+    /// }
+    /// ```
+    #[doc(alias("layer", "interceptor"))]
+    pub fn middleware(mut self, middleware: impl Handler<Next, Handled>) -> Self {
+        self.handlers.add_middleware(middleware);
+        self
     }
 
     /// Adds a closure that makes external calls, such as payments or emails, for the event set `E`.
@@ -422,23 +431,27 @@ impl<H: Dispatch> Consumer<H> {
     ///     Ok(())
     /// }
     /// ```
-    pub fn effects<E, F>(self, closure: F) -> Consumer<OnEffects<E, F, H>>
+    pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
     where
-        E: EventSet,
-        F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        self.map_handlers(|before| OnEffects::new(closure, before, false))
+        self.handlers.add_effects(closure, false);
+        self
     }
 
     /// Adds an [`effects`](Self::effects) closure that also runs for replayed events, to make up for missed calls.
     ///
     /// Steps that have succeeded are not repeated, unless their records have [expired](Self::inbox_retention).
-    pub fn effects_including_replays<E, F>(self, closure: F) -> Consumer<OnEffects<E, F, H>>
+    pub fn effects_including_replays<E, F, Fut>(mut self, closure: F) -> Self
     where
-        E: EventSet,
-        F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        self.map_handlers(|before| OnEffects::new(closure, before, true))
+        self.handlers.add_effects(closure, true);
+        self
     }
 
     /// Runs a [saga](crate::saga). Its start events and replies must arrive through this consumer's source.
@@ -449,34 +462,15 @@ impl<H: Dispatch> Consumer<H> {
     ///
     /// Deadlines and repairs are handled only while the consumer is [ready](ConsumerStatus::health). After a start or
     /// an outage, they wait until it has been idle for 2 seconds, or for at most 30, so that queued replies come first.
-    pub fn saga(mut self, saga: Saga) -> Consumer<OnSaga<H>> {
+    pub fn saga(mut self, saga: Saga) -> Self {
         self.config.sagas.push(saga);
-        self.map_handlers(OnSaga)
+        self
     }
 
-    fn map_handlers<T>(self, map: impl FnOnce(H) -> T) -> Consumer<T> {
-        let Self { db, name, config, status, handlers } = self;
-        Consumer { db, name, config, status, handlers: map(handlers) }
-    }
-}
-
-impl<H: Handlers> Consumer<H> {
     /// Processes events until the source is closed and all received deliveries are committed.
     ///
     /// Add the future to a [`Service`](crate::Service) or spawn it, because `main` does not run on a Tokio worker
-    /// thread. The type of a consumer with closures cannot be named, so a function that builds one should return this
-    /// future:
-    ///
-    /// ```
-    /// use outbox_runtime::{ConsumeError, Consumer, ConsumerFuture, Delivery, EventSet, LocalSource, Tx};
-    ///
-    /// fn audit<E: EventSet + Send + 'static>(
-    ///     db: sea_orm::DatabaseConnection,
-    ///     source: LocalSource,
-    /// ) -> ConsumerFuture<impl Future<Output = Result<(), ConsumeError>> + Send + 'static> {
-    ///     Consumer::builder(db, "audit").on(async |_: E, _: Delivery, _: &Tx| Ok(())).run(source)
-    /// }
-    /// ```
+    /// thread.
     ///
     /// # Database failures
     ///
@@ -542,11 +536,11 @@ impl<H: Handlers> Consumer<H> {
     }
 
     /// Prepares the consumer for a replay. Cancelling `shutdown` interrupts its retries.
-    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer<H>, ConsumeError> {
+    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer, ConsumeError> {
         self.into_processor(shutdown).map(ReplayConsumer::new)
     }
 
-    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor<H>, ConsumeError> {
+    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor, ConsumeError> {
         let Self { db, name, config, status, handlers } = self;
         config.retention.validate()?;
         if config.handler_timeout.is_zero() {
@@ -556,8 +550,11 @@ impl<H: Handlers> Consumer<H> {
             let problem = format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}");
             return Err(ConsumeError::InvalidConfig(problem));
         }
-        let mut steps = Vec::new();
-        H::required_upcasters(&mut steps);
+        if handlers.is_empty() && config.sagas.is_empty() {
+            // It would acknowledge every event.
+            return Err(ConsumeError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
+        }
+        let mut steps = handlers.external_steps().to_vec();
         let mut sagas = Vec::new();
         for saga in &config.sagas {
             if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {
@@ -578,7 +575,7 @@ impl<H: Handlers> Consumer<H> {
     }
 }
 
-impl<H> fmt::Debug for Consumer<H> {
+impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer").field("name", &self.name).field("config", &self.config).finish_non_exhaustive()
     }

@@ -1,11 +1,6 @@
-//! Decodes events and calls the application's handlers.
-//!
-//! The handlers form a linked list of types. They cannot be boxed, because stable Rust cannot require the future of an
-//! async closure to be `Send`. With concrete types, the compiler infers `Send` where the consumer is spawned.
+//! Decodes events and calls the application's handlers and middleware.
 
 use std::{
-    fmt,
-    marker::PhantomData,
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
 };
@@ -27,52 +22,101 @@ use crate::{
     telemetry::{propagation::caused_by, span},
 };
 
-/// A non-empty list of handlers, built by [`Consumer::on`](crate::Consumer::on),
-/// [`Consumer::effects`](crate::Consumer::effects) and [`Consumer::saga`](crate::Consumer::saga). This trait is sealed.
+/// An async function or closure that takes `(E, Delivery, &Tx)` and returns `anyhow::Result<T>`, with a `Send` future.
 ///
-/// The return type `Consumer<impl Handlers>` hides whether the handlers' futures are `Send`, so such a consumer can be
-/// awaited but not spawned. To spawn it, return the future of [`Consumer::run`](crate::Consumer::run) instead.
-#[diagnostic::on_unimplemented(
-    message = "this consumer has no handlers",
-    label = "no handler",
-    note = "call `.on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| Ok(()))` before `run`"
-)]
-pub trait Handlers: Dispatch {}
-
-/// A possibly empty list of handlers. Seals [`Handlers`].
-#[allow(async_fn_in_trait, reason = "a `Send` bound would exclude async closures")]
-pub trait Dispatch {
-    /// Whether the list contains an effects closure.
-    const HAS_EFFECTS: bool;
-
-    /// Appends the `external` steps of all event sets in the list.
-    fn required_upcasters(steps: &mut Vec<ExternalStep>);
-
-    /// Returns the work that must precede [`dispatch`](Self::dispatch) for this event.
-    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure>;
-
-    /// Calls each effects closure whose set contains the event.
-    async fn run_effects(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        context: &Arc<EffectContext>,
-    ) -> Result<(), Failure>;
-
-    /// Calls each handler whose set contains the event. Returns the greatest result of any set in the list.
-    async fn dispatch(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        tx: &Tx,
-    ) -> Result<Handling, Failure>;
+/// Use this trait to write a function that takes or returns a handler. To wrap all handlers of a consumer, use
+/// [`Consumer::middleware`](crate::Consumer::middleware).
+///
+/// ```
+/// use outbox_runtime::{Handler, prelude::*};
+///
+/// fn unless_replayed<E: Send + 'static>(handler: impl Handler<E>) -> impl Handler<E> {
+///     async move |event: E, delivery: Delivery, tx: &Tx| {
+///         if delivery.is_replay() { Ok(()) } else { handler.handle(event, delivery, tx).await }
+///     }
+/// }
+/// ```
+// The `AsyncFnOnce` supertrait lets the compiler infer the signature of a closure.
+pub trait Handler<E, T = ()>:
+    AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static
+{
+    /// Calls a clone of the handler. Unlike a direct call, this returns a future that generic code knows to be `Send`.
+    fn handle<'t>(&self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>>;
 }
+
+impl<E, T, F> Handler<E, T> for F
+where
+    F: AsyncFnOnce(E, Delivery, &Tx) -> Result<T, HandlerError> + Clone + Send + Sync + 'static,
+    F: for<'t> SendFn<'t, E, T>,
+{
+    fn handle<'t>(&self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>> {
+        self.clone().call_boxed(event, delivery, tx)
+    }
+}
+
+/// Requires a handler's future to be `Send`, which a bound on `AsyncFnOnce` cannot express.
+#[allow(unreachable_pub, reason = "appears in the bounds of a public impl")]
+pub trait SendFn<'t, E, T> {
+    fn call_boxed(self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>>;
+}
+
+impl<'t, E, T, F, Fut> SendFn<'t, E, T> for F
+where
+    F: FnOnce(E, Delivery, &'t Tx) -> Fut,
+    Fut: Future<Output = Result<T, HandlerError>> + Send + 't,
+{
+    fn call_boxed(self, event: E, delivery: Delivery, tx: &'t Tx) -> BoxFuture<'t, Result<T, HandlerError>> {
+        Box::pin(self(event, delivery, tx))
+    }
+}
+
+type Output<'a, T = ()> = BoxFuture<'a, Result<T, HandlerError>>;
+
+/// A handler with its decoded event.
+type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &'t Tx) -> Output<'t> + Send>;
+
+/// An effects closure with its decoded event.
+type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static> + Send>;
+
+/// Decodes an event for one closure, and returns a call for each of its parts.
+type Prepare<C> = Box<dyn Fn(&Decoder, &RawEvent) -> Result<(Handling, Vec<C>), Failure> + Send + Sync>;
+
+type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
+
+/// The remaining [middleware](crate::Consumer::middleware) and the handlers of one event.
+#[derive(derive_more::Debug)]
+#[debug("Next {{ .. }}")]
+pub struct Next {
+    middleware: std::vec::IntoIter<Middleware>,
+    delivery: Delivery,
+    calls: Vec<(i32, HandlerCall)>,
+}
+
+impl Next {
+    /// Runs the remaining middleware and the handlers. Pass the transaction that the middleware received.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first error of a handler or middleware.
+    pub async fn run(mut self, tx: &Tx) -> Result<Handled, HandlerError> {
+        if let Some(middleware) = self.middleware.next() {
+            let delivery = self.delivery.clone();
+            return middleware(self, delivery, tx).await;
+        }
+        for (part, call) in self.calls {
+            call(self.delivery.for_part(part), tx).await?;
+        }
+        Ok(Handled(()))
+    }
+}
+
+/// Proof that the handlers have succeeded. Only [`Next::run`] returns it, so middleware cannot drop an event by mistake.
+#[derive(Debug)]
+pub struct Handled(());
 
 /// The work that an event's external effects require. Each variant includes the previous one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum EffectMode {
+pub(super) enum EffectMode {
     /// The event has no effects.
     None,
     /// The event is replayed, so only its stored responses are loaded.
@@ -81,64 +125,176 @@ pub enum EffectMode {
     Run,
 }
 
-/// Calls [`Dispatch::effect_mode`], which may run the application's upcasts, and converts a panic to a failure.
-///
-/// Also fails for the placeholder of an unreadable message, which must not reach a handler.
-pub(super) fn effect_mode<H: Dispatch>(
-    handlers: &H,
-    decoder: &Decoder,
-    event: &RawEvent,
-) -> Result<EffectMode, Failure> {
-    if event.event_type == UNREADABLE_EVENT {
-        let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
-        return Err(Failure::Unreadable(problem.to_owned()));
+struct EffectsClosure {
+    prepare: Prepare<EffectsCall>,
+    include_replays: bool,
+}
+
+impl EffectsClosure {
+    fn is_suppressed(&self, event: &RawEvent) -> bool {
+        !self.include_replays && event.context.headers.contains_key(REPLAY_HEADER)
     }
-    let result = catch_unwind(AssertUnwindSafe(|| handlers.effect_mode(decoder, event)));
-    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
 }
 
-/// Calls [`Dispatch::run_effects`] and converts a panic to a failure.
-pub(super) async fn run_effects<H: Dispatch>(
-    handlers: &H,
-    decoder: &Decoder,
-    delivery: &Delivery,
-    context: &Arc<EffectContext>,
-) -> Result<(), Failure> {
-    let result =
-        AssertUnwindSafe(handlers.run_effects(decoder, delivery.event(), delivery, context)).catch_unwind().await;
-    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+/// The application code of a consumer, in the order in which it was added.
+#[derive(Default, derive_more::Debug)]
+#[debug("Handlers {{ .. }}")]
+pub(super) struct Handlers {
+    on_event: Vec<Prepare<HandlerCall>>,
+    effects: Vec<EffectsClosure>,
+    middleware: Vec<Middleware>,
+    external_steps: Vec<ExternalStep>,
 }
 
-/// Calls [`Dispatch::dispatch`] and then the sagas, and converts a panic to a failure. Events that they emit name the
-/// delivered event as their cause.
-pub(super) async fn dispatch<H: Dispatch>(
-    handlers: &H,
-    instance: &Instance,
-    decoder: &Decoder,
-    delivery: &Delivery,
-    tx: &Tx,
-) -> Result<Handling, Failure> {
-    let event: &RawEvent = delivery.event();
-    let context = &event.context;
-    let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
-    let future = async {
-        let interrupted = tx.discard_on_interrupt();
-        let result = tx.locks().enclose(handlers.dispatch(decoder, event, delivery, tx)).await;
-        interrupted.disarm();
-        if tx.has_failed_call() {
-            // Retrying is safe even if the procedure has committed, because that included the inbox row.
-            tx.mark_transient();
+impl Handlers {
+    pub(super) fn add<E: EventSet + Send + 'static>(&mut self, handler: impl Handler<E>) {
+        E::required_upcasters(&mut self.external_steps);
+        let handler = Arc::new(handler);
+        self.on_event.push(prepare(move |event: E| -> HandlerCall {
+            let handler = Arc::clone(&handler);
+            Box::new(move |delivery, tx| handler.handle(event, delivery, tx))
+        }));
+    }
+
+    pub(super) fn add_effects<E, F, Fut>(&mut self, closure: F, include_replays: bool)
+    where
+        E: EventSet + Send + 'static,
+        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
+    {
+        E::required_upcasters(&mut self.external_steps);
+        let closure = Arc::new(closure);
+        let prepare = prepare(move |event: E| -> EffectsCall {
+            let closure = Arc::clone(&closure);
+            Box::new(move |delivery, effects| Box::pin(F::clone(&closure)(event, delivery, effects)))
+        });
+        self.effects.push(EffectsClosure { prepare, include_replays });
+    }
+
+    pub(super) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
+        self.middleware.push(Arc::new(move |next, delivery, tx| middleware.handle(next, delivery, tx)));
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.on_event.is_empty() && self.effects.is_empty()
+    }
+
+    pub(super) fn has_effects(&self) -> bool {
+        !self.effects.is_empty()
+    }
+
+    /// Returns the `external` steps of all event sets.
+    pub(super) fn external_steps(&self) -> &[ExternalStep] {
+        &self.external_steps
+    }
+
+    /// Returns the work that must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
+    ///
+    /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
+    pub(super) fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
+        if event.event_type == UNREADABLE_EVENT {
+            let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
+            return Err(Failure::Unreadable(problem.to_owned()));
         }
-        let mut handling = result?;
-        check_still_recorded(instance, tx, event, handling).await?;
-        for saga in &instance.sagas {
-            handling = handling.max(saga.handle(event, tx).await?);
+        let find_mode = || {
+            let mut mode = EffectMode::None;
+            for closure in &self.effects {
+                if !(closure.prepare)(decoder, event)?.1.is_empty() {
+                    mode = mode.max(if closure.is_suppressed(event) {
+                        EffectMode::LoadResponses
+                    } else {
+                        EffectMode::Run
+                    });
+                }
+            }
+            Ok(mode)
+        };
+        catch_unwind(AssertUnwindSafe(find_mode)).unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls each effects closure whose set contains the event, and converts a panic to a failure.
+    pub(super) async fn run_effects(
+        &self,
+        decoder: &Decoder,
+        delivery: &Delivery,
+        context: &Arc<EffectContext>,
+    ) -> Result<(), Failure> {
+        let event: &RawEvent = delivery.event();
+        let future = async {
+            for closure in &self.effects {
+                if closure.is_suppressed(event) {
+                    continue;
+                }
+                let (_, calls) = (closure.prepare)(decoder, event)?;
+                for (part, call) in (0..).zip(calls) {
+                    let effects = Effects::new(Arc::clone(context), part);
+                    call(delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
+                }
+            }
+            Ok(())
+        };
+        AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls the handlers and then the sagas, and converts a panic to a failure. Events that they emit name the
+    /// delivered event as their cause.
+    pub(super) async fn dispatch(
+        &self,
+        instance: &Instance,
+        decoder: &Decoder,
+        delivery: &Delivery,
+        tx: &Tx,
+    ) -> Result<Handling, Failure> {
+        let event: &RawEvent = delivery.event();
+        let context = &event.context;
+        let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
+        let future = async {
+            let interrupted = tx.discard_on_interrupt();
+            let result = tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await;
+            interrupted.disarm();
+            if tx.has_failed_call() {
+                // Retrying is safe even if the procedure has committed, because that included the inbox row.
+                tx.mark_transient();
+            }
+            let mut handling = result?;
+            check_still_recorded(instance, tx, event, handling).await?;
+            for saga in &instance.sagas {
+                handling = handling.max(saga.handle(event, tx).await?);
+            }
+            Ok(handling)
+        };
+        let future = AssertUnwindSafe(future).catch_unwind();
+        let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
+        result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+
+    /// Calls each handler whose set contains the event. Returns the greatest result of any set.
+    async fn call_handlers(&self, decoder: &Decoder, delivery: &Delivery, tx: &Tx) -> Result<Handling, Failure> {
+        let (mut handling, mut calls) = (Handling::UnknownType, Vec::new());
+        for prepare in &self.on_event {
+            let (result, parts) = prepare(decoder, delivery.event())?;
+            handling = handling.max(result);
+            calls.extend((0..).zip(parts));
+        }
+        // An event that only has effects still counts as handled.
+        for closure in &self.effects {
+            if handling != Handling::Accepted {
+                handling = handling.max((closure.prepare)(decoder, delivery.event())?.0);
+            }
+        }
+        if !calls.is_empty() {
+            let next = Next { middleware: self.middleware.clone().into_iter(), delivery: delivery.clone(), calls };
+            next.run(tx).await.map_err(Failure::from_handler)?;
         }
         Ok(handling)
-    };
-    let future = AssertUnwindSafe(future).catch_unwind();
-    let result = caused_by(context.event_id, &context.headers, future).instrument(span).await;
-    result.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
+    }
+}
+
+fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Prepare<C> {
+    Box::new(move |decoder, event| {
+        let (handling, parts) = decoder.decode::<E>(event)?;
+        Ok((handling, parts.into_iter().map(&bind).collect()))
+    })
 }
 
 /// Fails if a saga's statements would not find the event's inbox row, because a handler has selected another schema.
@@ -172,7 +328,7 @@ fn check_still_recorded<'a>(
 
 /// Decodes events with the settings of one consumer.
 #[derive(Debug)]
-pub struct Decoder {
+pub(super) struct Decoder {
     upcasters: LocalUpcasters,
     older_versions: OlderVersions,
 }
@@ -194,236 +350,3 @@ impl Decoder {
         }
     }
 }
-
-/// The empty handler list of a new [`Consumer`](crate::Consumer).
-#[derive(Clone, Copy, Debug)]
-pub struct NoHandlers;
-
-impl Dispatch for NoHandlers {
-    const HAS_EFFECTS: bool = false;
-
-    fn required_upcasters(_: &mut Vec<ExternalStep>) {}
-
-    fn effect_mode(&self, _: &Decoder, _: &RawEvent) -> Result<EffectMode, Failure> {
-        Ok(EffectMode::None)
-    }
-
-    async fn run_effects(
-        &self,
-        _: &Decoder,
-        _: &RawEvent,
-        _: &Delivery,
-        _: &Arc<EffectContext>,
-    ) -> Result<(), Failure> {
-        Ok(())
-    }
-
-    async fn dispatch(&self, _: &Decoder, _: &RawEvent, _: &Delivery, _: &Tx) -> Result<Handling, Failure> {
-        Ok(Handling::UnknownType)
-    }
-}
-
-/// The handler list `Before`, followed by the handler `F` for the event set `E`.
-///
-/// Created by [`Consumer::on`](crate::Consumer::on).
-pub struct On<E, F, Before> {
-    handler: F,
-    before: Before,
-    set: PhantomData<fn() -> E>,
-}
-
-impl<E, F, Before> On<E, F, Before> {
-    pub(super) fn new(handler: F, before: Before) -> Self {
-        Self { handler, before, set: PhantomData }
-    }
-}
-
-impl<E, F, Before> fmt::Debug for On<E, F, Before> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("On").field("events", &std::any::type_name::<E>()).finish_non_exhaustive()
-    }
-}
-
-impl<E, F, Before> Dispatch for On<E, F, Before>
-where
-    E: EventSet,
-    // With a second reference parameter, or with `AsyncFn`, the compiler cannot prove that the future is `Send`.
-    F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
-    Before: Dispatch,
-{
-    const HAS_EFFECTS: bool = Before::HAS_EFFECTS;
-
-    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
-        Before::required_upcasters(steps);
-        E::required_upcasters(steps);
-    }
-
-    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
-        self.before.effect_mode(decoder, event)
-    }
-
-    async fn run_effects(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        context: &Arc<EffectContext>,
-    ) -> Result<(), Failure> {
-        self.before.run_effects(decoder, event, delivery, context).await
-    }
-
-    async fn dispatch(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        tx: &Tx,
-    ) -> Result<Handling, Failure> {
-        let before = self.before.dispatch(decoder, event, delivery, tx).await?;
-        let (handling, parts) = decoder.decode::<E>(event)?;
-        for (part, payload) in (0..).zip(parts) {
-            self.handler.clone()(payload, delivery.for_part(part), tx).await.map_err(Failure::from_handler)?;
-        }
-        Ok(before.max(handling))
-    }
-}
-
-impl<E, F, Before> Handlers for On<E, F, Before>
-where
-    E: EventSet,
-    F: for<'t> AsyncFnOnce(E, Delivery, &'t Tx) -> Result<(), HandlerError> + Clone,
-    Before: Dispatch,
-{
-}
-
-/// The handler list `Before`, followed by the effects closure `F` for the event set `E`.
-///
-/// Created by [`Consumer::effects`](crate::Consumer::effects).
-pub struct OnEffects<E, F, Before> {
-    closure: F,
-    before: Before,
-    include_replays: bool,
-    set: PhantomData<fn() -> E>,
-}
-
-impl<E, F, Before> OnEffects<E, F, Before> {
-    pub(super) fn new(closure: F, before: Before, include_replays: bool) -> Self {
-        Self { closure, before, include_replays, set: PhantomData }
-    }
-
-    fn is_suppressed(&self, event: &RawEvent) -> bool {
-        !self.include_replays && event.context.headers.contains_key(REPLAY_HEADER)
-    }
-}
-
-impl<E, F, Before> fmt::Debug for OnEffects<E, F, Before> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OnEffects").field("events", &std::any::type_name::<E>()).finish_non_exhaustive()
-    }
-}
-
-impl<E, F, Before> Dispatch for OnEffects<E, F, Before>
-where
-    E: EventSet,
-    F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
-    Before: Dispatch,
-{
-    const HAS_EFFECTS: bool = true;
-
-    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
-        Before::required_upcasters(steps);
-        E::required_upcasters(steps);
-    }
-
-    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
-        let (_, parts) = decoder.decode::<E>(event)?;
-        let mode = if parts.is_empty() {
-            EffectMode::None
-        } else if self.is_suppressed(event) {
-            EffectMode::LoadResponses
-        } else {
-            EffectMode::Run
-        };
-        Ok(self.before.effect_mode(decoder, event)?.max(mode))
-    }
-
-    async fn run_effects(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        context: &Arc<EffectContext>,
-    ) -> Result<(), Failure> {
-        self.before.run_effects(decoder, event, delivery, context).await?;
-        if self.is_suppressed(event) {
-            return Ok(());
-        }
-        let (_, parts) = decoder.decode::<E>(event)?;
-        for (part, payload) in (0..).zip(parts) {
-            let effects = Effects::new(Arc::clone(context), part);
-            self.closure.clone()(payload, delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
-        }
-        Ok(())
-    }
-
-    async fn dispatch(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        tx: &Tx,
-    ) -> Result<Handling, Failure> {
-        // An event that only has effects still counts as handled.
-        match self.before.dispatch(decoder, event, delivery, tx).await? {
-            Handling::Accepted => Ok(Handling::Accepted),
-            before => decoder.decode::<E>(event).map(|(handling, _)| before.max(handling)),
-        }
-    }
-}
-
-impl<E, F, Before> Handlers for OnEffects<E, F, Before>
-where
-    E: EventSet,
-    F: AsyncFnOnce(E, Delivery, Effects) -> Result<(), HandlerError> + Clone,
-    Before: Dispatch,
-{
-}
-
-/// The handler list `Before`, followed by a saga. Created by [`Consumer::saga`](crate::Consumer::saga).
-// Sagas need no type of their own, so the processor runs them. This type only allows a consumer without other handlers.
-#[derive(Debug)]
-pub struct OnSaga<Before>(pub(super) Before);
-
-impl<Before: Dispatch> Dispatch for OnSaga<Before> {
-    const HAS_EFFECTS: bool = Before::HAS_EFFECTS;
-
-    fn required_upcasters(steps: &mut Vec<ExternalStep>) {
-        Before::required_upcasters(steps);
-    }
-
-    fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
-        self.0.effect_mode(decoder, event)
-    }
-
-    async fn run_effects(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        context: &Arc<EffectContext>,
-    ) -> Result<(), Failure> {
-        self.0.run_effects(decoder, event, delivery, context).await
-    }
-
-    async fn dispatch(
-        &self,
-        decoder: &Decoder,
-        event: &RawEvent,
-        delivery: &Delivery,
-        tx: &Tx,
-    ) -> Result<Handling, Failure> {
-        self.0.dispatch(decoder, event, delivery, tx).await
-    }
-}
-
-impl<Before: Dispatch> Handlers for OnSaga<Before> {}

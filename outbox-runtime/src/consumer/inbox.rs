@@ -1,8 +1,7 @@
 //! The statements that run before and after a handler.
 //!
 //! [`InboxTx::plan`] takes the locks and completes any work item that needs no handler. Otherwise it returns the event
-//! to apply. The entry points return boxed futures, so that this code is compiled once instead of in every crate that
-//! defines handlers.
+//! to apply.
 
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 

@@ -52,7 +52,7 @@ pub(crate) use error::into_boxed;
 pub use error::{ConsumeError, HandlerError, permanent};
 pub(crate) use future::ConsumerControl;
 pub use future::ConsumerFuture;
-pub use handler::{Handlers, NoHandlers, On, OnEffects, OnSaga};
+pub use handler::{Handled, Handler, Next};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;
 pub(crate) use types::{DeliveryOrigin, Halt};

@@ -11,7 +11,7 @@ use super::{
     config::UnknownTypes,
     delivery::Delivery,
     effects::EffectContext,
-    handler::{self, Decoder, Dispatch, EffectMode},
+    handler::{Decoder, EffectMode, Handlers},
     inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     ordering,
@@ -67,17 +67,17 @@ impl From<DbErr> for BatchError {
     }
 }
 
-/// Applies events with the handlers `H`.
+/// Applies events with a consumer's handlers.
 #[derive(Debug)]
-pub(super) struct Processor<H> {
+pub(super) struct Processor {
     instance: Arc<Instance>,
-    handlers: H,
+    handlers: Handlers,
     decoder: Decoder,
     batch_size: BatchSize,
 }
 
-impl<H> Processor<H> {
-    pub(super) fn new(instance: Instance, handlers: H) -> Self {
+impl Processor {
+    pub(super) fn new(instance: Instance, handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(if config.is_ordered() { config.batch_size } else { 1 });
         Self { decoder: Decoder::new(config), batch_size, instance: Arc::new(instance), handlers }
@@ -91,9 +91,11 @@ impl<H> Processor<H> {
     pub(super) fn instance(&self) -> &Instance {
         &self.instance
     }
-}
 
-impl<H: Dispatch> Processor<H> {
+    pub(super) fn has_effects(&self) -> bool {
+        self.handlers.has_effects()
+    }
+
     /// Runs transactions for `item` until one commits or `retry` returns an error.
     ///
     /// To continue after an error, call this again with the same `prior` and `retry`.
@@ -131,7 +133,7 @@ impl<H: Dispatch> Processor<H> {
         let context = Arc::new(EffectContext::new(Arc::clone(&self.instance), Arc::clone(delivery.event())));
         let finished = tokio::select! {
             biased;
-            result = handler::run_effects(&self.handlers, &self.decoder, delivery, &context) => Some(result),
+            result = self.handlers.run_effects(&self.decoder, delivery, &context) => Some(result),
             () = context.expired() => None,
         };
         let result = match finished {
@@ -223,7 +225,7 @@ impl<H: Dispatch> Processor<H> {
             let failure = Failure::Unreadable(problem.into());
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }
-        let mode = match handler::effect_mode(&self.handlers, &self.decoder, event) {
+        let mode = match self.handlers.effect_mode(&self.decoder, event) {
             Ok(mode) => mode,
             Err(failure) => return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into()),
         };
@@ -248,8 +250,7 @@ impl<H: Dispatch> Processor<H> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let finished =
-            timeout(limit, handler::dispatch(&self.handlers, &self.instance, &self.decoder, delivery, tx)).await;
+        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -351,7 +352,7 @@ impl<H: Dispatch> Processor<H> {
         let is_batchable = |event: &&Arc<RawEvent>| {
             let sequence = event.context.aggregate_sequence;
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
-                && matches!(handler::effect_mode(&self.handlers, &self.decoder, event), Ok(EffectMode::None))
+                && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
         };
         events.iter().take_while(is_batchable).cloned().collect()
     }

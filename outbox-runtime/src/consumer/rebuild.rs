@@ -7,7 +7,6 @@ use uuid::Uuid;
 
 use super::{
     error::HandlerError,
-    handler::Dispatch,
     inbox,
     instance::Instance,
     processor::Processor,
@@ -100,12 +99,12 @@ enum ClearAttempt {
 
 /// A consumer instance that is driven by a replay.
 #[derive(Debug)]
-pub(crate) struct ReplayConsumer<H> {
-    processor: Processor<H>,
+pub(crate) struct ReplayConsumer {
+    processor: Processor,
 }
 
-impl<H: Dispatch> ReplayConsumer<H> {
-    pub(super) fn new(processor: Processor<H>) -> Self {
+impl ReplayConsumer {
+    pub(super) fn new(processor: Processor) -> Self {
         Self { processor }
     }
 
@@ -119,7 +118,7 @@ impl<H: Dispatch> ReplayConsumer<H> {
 
     /// Runs the consumer's startup checks.
     pub(crate) async fn initialize(&self) -> Result<(), Halt> {
-        inbox::initialize(self.processor.instance(), H::HAS_EFFECTS).await.map(drop)
+        inbox::initialize(self.processor.instance(), self.processor.has_effects()).await.map(drop)
     }
 
     /// Processes one event, retrying conflicts and outages.

@@ -14,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     config::{DEFAULT_CONCURRENCY, OrderPolicy},
     error::ConsumeError,
-    handler::Dispatch,
     inbox,
     instance::Instance,
     permits::{Permit, Permits},
@@ -59,15 +58,11 @@ struct JobResult {
 ///
 /// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
 /// leaves them unacknowledged.
-pub(super) async fn run<H: Dispatch, S: Source>(
-    processor: Processor<H>,
-    source: S,
-    shutdown: impl Future,
-) -> Result<(), ConsumeError> {
+pub(super) async fn run<S: Source>(processor: Processor, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
     let instance = processor.instance();
     let Instance { config, status, .. } = instance;
     let mut shutdown = pin!(shutdown);
-    let mut startup = inbox::initialize(instance, H::HAS_EFFECTS);
+    let mut startup = inbox::initialize(instance, processor.has_effects());
     let initialized = tokio::select! {
         result = &mut startup => result,
         _ = &mut shutdown => {
@@ -82,7 +77,7 @@ pub(super) async fn run<H: Dispatch, S: Source>(
         Err(Halt::Fatal(error)) => return Err(error),
         Err(_) => return Ok(()),
     };
-    warn_if_pool_is_small(instance, H::HAS_EFFECTS);
+    warn_if_pool_is_small(instance, processor.has_effects());
     let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
     let consumer = ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering };
     let reader = Reader::new(source, consumer, status.clone());
@@ -247,12 +242,7 @@ fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<C
     }
 }
 
-async fn run_job<H: Dispatch>(
-    processor: &Processor<H>,
-    poller: &Poller<'_>,
-    mut permit: Permit<'_>,
-    job: Job,
-) -> JobResult {
+async fn run_job(processor: &Processor, poller: &Poller<'_>, mut permit: Permit<'_>, job: Job) -> JobResult {
     match job {
         Job::Single(key, task) => {
             let deferred_retry = run_task(processor, poller, &mut permit, &key, task).await;
@@ -266,8 +256,8 @@ async fn run_job<H: Dispatch>(
 }
 
 /// Processes the task's delivery, if any, and then the aggregate's due parked events. Returns the key if more are due.
-async fn run_task<H: Dispatch>(
-    processor: &Processor<H>,
+async fn run_task(
+    processor: &Processor,
     poller: &Poller<'_>,
     permit: &mut Permit<'_>,
     key: &AggregateKey,
@@ -297,8 +287,8 @@ async fn run_task<H: Dispatch>(
 }
 
 /// Retries `item` indefinitely. Releases the permit while waiting on a problem that affects only this aggregate.
-async fn process_until_committed<H: Dispatch>(
-    processor: &Processor<H>,
+async fn process_until_committed(
+    processor: &Processor,
     poller: &Poller<'_>,
     permit: &mut Permit<'_>,
     item: &WorkItem,
@@ -329,7 +319,7 @@ async fn process_until_committed<H: Dispatch>(
 }
 
 /// Applies and acknowledges as many deliveries as possible in one transaction, and returns the others.
-async fn run_batch<H: Dispatch>(processor: &Processor<H>, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
+async fn run_batch(processor: &Processor, mut batches: Vec<AggregateBatch>) -> Vec<AggregateBatch> {
     let status = &processor.instance().status;
     batches.sort_by(|left, right| left.key.cmp(&right.key));
     let groups = batches.iter().map(|batch| batch.deliveries.iter().map(UnackedDelivery::event).collect()).collect();

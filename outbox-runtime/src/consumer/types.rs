@@ -111,7 +111,7 @@ fn live_timestamp(context: &EventContext) -> Option<DateTime<Utc>> {
 
 /// Whether an event set accepts an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Handling {
+pub(super) enum Handling {
     /// The set does not contain the event's type.
     UnknownType,
     /// The event is too old for the set and the policy is to skip it, or a saga does not need it.
@@ -193,7 +193,7 @@ pub(super) struct HandlerTimeout {
 
 /// A failure caused by the event or by application code.
 #[derive(Debug)]
-pub enum Failure {
+pub(super) enum Failure {
     /// The payload could not be decoded.
     Decode(DecodeError),
     /// The broker's message is malformed, or is a foreign event that the consumer does not accept.

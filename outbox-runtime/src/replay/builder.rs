@@ -19,7 +19,7 @@ use super::{
     target::Target,
 };
 use crate::{
-    consumer::{Consumer, HandlerError, Handlers},
+    consumer::{Consumer, HandlerError},
     db::Tx,
     store::{
         migrations::Schema,
@@ -82,7 +82,7 @@ impl<P: Publisher> Replay<P> {
     }
 }
 
-impl<H: Handlers> Replay<Redelivery<H>> {
+impl Replay<Redelivery> {
     /// Creates a replay that delivers the selected events directly to a consumer, keeping its inbox.
     ///
     /// `db` is the database of the log, which may differ from the consumer's. Other instances of the consumer can keep
@@ -98,26 +98,26 @@ impl<H: Handlers> Replay<Redelivery<H>> {
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     Consumer, Handlers,
+    ///     Consumer,
     ///     replay::{Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::DatabaseConnection;
     ///
-    /// async fn catch_up<H: Handlers>(log: DatabaseConnection, billing: Consumer<H>) -> Result<u64, ReplayError> {
+    /// async fn catch_up(log: DatabaseConnection, billing: Consumer) -> Result<u64, ReplayError> {
     ///     Ok(Replay::redeliver(log, Selection::of("order"), billing).run().await?.sent)
     /// }
     /// ```
-    pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: Consumer<H>) -> Self {
+    pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: Consumer) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Redelivery::new(consumer, shutdown))
     }
 
     /// Resumes an interrupted redelivery. See [`Replay::resume`].
-    pub fn resume_redelivery(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer<H>) -> Self {
+    pub fn resume_redelivery(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer) -> Self {
         Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Redelivery::new(consumer, shutdown))
     }
 }
 
-impl<H: Handlers, R> Replay<Rebuild<H, R>>
+impl<R> Replay<Rebuild<R>>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
 {
@@ -133,12 +133,12 @@ where
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     Consumer, Handlers, Tx,
+    ///     Consumer, Tx,
     ///     replay::{Outcome, Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::{ConnectionTrait as _, DatabaseConnection};
     ///
-    /// async fn rebuild<H: Handlers>(log: DatabaseConnection, billing: Consumer<H>) -> Result<Outcome, ReplayError> {
+    /// async fn rebuild(log: DatabaseConnection, billing: Consumer) -> Result<Outcome, ReplayError> {
     ///     let reset = async |tx: &Tx| {
     ///         tx.execute_unprepared("DELETE FROM bills").await?;
     ///         Ok(())
@@ -162,14 +162,14 @@ where
     /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
     /// add the header to events that were parked or still in transit.
     #[doc(alias("projection", "read model"))]
-    pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: Consumer<H>, reset: R) -> Self {
+    pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: Consumer, reset: R) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }
 
     /// Resumes an interrupted rebuild. See [`Replay::resume`].
     ///
     /// Clears the state and calls `reset` only if no earlier run has done so.
-    pub fn resume_rebuild(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer<H>, reset: R) -> Self {
+    pub fn resume_rebuild(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer, reset: R) -> Self {
         Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }
 

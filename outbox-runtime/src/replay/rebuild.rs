@@ -12,35 +12,35 @@ use super::{
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumeError, Consumer, Coverage, DeliveryOrigin, Halt, HandlerError, Handlers,
-        ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
+        ClearError, Cleared, ConsumeError, Consumer, Coverage, DeliveryOrigin, Halt, HandlerError, ReplayConsumer,
+        ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
     event::Envelope,
 };
 
 /// A replay target that delivers missed events to a consumer. See [`Replay::redeliver`](super::Replay::redeliver).
-pub struct Redelivery<H>(Result<ReplayConsumer<H>, ConsumeError>);
+pub struct Redelivery(Result<ReplayConsumer, ConsumeError>);
 
 /// A replay target that rebuilds a consumer's state. See [`Replay::rebuild`](super::Replay::rebuild).
-pub struct Rebuild<H, R> {
-    consumer: Result<ReplayConsumer<H>, ConsumeError>,
+pub struct Rebuild<R> {
+    consumer: Result<ReplayConsumer, ConsumeError>,
     reset: R,
 }
 
-impl<H: Handlers> Redelivery<H> {
-    pub(super) fn new(consumer: Consumer<H>, shutdown: CancellationToken) -> Self {
+impl Redelivery {
+    pub(super) fn new(consumer: Consumer, shutdown: CancellationToken) -> Self {
         Self(consumer.into_replay(shutdown))
     }
 }
 
-impl<H: Handlers, R> Rebuild<H, R> {
-    pub(super) fn new(consumer: Consumer<H>, reset: R, shutdown: CancellationToken) -> Self {
+impl<R> Rebuild<R> {
+    pub(super) fn new(consumer: Consumer, reset: R, shutdown: CancellationToken) -> Self {
         Self { consumer: consumer.into_replay(shutdown), reset }
     }
 }
 
-impl<H: Handlers> Receive for Redelivery<H> {
+impl Receive for Redelivery {
     fn name(&self) -> Option<String> {
         Some(format!("redelivery to {}", self.0.as_ref().map_or("", ReplayConsumer::name)))
     }
@@ -72,7 +72,7 @@ impl<H: Handlers> Receive for Redelivery<H> {
     }
 }
 
-impl<H: Handlers, R> Receive for Rebuild<H, R>
+impl<R> Receive for Rebuild<R>
 where
     R: for<'t> AsyncFnOnce(&'t Tx) -> Result<(), HandlerError> + Clone,
 {
@@ -136,12 +136,12 @@ where
 }
 
 /// Reports an invalid consumer configuration, which the infallible constructors of `Replay` have to defer.
-fn validated<H>(consumer: &Result<ReplayConsumer<H>, ConsumeError>) -> Result<&ReplayConsumer<H>, ReplayError> {
+fn validated(consumer: &Result<ReplayConsumer, ConsumeError>) -> Result<&ReplayConsumer, ReplayError> {
     consumer.as_ref().map_err(|error| ReplayError::InvalidConfig(error.to_string()))
 }
 
-async fn receive<H: Handlers>(
-    consumer: &Result<ReplayConsumer<H>, ConsumeError>,
+async fn receive(
+    consumer: &Result<ReplayConsumer, ConsumeError>,
     event: &Envelope,
     origin: DeliveryOrigin,
     options: ReceiveOptions,
@@ -167,13 +167,13 @@ impl From<Halt> for Interrupt {
     }
 }
 
-impl<H> fmt::Debug for Redelivery<H> {
+impl fmt::Debug for Redelivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Redelivery").finish_non_exhaustive()
     }
 }
 
-impl<H, R> fmt::Debug for Rebuild<H, R> {
+impl<R> fmt::Debug for Rebuild<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Rebuild").finish_non_exhaustive()
     }

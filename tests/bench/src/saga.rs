@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
-    Handlers, Incoming, RawEvent,
+    Incoming, RawEvent,
     prelude::*,
     saga::{Saga, SagaBuilder, StartPoint},
 };
@@ -175,7 +175,7 @@ fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<
 }
 
 /// Delivers `events` after `warm_up` and returns the number applied per second.
-async fn consume(consumer: Consumer<impl Handlers>, events: Vec<Envelope>, warm_up: Duration) -> Result<f64> {
+async fn consume(consumer: Consumer, events: Vec<Envelope>, warm_up: Duration) -> Result<f64> {
     let (count, status) = (u32::try_from(events.len())?, consumer.status());
     let (broker, deliveries) = mpsc::channel(events.len());
     let feed = async move {

@@ -60,7 +60,7 @@ impl Drop for StepGuard<'_> {
 
 /// The state shared by all steps during one attempt of an event.
 #[derive(derive_more::Debug)]
-pub struct EffectContext {
+pub(in crate::consumer) struct EffectContext {
     #[debug(skip)]
     instance: Arc<Instance>,
     #[debug(skip)]
