@@ -3,7 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    CleanupConfig, Consumer, Delivery, HandlerError, IdempotencyKey, Incoming, Relay, Retention, SourceError, Tx,
+    CleanupConfig, Consumer, Delivery, HandlerError, IdempotencyKey, Incoming, OrderPolicy, Relay, Retention,
+    SourceError, Tx,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     transact_once,
@@ -15,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    fixture::{Added, add, effects, event, make_ledger, parked},
+    fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked},
     shop::{book, shop, unbook},
 };
 use crate::{
@@ -70,6 +71,60 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
         let is_parked = |sequence: i64| waiting.iter().any(|row| row.starts_with(&format!("{sequence} ")));
         let lost: Vec<i64> = (1..=10_i64).filter(|n| !applied.contains(n) && !is_parked(*n)).collect();
         assert!(lost.is_empty(), "`{sql}` with batch({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
+    for (size, failing_attempts, is_ordered) in
+        [(1, 0, true), (64, 0, true), (1, 1, true), (1, 0, false), (1, 1, false)]
+    {
+        let db = TestDb::new(Kind::MariaDb).await;
+        db.run("CREATE TABLE scratch (id integer)").await;
+        db.run(
+            "CREATE PROCEDURE note(n integer) BEGIN INSERT INTO scratch VALUES (n); IF n = 2 THEN COMMIT; END IF; END",
+        )
+        .await;
+        make_ledger(&db.conn).await;
+        let order = if is_ordered { OrderPolicy::Ordered } else { OrderPolicy::Ignore };
+        let consumer =
+            Consumer::builder(db.conn.clone(), "billing").batch(size).order(order).retries(fast_retries()).on(
+                async move |event: Added, delivery: Delivery, tx: &Tx| {
+                    let sequence = delivery.aggregate_sequence();
+                    anyhow::ensure!(sequence != 2 || delivery.attempt() > failing_attempts, "not yet");
+                    tx.execute_unprepared(&format!("CALL note({sequence})")).await?;
+                    add(event, delivery, tx).await
+                },
+            );
+        let (mut broker, source) = Broker::new();
+        tokio::spawn(consumer.run(source));
+        for sequence in [1, 2, 3, 2, 1] {
+            broker.settle(&event("a", sequence)).await;
+        }
+        let quarantined = format!("2 quarantined {}", failing_attempts + 1);
+        soon(async {
+            while !parked(&db.conn, "a").await.contains(&quarantined) {
+                sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+        assert!(last_errors(&db.conn, "a").await[0].starts_with("a procedure committed"));
+        assert_eq!(effects(&db.conn, "a").await, if is_ordered { vec![1] } else { vec![1, 3] });
+        assert_eq!(db.count("SELECT count(*) FROM scratch WHERE id = 2").await, 1);
+
+        db.run("DELETE FROM scratch WHERE id = 2").await;
+        db.run("DROP PROCEDURE note").await;
+        db.run("CREATE PROCEDURE note(n integer) INSERT INTO scratch VALUES (n)").await;
+        db.run("UPDATE consumer_parked SET reason = 'failing', retry_at = '2000-01-01' WHERE aggregate_sequence = 2")
+            .await;
+        soon(async {
+            while !parked(&db.conn, "a").await.is_empty() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        })
+        .await;
+        assert_eq!((db.rows("ledger").await, db.rows("scratch").await, db.rows("processed_events").await), (3, 3, 3));
     }
 }
 

@@ -253,7 +253,7 @@ impl Handlers {
             let result = tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await;
             interrupted.disarm();
             if tx.has_failed_call() {
-                // Retrying is safe even if the procedure has committed, because that included the inbox row.
+                // Retrying is safe even if the procedure has committed, because that has quarantined the event.
                 tx.mark_transient();
             }
             let mut handling = result?;
@@ -297,33 +297,34 @@ fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Pre
     })
 }
 
-/// Fails if a saga's statements would not find the event's inbox row, because a handler has selected another schema.
-fn check_still_recorded<'a>(
-    instance: &'a Instance,
-    tx: &'a Tx,
-    event: &'a RawEvent,
+/// Fails if a saga's statements would not find the event's row, because a handler has selected another schema.
+async fn check_still_recorded(
+    instance: &Instance,
+    tx: &Tx,
+    event: &RawEvent,
     handling: Handling,
-) -> BoxFuture<'a, Result<(), Failure>> {
-    Box::pin(async move {
-        let was_handled = handling == Handling::Accepted;
-        // In a batch, the handlers of an earlier event have used the transaction too.
-        let precedes_saga = (was_handled || instance.config.batch_size > 1)
-            && instance.sagas.iter().any(|saga| saga.is_triggered_by(event));
-        // The commit reports a transaction that is already known to have failed.
-        if !precedes_saga || tx.check_committable().await.is_err() {
-            return Ok(());
+) -> Result<(), Failure> {
+    let was_handled = handling == Handling::Accepted;
+    // In a batch, the handlers of an earlier event have used the transaction too.
+    let precedes_saga = (was_handled || instance.config.batch_size > 1)
+        && instance.sagas.iter().any(|saga| saga.is_triggered_by(event));
+    // The commit reports a transaction that is already known to have failed.
+    if !precedes_saga || tx.check_committable().await.is_err() {
+        return Ok(());
+    }
+    let (store, id) = (&instance.store, event.context.event_id);
+    // An event is parked while handlers that call procedures run.
+    let find = async { Ok(store.processed.contains(tx, id).await? || store.parked.get(tx, id).await?.is_some()) };
+    let error = match find.await {
+        Ok(true) => return Ok(()),
+        Ok(false) => {
+            tx.mark_lost();
+            StoreError::RowMissing { table: "processed_events" }
         }
-        let error = match instance.store.processed.contains(tx, event.context.event_id).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => {
-                tx.mark_lost();
-                StoreError::RowMissing { table: "processed_events" }
-            }
-            Err(error) => error.into(),
-        };
-        tx.discard_connection();
-        Err(Failure::Handler(Box::new(error)))
-    })
+        Err(error) => error,
+    };
+    tx.discard_connection();
+    Err(Failure::Handler(Box::new(error)))
 }
 
 /// Decodes events with the settings of one consumer.

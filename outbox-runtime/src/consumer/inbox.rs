@@ -188,6 +188,38 @@ impl<'a> InboxTx<'a> {
         })
     }
 
+    /// Quarantines an event in place of [recording](Self::record) it, for handlers that call MySQL procedures. If a
+    /// procedure commits, it commits this row too, so the event neither counts as applied nor runs again by itself.
+    ///
+    /// Returns `false` and changes nothing for a duplicate.
+    pub(super) async fn quarantine_provisionally(self, ready: &ReadyEvent) -> Result<bool, AttemptError> {
+        let Self { store, tx, .. } = self;
+        let event_id = ready.event.context.event_id;
+        if store.processed.contains(tx, event_id).await? {
+            return Ok(false);
+        }
+        let error = "a procedure committed the handler's transaction, so only part of its work is stored; remove the \
+                     commit and undo that work before you retry";
+        let reason = ParkReason::Quarantined;
+        let state = ParkState { reason, attempts: ready.attempt, retry_after: None, error: Some(error.into()) };
+        if !store.parked.update(tx, event_id, &state).await? {
+            self.park(&ready.event, state).await?;
+        }
+        Ok(true)
+    }
+
+    /// Replaces a [provisional quarantine](Self::quarantine_provisionally) with the record that the event is processed.
+    /// Returns whether a parked event may be due now.
+    pub(super) async fn record_after_handlers(self, ready: &ReadyEvent) -> Result<bool, AttemptError> {
+        self.require_row(self.store.parked.remove(self.tx, ready.event.context.event_id).await?, "consumer_parked")?;
+        let Recorded { is_duplicate, more_due } = self.record(ready).await?;
+        if is_duplicate {
+            self.tx.mark_transient();
+            return Err(DbErr::RecordNotInserted.into());
+        }
+        Ok(more_due)
+    }
+
     /// Reschedules or quarantines a parked event after a failed attempt.
     pub(super) fn record_failure(
         self,

@@ -1,6 +1,12 @@
 //! Runs the transactions that apply events.
 
-use std::{pin::pin, sync::Arc};
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use sea_orm::{ConnectionTrait as _, DbErr, TransactionSession as _};
 use tokio::time::{Instant, timeout};
@@ -74,18 +80,26 @@ pub(super) struct Processor {
     handlers: Handlers,
     decoder: Decoder,
     batch_size: BatchSize,
+    /// Set once application code has tried to call a MySQL procedure. Events are then recorded after their handlers.
+    calls_procedures: AtomicBool,
 }
 
 impl Processor {
     pub(super) fn new(instance: Instance, handlers: Handlers) -> Self {
         let config = &instance.config;
         let batch_size = BatchSize::new(if config.is_ordered() { config.batch_size } else { 1 });
-        Self { decoder: Decoder::new(config), batch_size, instance: Arc::new(instance), handlers }
+        Self {
+            decoder: Decoder::new(config),
+            batch_size,
+            instance: Arc::new(instance),
+            handlers,
+            calls_procedures: AtomicBool::new(false),
+        }
     }
 
     /// Returns the current maximum number of deliveries per batch.
     pub(super) fn batch_size(&self) -> usize {
-        self.batch_size.get(Instant::now())
+        if self.calls_procedures.load(Ordering::Relaxed) { 1 } else { self.batch_size.get(Instant::now()) }
     }
 
     pub(super) fn instance(&self) -> &Instance {
@@ -149,7 +163,9 @@ impl Processor {
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
         let db = &self.instance.db;
-        let tx = match Tx::open(db, default_options(db)).await {
+        let (options, allows_calls) = (default_options(db), self.calls_procedures.load(Ordering::Relaxed));
+        let opened = if allows_calls { Tx::open(db, options).await } else { Tx::open_without_calls(db, options).await };
+        let tx = match opened {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
@@ -163,6 +179,10 @@ impl Processor {
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(Rollback::Error(error)),
         };
+        if !allows_calls && tx.has_failed_call() {
+            self.calls_procedures.store(true, Ordering::Relaxed);
+            tx.mark_transient();
+        }
         let mut is_transient = tx.saw_transient_failure();
         let reason = match result {
             Ok(outcome) => {
@@ -215,10 +235,31 @@ impl Processor {
     }
 
     async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
-        let Recorded { is_duplicate, more_due } = InboxTx::new(&self.instance, tx).record(ready).await?;
+        let inbox = InboxTx::new(&self.instance, tx);
+        if self.calls_procedures.load(Ordering::Relaxed) && inbox.quarantine_provisionally(ready).await? {
+            let mut outcome = self.handle_ready(tx, ready, prior, false).await?;
+            // The commit reports a transaction that is already known to have failed.
+            if let Outcome::Applied { more_due, .. } | Outcome::Ignored { more_due, .. } = &mut outcome
+                && tx.check_committable().await.is_ok()
+            {
+                *more_due = inbox.record_after_handlers(ready).await?;
+            }
+            return Ok(outcome);
+        }
+        let Recorded { is_duplicate, more_due } = inbox.record(ready).await?;
         if is_duplicate {
             return Ok(Outcome::Duplicate { more_due });
         }
+        self.handle_ready(tx, ready, prior, more_due).await
+    }
+
+    async fn handle_ready(
+        &self,
+        tx: &Tx,
+        ready: &ReadyEvent,
+        prior: &PriorAttempt,
+        more_due: bool,
+    ) -> Result<Outcome, Rollback> {
         let (event, attempt) = (&ready.event, ready.attempt);
         if event.context.is_foreign() && !self.instance.config.accept_foreign_events {
             let problem = "event was not produced by an outbox; set `Consumer::accept_foreign_events` and retry it";

@@ -154,7 +154,7 @@ impl TransactionGuard {
             let had_failed = top_level.has_failed_call.swap(true, Ordering::AcqRel);
             if top_level.refuses_calls.load(Ordering::Acquire) {
                 return Err(DbErr::Custom(
-                    "cannot call a procedure in a batch or a reset, because it could commit".into(),
+                    "cannot call a procedure in this transaction, because it could commit".into(),
                 ));
             }
             top_level.restores_autocommit.store(true, Ordering::Release);

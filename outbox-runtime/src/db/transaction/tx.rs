@@ -181,8 +181,8 @@ impl Tx {
         })
     }
 
-    /// Begins a transaction whose bookkeeping covers more than the application code that has run so far, as in a batch
-    /// or a rebuild's reset. A MySQL procedure could commit it early, so calling one fails the transaction.
+    /// Begins a transaction whose bookkeeping precedes the application code that it stands for, as in a delivery or a
+    /// rebuild's reset. A MySQL procedure could commit it early, so calling one fails the transaction.
     pub(crate) async fn open_without_calls(
         db: &DatabaseConnection,
         options: TransactionOptions,

@@ -160,9 +160,10 @@ impl ParkedEvents {
         Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await?.rows_affected() == 1)
     }
 
-    pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
+    /// Returns `false` if the event was not parked.
+    pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
         let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
-        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
+        Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await?.rows_affected() == 1)
     }
 
     pub(crate) async fn get(
