@@ -9,6 +9,7 @@ use crate::support::{TestDb, each_database};
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "till.paid", version = 1, redact(secret))]
+#[allow(clippy::option_option, reason = "the type under test")]
 pub struct Paid {
     cents: i64,
     #[serde(alias = "gratuity", skip_serializing_if = "Option::is_none")]
@@ -18,8 +19,17 @@ pub struct Paid {
     party: Option<Party>,
     shelf: Shelf,
     receipt: Receipt,
+    /// Distinguishes an absent field from `null`.
+    #[serde(default, deserialize_with = "some", skip_serializing_if = "Option::is_none")]
+    note: Option<Option<String>>,
+    limits: Vec<Option<Option<i64>>>,
+    details: Option<Json>,
     #[serde(flatten)]
     extra: BTreeMap<String, i64>,
+}
+
+fn some<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    T::deserialize(deserializer).map(Some)
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -77,6 +87,8 @@ each_database! {
             (Paid { secret: shelved(), ..Paid::default() }, false, "secret"),
             (Paid { party: Some(company), ..Paid::default() }, false, "party.vat"),
             (Paid { shelf: Shelf { stock: shelved().pop() }, ..Paid::default() }, false, "shelf.kind"),
+            (Paid { note: Some(None), limits: vec![None, Some(None)], ..Paid::default() }, false, "limits[1]"),
+            (Paid { details: Some(Json::Null), ..Paid::default() }, false, "details"),
         ] {
             let mut till = Till::new(ActiveModel { id: Set(1) });
             till.emit(event);
@@ -92,7 +104,7 @@ each_database! {
 
         let mut till = Till::new(ActiveModel { id: Set(1) });
         let receipt = Receipt { summary: Some(Party::Person { name: "Ada".into() }) };
-        till.emit(Paid { tip: Some(2), receipt, ..extra("coins") });
+        till.emit(Paid { tip: Some(2), receipt, note: Some(None), limits: vec![None, Some(Some(1))], details: Some(serde_json::json!([null])), ..extra("coins") });
         till.save(&db.conn).await.unwrap();
     }
 }

@@ -3,7 +3,13 @@
 //! `serde_json` writes NaN and infinities as `null` and keeps only the last of two equal keys, so a separate
 //! serialization pass detects them. All other checks run on the resulting JSON.
 
-use std::{any::type_name, borrow::Cow, cell::RefCell, collections::BTreeMap, fmt};
+use std::{
+    any::type_name,
+    borrow::Cow,
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fmt,
+};
 
 use serde::ser::{self, Serialize};
 use serde_json::Value;
@@ -51,7 +57,7 @@ pub enum PayloadError {
         /// The path of the key.
         path: String,
     },
-    /// The event's own type fails to deserialize the payload, or drops one of its fields.
+    /// The event's own type fails to deserialize the payload, or drops one of its fields or a `Some`.
     #[error("`{path}` cannot be deserialized again: {message}")]
     Unreadable {
         /// The path of the value that failed to deserialize, or of an enum or struct that contains it.
@@ -82,13 +88,13 @@ impl PayloadError {
 
 /// Serializes `payload` to JSON that every supported database can store and a consumer can parse.
 pub(crate) fn to_validated_json<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
-    serialize(payload, &FieldKeys::default())
+    serialize(payload, &Trace::default())
 }
 
 /// Serializes an event like [`to_validated_json`], and checks that its type can read the result. Keeps the contents of
 /// redacted fields out of errors.
 pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
-    let (written, read) = (FieldKeys::default(), FieldKeys::default());
+    let (written, read) = (Trace::default(), Trace::default());
     let redacted = |error: PayloadError| error.redacted(E::TYPE, E::VERSION);
     let raw = RawEvent::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
     // Decoding errors are already redacted.
@@ -96,11 +102,25 @@ pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadErro
         DecodeError::Payload { path, source, .. } => PayloadError::Unreadable { path, message: source.to_string() },
         other => PayloadError::Unreadable { path: ".".into(), message: other.to_string() },
     })?;
-    let result = decoded.serialize(Probe(&read));
-    if written != read || result.is_err() {
-        check_keys_are_read(&raw.payload, &decoded, written.into_inner(), &read.into_inner()).map_err(redacted)?;
+    let result = decoded.serialize(Probe::new(&read));
+    if written.keys != read.keys || result.is_err() {
+        check_keys_are_read(&raw.payload, &decoded, written.keys.take(), &read.keys.take()).map_err(redacted)?;
+    }
+    if result.is_ok() && written.null_somes > read.null_somes {
+        let lost = (0..written.null_somes.get()).find_map(|index| {
+            null_some_path(event, index).filter(|path| null_some_path(&decoded, index).as_ref() != Some(path))
+        });
+        let message = "a `Some` that is written as `null` would be read as `None`; use `None` or an enum".into();
+        return Err(redacted(PayloadError::Unreadable { path: lost.unwrap_or_else(|| ".".into()), message }));
     }
     Ok(raw.payload)
+}
+
+/// Returns the path of the `Some` with this index among those that are written as `null`.
+fn null_some_path<T: Serialize>(payload: &T, index: usize) -> Option<String> {
+    let (mut track, found) = (serde_path_to_error::Track::new(), Trace { stop_at: Some(index), ..Trace::default() });
+    payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)).err()?;
+    Some(track.path().to_string())
 }
 
 /// Fails if decoding drops a field or moves an entry of a flattened map, which serde does without an error.
@@ -136,9 +156,9 @@ fn check_keys_are_read<E: Serialize>(
     Err(PayloadError::Unreadable { path, message })
 }
 
-fn serialize<T: Serialize>(payload: &T, flattened: &FieldKeys) -> Result<Value, PayloadError> {
+fn serialize<T: Serialize>(payload: &T, trace: &Trace) -> Result<Value, PayloadError> {
     // Tracking the path is slow, so do it only after a failure.
-    let value = match payload.serialize(Probe(flattened)).ok().and_then(|()| serde_json::to_value(payload).ok()) {
+    let value = match payload.serialize(Probe::new(trace)).ok().and_then(|()| serde_json::to_value(payload).ok()) {
         Some(value) => value,
         None => serialize_with_path(payload)?,
     };
@@ -147,8 +167,8 @@ fn serialize<T: Serialize>(payload: &T, flattened: &FieldKeys) -> Result<Value, 
 }
 
 fn serialize_with_path<T: Serialize>(payload: &T) -> Result<Value, PayloadError> {
-    let (mut track, flattened) = (serde_path_to_error::Track::new(), FieldKeys::default());
-    match payload.serialize(serde_path_to_error::Serializer::new(Probe(&flattened), &mut track)) {
+    let (mut track, found) = (serde_path_to_error::Track::new(), Trace::default());
+    match payload.serialize(serde_path_to_error::Serializer::new(Probe::new(&found), &mut track)) {
         Err(ProbeError::NotFinite) => return Err(PayloadError::NotFinite { path: track.path().to_string() }),
         Err(ProbeError::DuplicateKey(key)) => {
             let object = track.path();
@@ -242,11 +262,34 @@ struct FieldKey {
     is_entry: bool,
 }
 
-type FieldKeys = RefCell<Vec<FieldKey>>;
+/// What a value contains, but its JSON does not show.
+#[derive(Default)]
+struct Trace {
+    keys: RefCell<Vec<FieldKey>>,
+    /// The number of `Some`s that are written as `null`, as in `Some(None)`.
+    null_somes: Cell<usize>,
+    /// Makes the probe fail once `null_somes` exceeds this number.
+    stop_at: Option<usize>,
+}
 
 /// A serializer that produces no output, and fails on a non-finite float or a repeated key.
 #[derive(Clone, Copy)]
-struct Probe<'a>(&'a FieldKeys);
+struct Probe<'a> {
+    trace: &'a Trace,
+    /// The number of `Some`s that directly enclose the value.
+    somes: usize,
+}
+
+impl<'a> Probe<'a> {
+    fn new(trace: &'a Trace) -> Self {
+        Self { trace, somes: 0 }
+    }
+
+    /// Returns the probe for the items of an array or object.
+    fn nested(self) -> Self {
+        Self::new(self.trace)
+    }
+}
 
 /// Collects the keys of a map or struct.
 struct ObjectProbe<'a> {
@@ -258,7 +301,7 @@ struct ObjectProbe<'a> {
 
 impl<'a> ObjectProbe<'a> {
     fn new(probe: Probe<'a>, len: Option<usize>) -> Self {
-        Self { probe, keys: Vec::with_capacity(len.unwrap_or(0)), is_flattening: len.is_none() }
+        Self { probe: probe.nested(), keys: Vec::with_capacity(len.unwrap_or(0)), is_flattening: len.is_none() }
     }
 
     fn check_keys(mut self) -> Result<(), ProbeError> {
@@ -308,7 +351,7 @@ impl<'a> ser::Serializer for Probe<'a> {
         serialize_bool: bool,
         serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64, serialize_i128: i128,
         serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,
-        serialize_char: char, serialize_str: &str, serialize_bytes: &[u8], serialize_unit_struct: &'static str,
+        serialize_char: char, serialize_str: &str, serialize_bytes: &[u8],
     }
 
     fn serialize_f32(self, value: f32) -> Result<(), ProbeError> {
@@ -318,16 +361,21 @@ impl<'a> ser::Serializer for Probe<'a> {
         if value.is_finite() { Ok(()) } else { Err(ProbeError::NotFinite) }
     }
     fn serialize_none(self) -> Result<(), ProbeError> {
-        Ok(())
+        let count = self.trace.null_somes.get() + self.somes;
+        self.trace.null_somes.set(count);
+        if self.trace.stop_at.is_some_and(|index| count > index) { Err(ProbeError::Other) } else { Ok(()) }
     }
     fn serialize_unit(self) -> Result<(), ProbeError> {
-        Ok(())
+        self.serialize_none()
+    }
+    fn serialize_unit_struct(self, _: &'static str) -> Result<(), ProbeError> {
+        self.serialize_none()
     }
     fn serialize_unit_variant(self, _: &'static str, _: u32, _: &'static str) -> Result<(), ProbeError> {
         Ok(())
     }
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), ProbeError> {
-        value.serialize(self)
+        value.serialize(Self { somes: self.somes + 1, ..self })
     }
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Result<(), ProbeError> {
         value.serialize(self)
@@ -339,7 +387,7 @@ impl<'a> ser::Serializer for Probe<'a> {
         _: &'static str,
         value: &T,
     ) -> Result<(), ProbeError> {
-        value.serialize(self)
+        value.serialize(self.nested())
     }
     fn serialize_seq(self, _: Option<usize>) -> Result<Self, ProbeError> {
         Ok(self)
@@ -380,7 +428,7 @@ macro_rules! impl_sequence {
             type Ok = ();
             type Error = ProbeError;
             fn $method<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), ProbeError> {
-                value.serialize(*self)
+                value.serialize(self.nested())
             }
             fn end(self) -> Result<(), ProbeError> { Ok(()) }
         })*
@@ -405,7 +453,7 @@ impl ser::SerializeMap for ObjectProbe<'_> {
         if self.is_flattening {
             // Serde passes the name of a field as a `str`, and the key of a map by reference.
             let is_entry = type_name::<T>() != type_name::<str>();
-            self.probe.0.borrow_mut().push(FieldKey { name: key.clone().into(), is_entry });
+            self.probe.trace.keys.borrow_mut().push(FieldKey { name: key.clone().into(), is_entry });
         }
         self.keys.push(key.into());
         Ok(())
@@ -429,7 +477,7 @@ macro_rules! impl_struct {
                 value.serialize(self.probe)
             }
             fn skip_field(&mut self, key: &'static str) -> Result<(), ProbeError> {
-                self.probe.0.borrow_mut().push(FieldKey { name: key.into(), is_entry: false });
+                self.probe.trace.keys.borrow_mut().push(FieldKey { name: key.into(), is_entry: false });
                 Ok(())
             }
             fn end(self) -> Result<(), ProbeError> { self.check_keys() }
