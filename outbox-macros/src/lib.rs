@@ -221,3 +221,14 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 pub fn aggregate(args: TokenStream, item: TokenStream) -> TokenStream {
     aggregate::attribute(args.into(), &item.into()).into()
 }
+
+/// Replaces `#[aggregate]` if `outbox-runtime` has no database feature, and reports that as an error.
+#[doc(hidden)]
+#[proc_macro_attribute]
+pub fn aggregate_without_database(_args: TokenStream, item: TokenStream) -> TokenStream {
+    let message = "`#[aggregate]` requires a database; enable the `sqlite`, `postgres` or `mysql` feature of \
+                   `outbox-runtime`";
+    let mut output = TokenStream::from(quote::quote!(::core::compile_error!(#message);));
+    output.extend(item);
+    output
+}

@@ -153,7 +153,7 @@ const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
     false
 }
 
-/// Registers an `EventDescriptor`, including the fields after the braces, which require `testing` or `dashboard`.
+/// Registers an `EventDescriptor`, including the fields after the braces, which require `testing` or `catalogue`.
 #[cfg(feature = "_schemas")]
 #[doc(hidden)]
 #[macro_export]
@@ -165,7 +165,7 @@ macro_rules! __describe_event {
     };
 }
 
-/// Registers an `EventDescriptor` without the fields that require `testing` or `dashboard`.
+/// Registers an `EventDescriptor` without the fields that require `testing` or `catalogue`.
 #[cfg(not(feature = "_schemas"))]
 #[doc(hidden)]
 #[macro_export]

@@ -5,22 +5,19 @@
 //! # Feature flags
 //!
 //! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and [`CloudEvents`], and
-//! does not depend on SeaORM, sqlx or tokio. Use `default-features = false` in a crate that only defines events, and
-//! `testing` for its schema lock. All other features require a database feature.
+//! does not depend on SeaORM, sqlx or tokio. No feature is enabled by default. All features except `testing` and
+//! `transport` require a database feature. The broker adapters are in the crate `outbox-brokers`.
 //!
 //! | Feature | Enables |
 //! | --- | --- |
-//! | `sqlite` (default) | SQLite support |
+//! | `sqlite` | SQLite support |
 //! | `postgres` | PostgreSQL support |
 //! | `mysql` | MySQL 8.4 and MariaDB 10.11 support |
 //! | `cdc` | Waking relays through PostgreSQL's logical replication |
-//! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker |
-//! | `http` | A webhook publisher |
-//! | `kafka-tls`, `redis-tls` | That broker with TLS (`TlsConfig`), which `nats`, `rabbitmq` and `http` include |
+//! | `transport` | `Publisher` and `Source` without a database, for a crate that implements an adapter |
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
-//! | `cli` | The `outbox` command-line tool, which you can also embed in your own binary |
-//! | `dashboard` | A web interface for inspection and repairs, as an axum router |
+//! | `catalogue` | Descriptions of the linked event types (`admin::catalogue`), for tools such as `outbox-dashboard` |
 //! | `testing` | Test utilities (`testing`) and event schema compatibility checks (`schema`) |
 
 extern crate self as outbox_runtime;
@@ -35,13 +32,7 @@ mod aggregate;
 #[cfg(feature = "_database")]
 mod backoff;
 #[cfg(feature = "_database")]
-mod broker;
-#[cfg(feature = "cli")]
-pub mod cli;
-#[cfg(feature = "_database")]
 mod consumer;
-#[cfg(feature = "dashboard")]
-pub mod dashboard;
 #[cfg(feature = "_database")]
 mod db;
 #[cfg_attr(
@@ -72,7 +63,11 @@ mod store;
 mod telemetry;
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod testing;
-#[cfg(feature = "_database")]
+#[cfg(feature = "transport")]
+#[cfg_attr(
+    not(feature = "_database"),
+    allow(dead_code, unused_imports, rustdoc::broken_intra_doc_links, reason = "refers to the disabled modules")
+)]
 mod transport;
 
 #[cfg(feature = "metrics")]
@@ -80,18 +75,6 @@ pub use telemetry::metrics;
 
 #[doc(hidden)]
 pub mod __private;
-
-// Dependencies that appear in the public API, re-exported so that users get matching versions.
-#[cfg(feature = "nats")]
-pub use async_nats;
-#[cfg(feature = "cli")]
-pub use clap;
-#[cfg(feature = "rabbitmq")]
-pub use lapin;
-#[cfg(feature = "kafka")]
-pub use rdkafka;
-#[cfg(feature = "redis")]
-pub use redis;
 
 #[cfg(feature = "_database")]
 pub use admin::migrations::{MigrateOptions, migrate};
@@ -103,30 +86,6 @@ pub use aggregate::{
 };
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
-#[cfg(feature = "http")]
-pub use broker::HttpPublisher;
-#[cfg(feature = "kafka")]
-pub use broker::KafkaPublisher;
-#[cfg(feature = "kafka")]
-pub use broker::KafkaSource;
-#[cfg(feature = "nats")]
-pub use broker::NatsPublisher;
-#[cfg(feature = "nats")]
-pub use broker::NatsSource;
-#[cfg(feature = "rabbitmq")]
-pub use broker::RabbitConnector;
-#[cfg(feature = "rabbitmq")]
-pub use broker::RabbitPublisher;
-#[cfg(feature = "rabbitmq")]
-pub use broker::RabbitSource;
-#[cfg(feature = "redis")]
-pub use broker::RedisPublisher;
-#[cfg(feature = "redis")]
-pub use broker::RedisSource;
-#[cfg(feature = "nats")]
-pub use broker::connect_nats;
-#[cfg(feature = "_database")]
-pub use broker::{BrokerError, LocalBus, LocalBusError, LocalSource, PARTITIONS, TlsConfig, partition_of};
 #[cfg(feature = "_database")]
 pub use consumer::{
     CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
@@ -217,6 +176,8 @@ pub use outbox_macros::EventSet;
 #[cfg(feature = "_database")]
 #[doc(inline)]
 pub use outbox_macros::aggregate;
+#[cfg(not(feature = "_database"))]
+pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
@@ -229,9 +190,10 @@ pub use service::{HealthCheck, Service, ServiceBuilder, ServiceError};
 pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
 #[cfg(feature = "_database")]
 pub use telemetry::{Health, correlated, with_headers};
-#[cfg(feature = "_database")]
+#[cfg(feature = "transport")]
 pub use transport::{
-    AckFuture, Acknowledge, BoxPublisher, ConsumerInfo, Incoming, PublishError, Publisher, Router, Source, SourceError,
+    AckFuture, Acknowledge, BoxPublisher, ConsumerInfo, Incoming, LocalBus, LocalBusError, LocalSource, PublishError,
+    Publisher, Router, Source, SourceError, decode_message,
 };
 
 /// Asserts that all event schemas match their lock files. Requires the `testing` feature.

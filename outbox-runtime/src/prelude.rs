@@ -6,6 +6,6 @@ pub use serde::{Deserialize, Serialize};
 #[cfg(feature = "_database")]
 pub use crate::{
     Append, Consumer, Delivery, Effects, HandlerError, LocalBus, PublishError, Publisher, Relay, Service, Source, Tx,
-    TxPolicy, aggregate, save_all, transact,
+    TxPolicy, save_all, transact,
 };
-pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};
+pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, aggregate, upcaster};

@@ -6,12 +6,12 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{
-    BoxError, NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource,
-    async_nats, lapin,
+use outbox_brokers::{
+    NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, async_nats,
+    lapin,
     redis::{AsyncConnectionConfig, Client, aio::MultiplexedConnection},
-    testing::conformance::Broker,
 };
+use outbox_runtime::{BoxError, testing::conformance::Broker};
 
 use lapin::options::{ExchangeDeleteOptions, QueueDeleteOptions};
 
@@ -201,7 +201,7 @@ impl Rabbit {
         let connection =
             lapin::Connection::connect(&self.address(), lapin::ConnectionProperties::default()).await.unwrap();
         let channel = connection.create_channel().await.unwrap();
-        for partition in 0..outbox_runtime::PARTITIONS {
+        for partition in 0..outbox_brokers::PARTITIONS {
             let queue = format!("{}.{partition}", self.exchange);
             channel.queue_delete(queue.as_str().into(), QueueDeleteOptions::default()).await.unwrap();
         }

@@ -6,8 +6,8 @@ use std::{
     process::{Command, Stdio},
 };
 
-use outbox_runtime::{
-    CloudEvents, Envelope, HttpPublisher, Publisher as _,
+use outbox_brokers::{
+    HttpPublisher,
     lapin::{
         Connection, ConnectionProperties,
         options::{BasicAckOptions, BasicGetOptions},
@@ -18,8 +18,8 @@ use outbox_runtime::{
         consumer::{BaseConsumer, Consumer as _},
         message::Headers as _,
     },
-    testing::conformance::Broker as _,
 };
+use outbox_runtime::{CloudEvents, Envelope, Publisher as _, testing::conformance::Broker as _};
 use serde_json::{Value, json};
 
 use super::{
@@ -94,7 +94,7 @@ async fn sdk_parses_kafka_message() {
     let mut config = kafka.config();
     config.set("group.id", "sdk").set("auto.offset.reset", "earliest");
     let consumer: BaseConsumer = config.create().unwrap();
-    let mut partitions = outbox_runtime::rdkafka::TopicPartitionList::new();
+    let mut partitions = outbox_brokers::rdkafka::TopicPartitionList::new();
     for partition in 0..3 {
         partitions.add_partition(kafka.topic(), partition);
     }
@@ -128,7 +128,7 @@ async fn sdk_parses_rabbitmq_message() {
     drop(source);
     let connection = Connection::connect(&rabbit.address(), ConnectionProperties::default()).await.unwrap();
     let channel = connection.create_channel().await.unwrap();
-    let queue = format!("{}.{}", rabbit.exchange(), outbox_runtime::partition_of(&event.context.aggregate_id));
+    let queue = format!("{}.{}", rabbit.exchange(), outbox_brokers::partition_of(&event.context.aggregate_id));
     let message = loop {
         // The broker requeues the message once it detects that the source has disconnected.
         if let Some(message) = channel.basic_get(queue.as_str().into(), BasicGetOptions::default()).await.unwrap() {

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{
-    Envelope, KafkaPublisher, Publisher as _, RawEvent, Source as _, testing::conformance::Broker as _,
-};
+use outbox_brokers::KafkaPublisher;
+use outbox_runtime::{Envelope, Publisher as _, RawEvent, Source as _, testing::conformance::Broker as _};
 use serde_json::json;
 use tokio::time::timeout;
 

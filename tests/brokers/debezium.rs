@@ -3,13 +3,13 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, process::Stdio, time::Duration};
 
+use outbox_brokers::rdkafka::{
+    message::{Header, OwnedHeaders},
+    producer::{FutureProducer, FutureRecord},
+};
 use outbox_runtime::{
     Append as _, Consumer, Delivery, RawEvent, Tx, TxPolicy,
     admin::{self, Cleanup, CleanupError, Severity},
-    rdkafka::{
-        message::{Header, OwnedHeaders},
-        producer::{FutureProducer, FutureRecord},
-    },
     testing::conformance::Broker as _,
     transact, with_headers,
 };

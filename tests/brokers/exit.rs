@@ -3,7 +3,8 @@
 use std::{env, thread, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
-use outbox_runtime::{ConsumerInfo, KafkaSource, Source as _, rdkafka::ClientConfig};
+use outbox_brokers::{KafkaSource, rdkafka::ClientConfig};
+use outbox_runtime::{ConsumerInfo, Source as _};
 use tokio::process::Command;
 
 #[tokio::test]

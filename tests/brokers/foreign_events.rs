@@ -2,9 +2,7 @@
 
 use std::{collections::BTreeMap, process::Command, time::Duration};
 
-use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, Source, SourceError, Tx, UNREADABLE_EVENT,
-    admin::repair::{self, Target},
+use outbox_brokers::{
     async_nats::{HeaderMap, jetstream},
     lapin::{
         BasicProperties, Connection, ConnectionProperties,
@@ -16,6 +14,10 @@ use outbox_runtime::{
         producer::{FutureProducer, FutureRecord},
     },
     redis,
+};
+use outbox_runtime::{
+    Consumer, Delivery, DomainEvent, Source, SourceError, Tx, UNREADABLE_EVENT,
+    admin::repair::{self, Target},
     testing::conformance::Broker as _,
 };
 use schemars::JsonSchema;

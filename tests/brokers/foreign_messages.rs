@@ -1,7 +1,8 @@
 //! Handling of messages that were not published by an outbox.
 
+use outbox_brokers::NatsSource;
 use outbox_runtime::{
-    Consumer, Delivery, NatsSource, Publisher as _, Tx, UNREADABLE_EVENT,
+    Consumer, Delivery, Publisher as _, Tx, UNREADABLE_EVENT,
     admin::repair::{self, Reason, Target},
     testing::conformance::Broker as _,
 };
@@ -22,9 +23,9 @@ async fn foreign_message_is_quarantined_without_blocking_others(db: TestDb) {
     let consumer = Consumer::builder(db.conn.clone(), "ledger").on(async |_: Added, _: Delivery, _: &Tx| Ok(()));
     let mut status = consumer.status();
     let running = tokio::spawn(consumer.run(source));
-    let jetstream = outbox_runtime::async_nats::jetstream::new(client);
+    let jetstream = outbox_brokers::async_nats::jetstream::new(client);
     let valid = event("1", 1);
-    let partition = outbox_runtime::partition_of(&valid.context.aggregate_id);
+    let partition = outbox_brokers::partition_of(&valid.context.aggregate_id);
     for body in [&b"who am I?"[..], b"\xff\0"] {
         jetstream.publish(format!("outbox.{partition}"), body.into()).await.unwrap().await.unwrap();
     }
@@ -44,11 +45,11 @@ each_database! {
     async fn large_unreadable_messages_are_parked_truncated(db: TestDb) {
         let redis = crate::brokers::adapters::Redis::start().await;
         let valid = event("1", 1);
-        let stream = format!("{{outbox}}:{}", outbox_runtime::partition_of("1"));
-        let mut allow = outbox_runtime::redis::cmd("CONFIG");
+        let stream = format!("{{outbox}}:{}", outbox_brokers::partition_of("1"));
+        let mut allow = outbox_brokers::redis::cmd("CONFIG");
         allow.arg(&["SET", "proto-max-bulk-len", "16mb"]).query_async::<()>(&mut redis.connection().await).await.unwrap();
         for field in ["data", "data", "ce_type", "content-type"] {
-            let mut add = outbox_runtime::redis::cmd("XADD");
+            let mut add = outbox_brokers::redis::cmd("XADD");
             add.arg(&stream).arg("*").arg("ce_id").arg("1").arg(field).arg(vec![0xff_u8; 4_500_000]);
             add.query_async::<()>(&mut redis.connection().await).await.unwrap();
         }
@@ -64,11 +65,11 @@ each_database! {
             assert!(event.payload.to_string().len() < 1 << 20);
             assert!(event.payload["place"].as_str().unwrap().contains(&stream));
         }
-        let mut pending = outbox_runtime::redis::cmd("XPENDING");
+        let mut pending = outbox_brokers::redis::cmd("XPENDING");
         pending.arg(&stream).arg("ledger").arg("-").arg("+").arg(9);
         let mut connection = redis.connection().await;
         crate::consumer::fixture::within(async {
-            while !pending.query_async::<Vec<outbox_runtime::redis::Value>>(&mut connection).await.unwrap().is_empty() {}
+            while !pending.query_async::<Vec<outbox_brokers::redis::Value>>(&mut connection).await.unwrap().is_empty() {}
         })
         .await;
     }

@@ -1,9 +1,7 @@
 //! A broker's group belongs to one consumer.
 
-use outbox_runtime::{
-    Consumer, Delivery, KafkaSource, NatsSource, Publisher as _, RabbitConnector, RabbitSource, RedisSource, Source,
-    Tx, testing::conformance::Broker,
-};
+use outbox_brokers::{KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource};
+use outbox_runtime::{Consumer, Delivery, Publisher as _, Source, Tx, testing::conformance::Broker};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
@@ -92,8 +90,7 @@ async fn sources_take_their_group_from_the_consumer() {
     let client = nats.client().await;
     assert_each_consumer_has_its_own_group(&nats, || NatsSource::new(client.clone())).await;
     assert_each_consumer_has_its_own_group(&redis, || RedisSource::new(redis.client())).await;
-    assert_each_consumer_has_its_own_group(&kafka, || KafkaSource::subscribe(kafka.config(), &["outbox"]).unwrap())
-        .await;
+    assert_each_consumer_has_its_own_group(&kafka, || KafkaSource::new(kafka.config(), &["outbox"]).unwrap()).await;
     let source = || RabbitSource::new(RabbitConnector::new(rabbit.address())).exchange(rabbit.exchange());
     assert_each_consumer_has_its_own_group(&rabbit, source).await;
     rabbit.clean().await;

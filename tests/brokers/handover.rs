@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, future::ready, time::Duration};
 
 use futures_util::StreamExt as _;
-use outbox_runtime::{
-    Consumer, Delivery, NatsSource, Publisher as _, Source as _, Tx, async_nats::ConnectOptions,
-    testing::conformance::Broker as _,
-};
+use outbox_brokers::{NatsSource, async_nats::ConnectOptions};
+use outbox_runtime::{Consumer, Delivery, Publisher as _, Source as _, Tx, testing::conformance::Broker as _};
 use tokio::{sync::oneshot, time::timeout};
 
 use super::adapters::Nats;

@@ -13,7 +13,8 @@ use axum::{
     http::{HeaderMap, StatusCode, header::RETRY_AFTER},
     response::IntoResponse,
 };
-use outbox_runtime::{BrokerError, HttpPublisher, PublishError, Publisher as _, Relay};
+use outbox_brokers::{BrokerError, HttpPublisher};
+use outbox_runtime::{PublishError, Publisher as _, Relay};
 use standardwebhooks::Webhook;
 
 use crate::{

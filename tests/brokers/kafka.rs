@@ -2,16 +2,16 @@
 
 use std::{env, sync::mpsc, thread, time::Duration};
 
-use outbox_runtime::{
-    BoxError, KafkaPublisher, KafkaSource,
+use outbox_brokers::{
+    KafkaPublisher, KafkaSource,
     rdkafka::{
         ClientConfig,
         admin::{AdminClient, AdminOptions, NewTopic, TopicReplication},
         client::DefaultClientContext,
         mocking::MockCluster,
     },
-    testing::conformance::Broker,
 };
+use outbox_runtime::{BoxError, testing::conformance::Broker};
 use tokio::sync::oneshot;
 use uuid::Uuid;
 
@@ -155,10 +155,8 @@ impl Kafka {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "requires a broker"]
 async fn source_recovers_when_the_group_coordinator_is_not_ready() {
-    use outbox_runtime::{
-        Consumer, Delivery, Publisher as _, Tx,
-        rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr},
-    };
+    use outbox_brokers::rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+    use outbox_runtime::{Consumer, Delivery, Publisher as _, Tx};
 
     use crate::{
         consumer::fixture::{Added, event, until},
@@ -200,7 +198,7 @@ impl Broker for Kafka {
             // The mock cluster takes almost a session timeout to rebalance.
             let mut config = self.config();
             config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "1000");
-            return Ok(KafkaSource::subscribe(config, &[&self.topic])?.group(group));
+            return Ok(KafkaSource::new(config, &[&self.topic])?.group(group));
         }
         // Assign the partitions directly, because joining a group takes 30 seconds on tansu.
         Ok(KafkaSource::assign(self.config(), &self.topic, 0..partitions()).map(|source| source.group(group))?)

@@ -1,9 +1,10 @@
 //! Readiness before and after a source first connects.
 
-use outbox_runtime::{
-    KafkaSource, NatsSource, RabbitConnector, RabbitSource, RawEvent, RedisSource, async_nats::ConnectOptions,
-    prelude::*, rdkafka::ClientConfig, redis::Client, testing::conformance::Broker as _,
+use outbox_brokers::{
+    KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource, async_nats::ConnectOptions,
+    rdkafka::ClientConfig, redis::Client,
 };
+use outbox_runtime::{RawEvent, prelude::*, testing::conformance::Broker as _};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
@@ -37,7 +38,7 @@ async fn source_that_never_connected_is_not_ready() {
     assert_readiness(NatsSource::new(nats), false).await;
     let mut kafka = ClientConfig::new();
     kafka.set("bootstrap.servers", "127.0.0.1:1");
-    assert_readiness(KafkaSource::subscribe(kafka, &["outbox"]).unwrap(), false).await;
+    assert_readiness(KafkaSource::new(kafka, &["outbox"]).unwrap(), false).await;
 }
 
 #[tokio::test]

@@ -2,11 +2,11 @@
 //!
 //! tansu stops assigning partitions once a group has two members, so the rebalance test always uses the mock cluster.
 
-use outbox_runtime::{
-    Consumer, ConsumerStatus, Delivery, KafkaPublisher, KafkaSource, Publisher as _, Tx,
+use outbox_brokers::{
+    KafkaPublisher, KafkaSource,
     rdkafka::{ClientConfig, mocking::MockCluster},
-    testing::conformance::Broker as _,
 };
+use outbox_runtime::{Consumer, ConsumerStatus, Delivery, Publisher as _, Tx, testing::conformance::Broker as _};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
@@ -28,8 +28,7 @@ struct Member {
 
 impl Member {
     fn join(config: ClientConfig, topic: &str, db: &TestDb, handled: watch::Sender<i64>) -> Self {
-        let source =
-            KafkaSource::subscribe(config, &[topic]).map(|source| source.group(format!("{topic}-ledger"))).unwrap();
+        let source = KafkaSource::new(config, &[topic]).map(|source| source.group(format!("{topic}-ledger"))).unwrap();
         let consumer =
             Consumer::builder(db.conn.clone(), "ledger").on(async move |added: Added, delivery: Delivery, tx: &Tx| {
                 add(added, delivery, tx).await?;

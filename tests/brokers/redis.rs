@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{
-    PublishError, Publisher as _, RedisSource, Source as _, partition_of, redis, testing::conformance::Broker as _,
-};
+use outbox_brokers::{RedisSource, partition_of, redis};
+use outbox_runtime::{PublishError, Publisher as _, Source as _, testing::conformance::Broker as _};
 use tokio::time::timeout;
 
 use super::adapters::Redis;

@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use outbox_runtime::{
-    BrokerError, ConsumerInfo, KafkaPublisher, KafkaSource, RabbitConnector, RabbitSource, Source as _, SourceError,
+use outbox_brokers::{
+    BrokerError, KafkaPublisher, KafkaSource, RabbitConnector, RabbitSource,
     lapin::{Connection, ConnectionProperties},
     rdkafka::ClientConfig,
 };
+use outbox_runtime::{ConsumerInfo, Source as _, SourceError};
 use tokio::time::timeout;
 
 use crate::support::{
@@ -39,7 +40,7 @@ fn kafka_publisher_rejects_settings_that_could_lose_events() {
 #[tokio::test]
 async fn kafka_source_rejects_settings_that_could_skip_events() {
     for value in ["latest", "error"] {
-        let result = KafkaSource::subscribe(kafka("auto.offset.reset", value), &["outbox"]);
+        let result = KafkaSource::new(kafka("auto.offset.reset", value), &["outbox"]);
         assert!(
             matches!(result, Err(BrokerError::InvalidConfig { name: "auto.offset.reset", .. })),
             "{value}: {result:?}"
@@ -49,19 +50,19 @@ async fn kafka_source_rejects_settings_that_could_skip_events() {
 
 #[tokio::test]
 async fn kafka_source_accepts_long_session_timeout() {
-    let mut source = KafkaSource::subscribe(kafka("session.timeout.ms", "120000"), &["outbox"]).unwrap();
+    let mut source = KafkaSource::new(kafka("session.timeout.ms", "120000"), &["outbox"]).unwrap();
     let error = source.connect(&ConsumerInfo::new("billing")).await.unwrap_err();
     assert!(matches!(error, SourceError::Unavailable { .. }), "{error:?}");
 }
 
 #[tokio::test]
 async fn source_without_a_valid_group_fails() {
-    let result = KafkaSource::subscribe(kafka("group.id", "mail"), &["outbox"]);
+    let result = KafkaSource::new(kafka("group.id", "mail"), &["outbox"]);
     assert!(matches!(result, Err(BrokerError::InvalidConfig { name: "group.id", .. })), "{result:?}");
     let mut unconnected = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:1"));
     assert!(matches!(unconnected.next().await, Err(SourceError::Fatal { .. })));
-    let options = outbox_runtime::async_nats::ConnectOptions::new().retry_on_initial_connect();
-    let mut nats = outbox_runtime::NatsSource::new(options.connect("127.0.0.1:1").await.unwrap());
+    let options = outbox_brokers::async_nats::ConnectOptions::new().retry_on_initial_connect();
+    let mut nats = outbox_brokers::NatsSource::new(options.connect("127.0.0.1:1").await.unwrap());
     assert!(matches!(nats.connect(&ConsumerInfo::new("billing.v2")).await, Err(SourceError::Fatal { .. })));
 }
 

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{
-    Consumer, ConsumerStatus, KafkaSource, NatsPublisher, NatsSource, Publisher, Source, async_nats,
-    testing::conformance::Broker,
-};
+use outbox_brokers::{KafkaSource, NatsPublisher, NatsSource, async_nats};
+use outbox_runtime::{Consumer, ConsumerStatus, Publisher, Source, testing::conformance::Broker};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
@@ -108,7 +106,7 @@ async fn three_instances_share_kafka() {
     let kafka = Kafka::mock().await;
     let mut config = kafka.config();
     config.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
-    let source = async |_| KafkaSource::subscribe(config.clone(), &["outbox"]).unwrap();
+    let source = async |_| KafkaSource::new(config.clone(), &["outbox"]).unwrap();
     Group::new(kafka.publisher().await.unwrap()).await.share(source).await;
 }
 

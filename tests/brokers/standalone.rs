@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
-use outbox_runtime::{Source, async_nats::jetstream, testing::conformance::Broker};
+use outbox_brokers::async_nats::jetstream;
+use outbox_runtime::{Source, testing::conformance::Broker};
 use serde_json::Value;
 use standardwebhooks::Webhook;
 use tempfile::NamedTempFile;

@@ -2,12 +2,13 @@
 
 use std::{fmt::Debug, path::Path, sync::Arc, time::Duration};
 
-use outbox_runtime::{
-    BrokerError, HttpPublisher, KafkaPublisher, NatsPublisher, NatsSource, PublishError, Publisher, RabbitConnector,
-    RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, Source, TlsConfig,
+use outbox_brokers::{
+    BrokerError, HttpPublisher, KafkaPublisher, NatsPublisher, NatsSource, RabbitConnector, RabbitPublisher,
+    RabbitSource, RedisPublisher, RedisSource, TlsConfig,
     async_nats::{ConnectOptions, jetstream},
     connect_nats, redis,
 };
+use outbox_runtime::{PublishError, Publisher, Source};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},

@@ -1,6 +1,7 @@
 //! Upcasting of events that an older producer published through a broker.
 
-use outbox_runtime::{Consumer, NatsSource, Publisher as _, RawEvent, prelude::*, testing::conformance::Broker as _};
+use outbox_brokers::NatsSource;
+use outbox_runtime::{Consumer, Publisher as _, RawEvent, prelude::*, testing::conformance::Broker as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 

@@ -3,9 +3,9 @@
 use std::{fmt::Write as _, process::ExitCode};
 
 use expect_test::expect_file;
-use outbox_runtime::{
+use outbox_cli::{
+    Cli,
     clap::{Command, CommandFactory as _, Parser as _},
-    cli::{self, Cli},
 };
 
 /// Appends the help of `command` and all its subcommands to `text`.
@@ -37,7 +37,7 @@ fn command_definition_is_valid() {
 pub async fn run_cli(args: &[&str]) -> (ExitCode, String) {
     let cli = Cli::try_parse_from(["outbox"].iter().chain(args)).unwrap_or_else(|error| panic!("{error}"));
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
-    let code = cli::run_to(cli, &mut stdout, &mut stderr).await;
+    let code = outbox_cli::run_to(cli, &mut stdout, &mut stderr).await;
     (code, String::from_utf8([stdout, stderr].concat()).unwrap())
 }
 

@@ -2,7 +2,7 @@
 
 use std::{net::Ipv4Addr, process::ExitCode};
 
-use outbox_runtime::{clap::Parser as _, cli::Cli};
+use outbox_cli::{Cli, clap::Parser as _};
 use proptest::{prelude::*, test_runner::TestRunner};
 use sea_orm::{ConnectionTrait as _, Statement};
 use serde_json::json;
@@ -112,7 +112,7 @@ async fn assert_no_sql_injection(db: &TestDb) {
     assert_eq!(db.stored("orders").await, before);
 }
 
-/// With the `brokers` feature, rustls has two crypto providers and cannot choose a default. This must not cause a
+/// In this workspace, rustls has two crypto providers and cannot choose a default. This must not cause a
 /// panic.
 #[cfg(feature = "brokers")]
 #[tokio::test]

@@ -2,11 +2,11 @@
 
 use std::{fs, process::ExitCode};
 
-use outbox_runtime::{
-    Consumer, Envelope, PublishError, RetryPolicy,
+use outbox_cli::{
+    Cli,
     clap::{Parser as _, error::ErrorKind},
-    cli::Cli,
 };
+use outbox_runtime::{Consumer, Envelope, PublishError, RetryPolicy};
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
 

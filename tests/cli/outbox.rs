@@ -2,10 +2,9 @@
 
 use std::process::ExitCode;
 
+use outbox_cli::{self as cli, clap::Parser as _};
 use outbox_runtime::{
     PublishError, RetryPolicy,
-    clap::Parser as _,
-    cli,
     testing::fault::{Fault, FaultPoint, arm},
 };
 use serde_json::Value;

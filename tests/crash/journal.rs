@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use outbox_runtime::{
+use outbox_brokers::{
     PARTITIONS, async_nats,
     lapin::{
         Channel, Connection, ConnectionProperties, ExchangeKind,

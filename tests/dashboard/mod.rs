@@ -4,10 +4,10 @@ mod repairs;
 mod security;
 
 use axum::{Router, http::request::Parts};
+use outbox_dashboard::{Access, Dashboard};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
     admin::{self, repair},
-    dashboard::{Access, Dashboard},
     permanent,
     prelude::*,
 };

@@ -60,7 +60,7 @@ async fn c9_concurrent_writers_and_relay_get_no_busy_error() {
 #[test]
 fn library_transactions_use_begin_immediate() {
     let mut begins = Vec::new();
-    visit_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime/src"), &mut |file, text| {
+    visit_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../outbox-runtime"), &mut |file, text| {
         for line in text.lines().filter(|line| !line.trim_start().starts_with("//")) {
             if [".begin()", ".begin_with_config(", ".begin_with_options(", ".transaction("]
                 .iter()

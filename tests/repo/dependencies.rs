@@ -1,4 +1,4 @@
-//! Checks the dependencies of a crate that only defines events. `tests/run features` compiles it in isolation.
+//! Checks the dependencies of the published crates. `tests/run features` compiles them in isolation.
 
 use std::{collections::BTreeSet, env, process::Command};
 
@@ -17,7 +17,7 @@ fn crates(selection: &str) -> BTreeSet<String> {
 #[test]
 fn contracts_need_no_database_or_tokio() {
     for selection in [
-        "--package=outbox-runtime --no-default-features --edges=normal,build",
+        "--package=outbox-runtime --edges=normal,build",
         // The dev-dependencies enable the schema lock.
         "--package=orders-contracts --edges=normal,build,dev",
     ] {
@@ -27,6 +27,38 @@ fn contracts_need_no_database_or_tokio() {
         for forbidden in ["sea-", "sqlx", "tokio"] {
             assert!(!includes(forbidden), "{selection} includes {forbidden}: {crates:#?}");
         }
+    }
+}
+
+/// A major release of these crates must not force one of the core.
+#[test]
+fn core_needs_no_broker_command_line_or_web_crates() {
+    let crates = crates("--package=outbox-runtime --all-features --edges=normal");
+    for forbidden in ["async-nats", "axum", "clap", "lapin", "maud", "rdkafka", "redis", "reqwest"] {
+        assert!(!crates.iter().any(|name| name.starts_with(forbidden)), "{forbidden}: {crates:#?}");
+    }
+}
+
+#[test]
+fn adapters_need_no_database() {
+    let crates = crates("--package=outbox-brokers --all-features --edges=normal");
+    assert!(!crates.iter().any(|name| name.starts_with("sea-") || name.starts_with("sqlx")), "{crates:#?}");
+}
+
+/// With two providers, rustls has no default, and an application's other TLS clients can panic.
+///
+/// `cdc` is the exception: pgwire-replication 0.5 enables both, and does not accept a connection from its caller.
+#[test]
+fn ring_is_the_only_crypto_provider() {
+    for selection in [
+        "--package=outbox-brokers --all-features",
+        "--package=outbox-dashboard --all-features",
+        "--package=outbox-runtime --features=postgres,mysql,sqlite,metrics,opentelemetry,testing",
+        "--package=outbox-cli --features=postgres,mysql,sqlite,dashboard,http,kafka-tls,nats,rabbitmq,redis-tls",
+    ] {
+        let crates = crates(&format!("{selection} --edges=normal"));
+        let includes = |prefix: &str| crates.iter().any(|name| name.starts_with(prefix));
+        assert!(!includes("aws-lc") && includes("ring ") == includes("rustls "), "{selection}: {crates:#?}");
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
-const LAYERS: [&[&str]; 14] = [
+const LAYERS: [&[&str]; 12] = [
     &["event", "fault", "backoff"],
     &["telemetry", "saga"],
     &["db"],
@@ -17,13 +17,11 @@ const LAYERS: [&[&str]; 14] = [
     &["notify"],
     &["retention"],
     &["transport"],
-    &["broker"],
     &["aggregate", "relay", "consumer"],
     &["replay", "service"],
     &["schema"],
     &["admin"],
-    &["dashboard"],
-    &["cli", "testing", "prelude", "__private"],
+    &["testing", "prelude", "__private"],
 ];
 
 /// Calls `inspect` with the path and text of each Rust file below `directory`.

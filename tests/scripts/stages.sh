@@ -222,20 +222,44 @@ stage_fuzz() {
   ((${#failed[@]} == 0)) || die "fuzz targets failed: ${failed[*]}; the inputs are in $artifacts"
 }
 
+check_missing_database_errors() {
+  local package=$SCRATCH/no-database features
+  mkdir -p "$package/src"
+  cp Cargo.lock "$package"
+  printf '[workspace]\n[package]\nname = "shop"\nedition = "2024"\n[dependencies]\noutbox-runtime.path = "%s"\n' \
+    "$PWD/outbox-runtime" >"$package/Cargo.toml"
+  echo '#[outbox_runtime::aggregate] pub struct Order;' >"$package/src/lib.rs"
+  for features in '' outbox-runtime/metrics; do
+    cargo check --quiet --manifest-path "$package/Cargo.toml" --features "$features" &>"$SCRATCH/output" || true
+    grep -qE '^error: .* requires? a database; enable' "$SCRATCH/output" || { cat "$SCRATCH/output" >&2; die "no error about the database"; }
+  done
+}
+
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
-  for features in '' testing; do
+  for features in '' testing transport; do
     echo "no database${features:+, $features}"
-    cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
-    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --no-default-features --features "$features" --no-deps
+    cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
+    RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
   done
+  check_missing_database_errors
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
-  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,cli,dashboard,kafka,nats,rabbitmq,redis,http} \
-    sqlite,{kafka-tls,redis-tls} sqlite,cli,kafka,redis; do
+  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,catalogue}; do
     echo "$features"
-    cargo clippy --quiet -p outbox-runtime --no-default-features --features "$features" -- -D warnings
+    cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
+  done
+  for features in '' kafka kafka-tls nats rabbitmq redis redis-tls http; do
+    echo "outbox-brokers:$features"
+    cargo clippy --quiet -p outbox-brokers --features "$features" -- -D warnings
+  done
+  # Creates an HTTP client with ring as the only crypto provider. The workspace's tests enable both.
+  cargo test --quiet -p outbox-brokers --features http --doc
+  for selection in outbox-dashboard:{sqlite,postgres} outbox-cli:{mysql,cdc} outbox-cli:sqlite,{dashboard,schema-lock,nats} \
+    outbox-cli:sqlite,kafka,redis; do
+    echo "$selection"
+    cargo clippy --quiet -p "${selection%:*}" --features "${selection#*:}" -- -D warnings
   done
   for example in examples/*; do
     echo "$example"

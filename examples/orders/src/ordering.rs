@@ -11,9 +11,8 @@ use axum::{
     routing::{get, post},
 };
 use orders_contracts::{BillWritten, ITEMS, OrderPlaced, StockReserved};
-use outbox_runtime::{
-    IdempotencyError, IdempotencyKey, NatsPublisher, NatsSource, SaveError, prelude::*, transact_once,
-};
+use outbox_brokers::{NatsPublisher, NatsSource};
+use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, prelude::*, transact_once};
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::service;

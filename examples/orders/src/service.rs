@@ -2,10 +2,8 @@
 
 use std::env;
 
-use outbox_runtime::{
-    BoxError,
-    async_nats::{self, jetstream},
-};
+use outbox_brokers::async_nats::{self, jetstream};
+use outbox_runtime::BoxError;
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, EntityTrait, Schema};
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -2,11 +2,8 @@
 
 use anyhow::{Result, ensure};
 use chrono::NaiveDate;
-use outbox_runtime::{
-    dashboard::{Access, Dashboard},
-    permanent,
-    prelude::*,
-};
+use outbox_dashboard::{Access, Dashboard};
+use outbox_runtime::{permanent, prelude::*};
 use sea_orm::DatabaseConnection;
 
 use crate::{loyalty, revenue, tiers};

@@ -34,6 +34,7 @@ pub use sampler::Sampler;
 pub use status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status};
 
 pub use crate::{
+    db::is_behind_pooler,
     retention::{CleanupError, CleanupReport},
     store::{
         migrations::Schema,

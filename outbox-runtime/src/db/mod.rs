@@ -18,7 +18,7 @@ pub(crate) use classify::{
 pub(crate) use dialect::Dialect;
 pub(crate) use error::PERMISSION_HINT;
 pub use error::{StoreError, TxError};
-pub(crate) use pooler::is_behind_pooler;
+pub use pooler::is_behind_pooler;
 pub(crate) use quota::{ConnectionPermit, PoolQuota, PoolShare};
 pub(crate) use timeout::with_timeout;
 pub(crate) use transaction::{

@@ -16,9 +16,9 @@ pub(super) fn transaction_preamble(isolation: Option<IsolationLevel>, access: Op
     format!("DEALLOCATE ALL{}{}", isolation.unwrap_or_default(), access.unwrap_or_default())
 }
 
-/// Returns whether `db` is configured for a pooler, that is, whether its statement cache is disabled.
+/// Returns whether `db` is configured for a PostgreSQL pooler, that is, whether its statement cache is disabled.
 #[cfg(feature = "postgres")]
-pub(crate) fn is_behind_pooler(db: &DatabaseConnection) -> bool {
+pub fn is_behind_pooler(db: &DatabaseConnection) -> bool {
     use std::sync::{PoisonError, RwLock, Weak};
 
     use sea_orm::{DatabaseConnectionType::SqlxPostgresPoolConnection, sqlx::postgres::PgConnectOptions};
@@ -40,8 +40,9 @@ pub(crate) fn is_behind_pooler(db: &DatabaseConnection) -> bool {
     is_behind
 }
 
+/// Returns whether the connection is configured for a PostgreSQL pooler, which requires the `postgres` feature.
 #[cfg(not(feature = "postgres"))]
-pub(crate) fn is_behind_pooler(_: &DatabaseConnection) -> bool {
+pub fn is_behind_pooler(_: &DatabaseConnection) -> bool {
     false
 }
 

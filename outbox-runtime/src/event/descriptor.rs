@@ -46,7 +46,7 @@ pub struct EventDescriptor {
     /// The redaction rule of each version, oldest first. Empty if no version has redacted fields.
     #[doc(hidden)]
     pub redactions: &'static [Redaction],
-    // These function pointers force code generation for every version, which only the schema lock and dashboard need.
+    // These function pointers force code generation for every version, which only the schema lock and catalogue need.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
     pub schemas: &'static [fn(Contract) -> Schema],
@@ -91,7 +91,7 @@ impl EventDescriptor {
         inventory::iter::<Self>.into_iter()
     }
 
-    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `testing` or `dashboard`.
+    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `testing` or `catalogue`.
     #[cfg(feature = "_schemas")]
     pub fn schemas(&self) -> impl Iterator<Item = (u16, Schema)> {
         (self.oldest_version..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))

@@ -29,7 +29,7 @@ pub(crate) use descriptor::{check_decodable, reset_compatible_version};
 pub use descriptor::{schema_of, upcast_to_json};
 pub(crate) use emitted::check_emitted_events;
 pub use emitted::{DuplicateEventError, EmittedEvent};
-#[cfg(feature = "_database")]
+#[cfg(feature = "transport")]
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,

@@ -1,12 +1,18 @@
 //! The interfaces that broker adapters implement: [`Publisher`] for relays and [`Source`] for consumers.
+//!
+//! The `transport` feature compiles this module without a database, so its code may import only `event`.
 
+mod decode;
 mod error;
+mod local;
 mod publisher;
 mod router;
 mod source;
 mod timeout;
 
+pub use decode::decode_message;
 pub use error::{PublishError, SourceError};
+pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
 pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::dashboard::{Access, Dashboard};
+use outbox_dashboard::{Access, Dashboard};
 use sea_orm::{ConnectionTrait as _, sqlx};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},

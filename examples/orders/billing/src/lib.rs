@@ -4,7 +4,8 @@
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
 use orders_contracts::BillWritten;
-use outbox_runtime::{NatsPublisher, NatsSource, async_nats, prelude::*};
+use outbox_brokers::{NatsPublisher, NatsSource, async_nats};
+use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
 
 #[aggregate(root = Bill, name = "bill", events(BillWritten))]

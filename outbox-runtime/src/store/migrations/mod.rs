@@ -66,7 +66,8 @@ pub enum Schema {
 impl Schema {
     pub(crate) const ALL: [Self; 2] = [Self::Outbox, Self::Inbox];
 
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns `outbox` or `inbox`.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Outbox => "outbox",
             Self::Inbox => "inbox",

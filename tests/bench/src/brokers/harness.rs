@@ -3,9 +3,9 @@
 use std::{env, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{
-    CloudEventMessage, CloudEvents, Envelope, KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, PARTITIONS,
-    Publisher, RabbitConnector, RabbitPublisher, RabbitSource, RedisPublisher, RedisSource, Source,
+use outbox_brokers::{
+    KafkaPublisher, KafkaSource, NatsPublisher, NatsSource, PARTITIONS, RabbitConnector, RabbitPublisher, RabbitSource,
+    RedisPublisher, RedisSource,
     async_nats::{self, HeaderMap, jetstream},
     lapin::{
         self, BasicProperties, Channel, ExchangeKind, options as amqp,
@@ -19,6 +19,7 @@ use outbox_runtime::{
     },
     redis,
 };
+use outbox_runtime::{CloudEventMessage, CloudEvents, Envelope, Publisher, Source};
 use uuid::Uuid;
 
 use super::server::{Server, is_listening};

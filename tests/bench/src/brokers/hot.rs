@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use outbox_runtime::{Envelope, PublishError, Publisher, RedisPublisher, Relay, redis};
+use outbox_brokers::{RedisPublisher, redis};
+use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

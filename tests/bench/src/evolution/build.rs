@@ -74,7 +74,7 @@ pub(super) async fn build(options: &RunOptions) -> anyhow::Result<Case<Package>>
             package.join("Cargo.toml"),
             format!(
                 "[package]\nname = \"{name}\"\nversion = \"0.0.0\"\nedition = \"2024\"\n\n[dependencies]\n\
-                 outbox-runtime = {{ path = {:?} }}\n\
+                 outbox-runtime = {{ path = {:?}, features = [\"sqlite\"] }}\n\
                  serde = {{ version = \"1\", features = [\"derive\"] }}\nschemars = \"1\"\n",
                 runtime.display().to_string()
             ),

@@ -1,0 +1,43 @@
+//! Selection of the topic, subject, exchange, stream or URL for an event.
+
+use std::{borrow::Cow, fmt, sync::Arc};
+
+use outbox_runtime::{Envelope, OrderingKey};
+
+/// The default name of the topic, subject, exchange or stream.
+pub(super) const DEFAULT_DESTINATION: &str = "outbox";
+
+/// A destination name that is either fixed or computed from the ordering key, so that it cannot split a sequence.
+#[derive(Clone)]
+pub(super) enum Destination {
+    Fixed(Cow<'static, str>),
+    PerKey(Arc<dyn Fn(OrderingKey<'_>) -> String + Send + Sync>),
+}
+
+impl Default for Destination {
+    fn default() -> Self {
+        Self::Fixed(DEFAULT_DESTINATION.into())
+    }
+}
+
+impl Destination {
+    pub(super) fn per_key(name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        Self::PerKey(Arc::new(name))
+    }
+
+    pub(super) fn resolve(&self, event: &Envelope) -> Cow<'_, str> {
+        match self {
+            Self::Fixed(name) => Cow::Borrowed(name),
+            Self::PerKey(name) => name(event.context.ordering_key()).into(),
+        }
+    }
+}
+
+impl fmt::Debug for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed(name) => name.fmt(f),
+            Self::PerKey(_) => f.write_str("<per key>"),
+        }
+    }
+}

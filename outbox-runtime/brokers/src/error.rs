@@ -1,0 +1,51 @@
+//! Configuration errors of broker adapters.
+
+use std::{io, path::PathBuf};
+
+use outbox_runtime::BoxError;
+
+/// An error while creating a publisher or source.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BrokerError {
+    /// A client setting would break the delivery or ordering guarantees.
+    #[error("invalid value `{value}` for `{name}`: {reason}")]
+    InvalidConfig {
+        /// The name of the setting.
+        name: &'static str,
+        /// The rejected value.
+        value: String,
+        /// The reason why the value is not allowed.
+        reason: &'static str,
+    },
+    /// A file named in a [`TlsConfig`](crate::TlsConfig) is unreadable or not in PEM format.
+    #[error("cannot load TLS file `{}`", path.display())]
+    TlsFile {
+        /// The path of the file.
+        path: PathBuf,
+        /// The underlying error.
+        #[source]
+        source: io::Error,
+    },
+    /// The client library rejected the configuration.
+    #[error("invalid broker client configuration")]
+    Client {
+        /// The underlying error.
+        #[source]
+        source: BoxError,
+    },
+}
+
+#[cfg(feature = "kafka")]
+impl From<rdkafka::error::KafkaError> for BrokerError {
+    fn from(error: rdkafka::error::KafkaError) -> Self {
+        Self::Client { source: error.into() }
+    }
+}
+
+#[cfg(feature = "redis")]
+impl From<redis::RedisError> for BrokerError {
+    fn from(error: redis::RedisError) -> Self {
+        Self::Client { source: error.into() }
+    }
+}

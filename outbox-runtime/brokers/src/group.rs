@@ -1,0 +1,53 @@
+//! The group that a source joins.
+//!
+//! Two consumers in one group would each receive only some aggregates, without any gap. They may have different
+//! databases, so each adapter stores the group's owner in its broker: the consumer's name and inbox ID.
+
+use std::fmt;
+
+use outbox_runtime::{ConsumerInfo, SourceError};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Group {
+    /// Overrides the consumer's name.
+    pub(super) explicit: Option<String>,
+    consumer: Option<ConsumerInfo>,
+}
+
+impl Group {
+    pub(super) fn set_consumer(&mut self, consumer: &ConsumerInfo) {
+        self.consumer.get_or_insert_with(|| consumer.clone());
+    }
+
+    /// Returns `None` if the source is read without a consumer, which neither claims nor checks the group.
+    pub(super) fn owner(&self) -> Option<String> {
+        let ConsumerInfo { name, inbox_id, .. } = self.consumer.as_ref()?;
+        (!inbox_id.is_empty()).then(|| format!("`{name}` of inbox {inbox_id}"))
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.explicit.as_deref().or(self.consumer.as_ref().map(|consumer| &*consumer.name)).unwrap_or_default()
+    }
+
+    pub(super) fn check_named(&self) -> Result<(), SourceError> {
+        if self.name().is_empty() {
+            return Err(SourceError::fatal("the source has no group; call `Source::connect` with a consumer's name"));
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a group that belongs to `owner`. `release` is the action that frees it.
+    pub(super) fn conflict(&self, owner: &str, release: &str) -> SourceError {
+        let consumer = self.owner().unwrap_or_default();
+        SourceError::fatal(format!(
+            "consumer {consumer} cannot use group `{self}`, which belongs to {owner}; use another group, or stop that \
+             consumer and {release}"
+        ))
+    }
+}
+
+impl fmt::Display for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}

@@ -1,0 +1,202 @@
+//! The HTTP webhook adapter.
+
+use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
+
+use chrono::{DateTime, Utc};
+use outbox_runtime::{BoxError, CloudEventMessage, CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use reqwest::{
+    Certificate, Client, ClientBuilder, Identity, Response, StatusCode,
+    header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER},
+    redirect::Policy,
+};
+use standardwebhooks::{HEADER_WEBHOOK_ID, HEADER_WEBHOOK_SIGNATURE, HEADER_WEBHOOK_TIMESTAMP, Webhook};
+
+use super::{
+    destination::Destination,
+    error::BrokerError,
+    percent,
+    tls::{TlsConfig, ensure_crypto_provider, require_scheme},
+};
+
+/// Request timeout. Must be shorter than the relay's default publish timeout of 10 seconds.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Publishes each event as an HTTP POST request. Any 2xx response acknowledges the event.
+///
+/// A request that gets no response is retried, so the receiver may see duplicates. It can detect them by the
+/// `Idempotency-Key` header, which contains [`Envelope::deduplication_id`]. [Signed](Self::signed) requests carry the
+/// same value in `webhook-id`. That value changes in a replay; use the event ID to detect those duplicates too.
+///
+/// | Response | [`PublishError`] |
+/// | --- | --- |
+/// | 400, 413, 414, 422, 431 | `Rejected`, permanent |
+/// | 409 (often a request with the same key is still in progress), 500 | `Rejected`, retryable |
+/// | Any other status, including 429, 503 and redirects | `Unavailable`; honours `Retry-After` up to one hour |
+/// | No response within 8 seconds | `Unavailable` |
+///
+/// ```
+/// use outbox_brokers::{BrokerError, HttpPublisher};
+///
+/// fn publisher() -> Result<HttpPublisher, BrokerError> {
+///     HttpPublisher::new("https://crm.example/events")?.signed("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw")
+/// }
+/// assert!(publisher().is_ok());
+/// ```
+#[derive(Clone)]
+#[doc(alias = "webhook")]
+pub struct HttpPublisher {
+    client: Client,
+    url: Destination,
+    headers: HeaderMap,
+    signer: Option<Arc<Webhook>>,
+    format: CloudEvents,
+}
+
+impl HttpPublisher {
+    /// Creates a publisher that posts to `url`. Credentials in the URL are sent with basic authentication.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::Client`] if the URL is invalid or TLS cannot be initialized.
+    pub fn new(url: impl Into<String>) -> Result<Self, BrokerError> {
+        Self::build(url.into(), Client::builder())
+    }
+
+    /// Creates a publisher that uses a private certificate authority or a client certificate, and posts only to
+    /// `https://` URLs.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::TlsFile`] if a file is unreadable or not in PEM format, and [`BrokerError::Client`] if a
+    /// certificate or the URL is invalid, or the URL does not use TLS.
+    pub fn with_tls(url: impl Into<String>, tls: &TlsConfig) -> Result<Self, BrokerError> {
+        let url = url.into();
+        require_scheme(&url, "https")?;
+        // Another crate can enable native-tls, which does not accept this kind of identity.
+        let mut client = Client::builder().tls_backend_rustls().https_only(true);
+        if let Some(ca) = tls.read_ca()? {
+            client = client.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes()).map_err(client_error)?);
+        }
+        if let Some((certificate, key)) = tls.read_identity()? {
+            let pem = format!("{certificate}\n{key}");
+            client = client.identity(Identity::from_pem(pem.as_bytes()).map_err(client_error)?);
+        }
+        Self::build(url, client)
+    }
+
+    fn build(url: String, client: ClientBuilder) -> Result<Self, BrokerError> {
+        let _ = reqwest::Url::parse(&url).map_err(client_error)?;
+        ensure_crypto_provider();
+        let client = client.timeout(TIMEOUT).redirect(Policy::none()).build().map_err(client_error)?;
+        let url = Destination::Fixed(url.into());
+        Ok(Self { client, url, headers: HeaderMap::new(), signer: None, format: CloudEvents::default() })
+    }
+
+    /// Sets a function that selects the URL by ordering key, replacing the URL passed to [`new`](Self::new).
+    pub fn url(mut self, url: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.url = Destination::per_key(url);
+        self
+    }
+
+    /// Sets a header on every request, such as `Authorization`. The event's own headers take precedence.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::Client`] if the name or value is not valid in HTTP.
+    pub fn header(mut self, name: &str, value: &str) -> Result<Self, BrokerError> {
+        let mut value = HeaderValue::from_str(value).map_err(client_error)?;
+        value.set_sensitive(true);
+        self.headers.insert(name.parse::<HeaderName>().map_err(client_error)?, value);
+        Ok(self)
+    }
+
+    /// Signs requests according to [Standard Webhooks](https://www.standardwebhooks.com).
+    ///
+    /// Adds the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`, an HMAC-SHA256 of the ID, timestamp
+    /// and body. `secret` is base64 with an optional `whsec_` prefix.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::Client`] if the secret is not valid base64.
+    pub fn signed(mut self, secret: &str) -> Result<Self, BrokerError> {
+        self.signer = Some(Arc::new(Webhook::new(secret).map_err(client_error)?));
+        Ok(self)
+    }
+
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
+        self
+    }
+
+    fn headers(&self, event: &Envelope, message: &CloudEventMessage) -> Result<HeaderMap, BoxError> {
+        let mut headers = self.headers.clone();
+        let id = event.deduplication_id();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_str(&message.content_type)?);
+        headers.insert("idempotency-key", HeaderValue::from_str(&id)?);
+        for (name, value) in &message.attributes {
+            let name: HeaderName = format!("ce-{name}").parse()?;
+            headers.insert(name, HeaderValue::from_str(&percent::encode(value))?);
+        }
+        if let Some(signer) = &self.signer {
+            let now = Utc::now().timestamp();
+            let signature = signer.sign(&id, now, &message.body)?;
+            headers.insert(HEADER_WEBHOOK_ID, HeaderValue::from_str(&id)?);
+            headers.insert(HEADER_WEBHOOK_TIMESTAMP, now.into());
+            headers.insert(HEADER_WEBHOOK_SIGNATURE, HeaderValue::from_str(&signature)?);
+        }
+        Ok(headers)
+    }
+}
+
+impl Publisher for HttpPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        let message = self.format.encode(event);
+        let headers = self.headers(event, &message).map_err(PublishError::rejected)?;
+        let request = self.client.post(&*self.url.resolve(event)).headers(headers).body(message.body);
+        // The URL may contain credentials.
+        let response = request.send().await.map_err(|error| PublishError::unavailable(error.without_url()))?;
+        check_status(&response)
+    }
+
+    fn client_timeout(&self) -> Option<Duration> {
+        Some(TIMEOUT)
+    }
+}
+
+fn check_status(response: &Response) -> Result<(), PublishError> {
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let reason = format!("HTTP endpoint returned {status}");
+    Err(match status {
+        StatusCode::BAD_REQUEST
+        | StatusCode::PAYLOAD_TOO_LARGE
+        | StatusCode::URI_TOO_LONG
+        | StatusCode::UNPROCESSABLE_ENTITY
+        | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => PublishError::rejected(reason),
+        StatusCode::CONFLICT | StatusCode::INTERNAL_SERVER_ERROR => PublishError::rejected_retryable(reason),
+        _ => match parse_retry_after(response.headers()) {
+            Some(delay) => PublishError::unavailable(reason).retry_after(delay),
+            None => PublishError::unavailable(reason),
+        },
+    })
+}
+
+/// Parses the `Retry-After` header, which contains either seconds or a date.
+fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let value: Cow<'_, str> = String::from_utf8_lossy(headers.get(RETRY_AFTER)?.as_bytes());
+    if let Ok(seconds) = value.trim().parse() {
+        return Some(Duration::from_secs(seconds));
+    }
+    let date = DateTime::parse_from_rfc2822(value.trim()).ok()?;
+    (date.with_timezone(&Utc) - Utc::now()).to_std().ok()
+}
+
+fn client_error(error: impl Into<BoxError>) -> BrokerError {
+    BrokerError::Client { source: error.into() }
+}
+
+impl fmt::Debug for HttpPublisher {
+    /// Omits the URL, which may contain credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HttpPublisher").field("is_signed", &self.signer.is_some()).finish_non_exhaustive()
+    }
+}

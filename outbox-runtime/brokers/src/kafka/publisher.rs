@@ -1,0 +1,198 @@
+//! Publishes to Kafka and compatible brokers through librdkafka.
+
+use std::{
+    fmt,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use outbox_runtime::{CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use rdkafka::{
+    ClientConfig,
+    error::{KafkaError, RDKafkaErrorCode},
+    message::{Header, OwnedHeaders},
+    producer::{FutureProducer, FutureRecord, Producer as _},
+};
+
+use crate::{destination::Destination, error::BrokerError};
+
+/// Must be shorter than the relay's default publish timeout of 10 seconds.
+const DEFAULT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Publishes events to Kafka with an idempotent producer and `acks=all`.
+///
+/// The message key is the aggregate ID, so all events of an aggregate go to one partition. Each event is sent only
+/// after its predecessor is acknowledged, so no event can overtake a failed one.
+///
+/// | Failure | [`PublishError`] |
+/// | --- | --- |
+/// | Message exceeds the client's `message.max.bytes` | `Rejected`, permanent |
+/// | Broker reports a message or batch as too large or invalid | `Rejected`, retryable |
+/// | Any other, such as no leader, unknown topic, not authorized, timeout or full queue | `Unavailable` |
+///
+/// ```
+/// use outbox_brokers::{BrokerError, KafkaPublisher, rdkafka::ClientConfig};
+///
+/// fn publisher() -> Result<KafkaPublisher, BrokerError> {
+///     let mut kafka = ClientConfig::new();
+///     kafka.set("bootstrap.servers", "127.0.0.1:9092"); // add TLS and SASL settings here
+///     Ok(KafkaPublisher::new(kafka)?.topic(|key| format!("shop.{}", key.name)))
+/// }
+/// assert!(publisher().is_ok()); // does not wait for a connection
+/// ```
+pub struct KafkaPublisher {
+    config: ClientConfig,
+    producer: Mutex<Producer>,
+    timeout: Duration,
+    topic: Destination,
+    format: CloudEvents,
+}
+
+impl KafkaPublisher {
+    /// Creates a publisher from librdkafka settings.
+    ///
+    /// `linger.ms` defaults to 0. `message.timeout.ms` defaults to 8 seconds and must be shorter than the relay's
+    /// publish timeout.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::InvalidConfig`] if `acks` is not `all`, idempotence is disabled, `message.timeout.ms` is
+    /// 0 or `partitioner` is `random`. Returns [`BrokerError::Client`] if librdkafka rejects the configuration.
+    pub fn new(mut config: ClientConfig) -> Result<Self, BrokerError> {
+        let setting = |names: &[&str]| names.iter().find_map(|name| config.get(name)).map(str::to_owned);
+        let (acks, idempotence) = (setting(&["acks", "request.required.acks"]), setting(&["enable.idempotence"]));
+        let timeout = setting(&["message.timeout.ms", "delivery.timeout.ms"]).and_then(|millis| millis.parse().ok());
+        let linger = setting(&["linger.ms", "queue.buffering.max.ms"]);
+        let partitioner = setting(&["partitioner"]);
+        if let Some(value) = acks.filter(|acks| acks != "all" && acks != "-1") {
+            let reason = "a broker failure could lose events; use `all`";
+            return Err(BrokerError::InvalidConfig { name: "acks", value, reason });
+        }
+        if let Some(value) = idempotence.filter(|value| value != "true") {
+            let reason = "producer retries could reorder events; use `true`";
+            return Err(BrokerError::InvalidConfig { name: "enable.idempotence", value, reason });
+        }
+        if timeout == Some(0) {
+            let reason = "the producer would retry indefinitely and could deliver events late; use a nonzero timeout";
+            return Err(BrokerError::InvalidConfig { name: "message.timeout.ms", value: "0".into(), reason });
+        }
+        if let Some(value) = partitioner.as_ref().filter(|value| *value == "random") {
+            let reason = "an aggregate's events would be reordered across partitions; use a key-based partitioner";
+            return Err(BrokerError::InvalidConfig { name: "partitioner", value: value.clone(), reason });
+        }
+        // The `_random` variants spread empty keys over all partitions, which would reorder an aggregate whose ID is
+        // empty. The default matches the Java client, and therefore Debezium.
+        config.set("partitioner", partitioner.as_deref().map_or("murmur2", |name| name.trim_end_matches("_random")));
+        if timeout.is_none() {
+            config.set("message.timeout.ms", DEFAULT_MESSAGE_TIMEOUT.as_millis().to_string());
+        }
+        if linger.is_none() {
+            config.set("linger.ms", "0");
+        }
+        config.set("enable.idempotence", "true");
+        super::init_openssl();
+        Ok(Self {
+            producer: Mutex::new(Producer { generation: 0, client: config.create()? }),
+            config,
+            timeout: timeout.map_or(DEFAULT_MESSAGE_TIMEOUT, Duration::from_millis),
+            topic: Destination::default(),
+            format: CloudEvents::default(),
+        })
+    }
+
+    /// Sets a function that selects the topic by ordering key. Defaults to `outbox` for all events.
+    pub fn topic(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.topic = Destination::per_key(name);
+        self
+    }
+
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
+        self
+    }
+
+    fn lock_producer(&self) -> MutexGuard<'_, Producer> {
+        self.producer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces a producer that was fenced or had a fatal error, because it would fail every later send.
+    fn replace_producer_if_fatal(&self, failed: &Producer, error: &KafkaError) {
+        let is_fatal = matches!(
+            error.rdkafka_error_code(),
+            Some(
+                RDKafkaErrorCode::Fenced
+                    | RDKafkaErrorCode::ProducerFenced
+                    | RDKafkaErrorCode::InvalidProducerEpoch
+                    | RDKafkaErrorCode::UnknownProducerId
+            )
+        ) || failed.client.client().fatal_error().is_some();
+        let mut current = self.lock_producer();
+        // A concurrent publish may have replaced the producer already.
+        if is_fatal
+            && current.generation == failed.generation
+            && let Ok(client) = self.config.create()
+        {
+            *current = Producer { generation: failed.generation + 1, client };
+        }
+    }
+}
+
+#[derive(Clone)]
+struct Producer {
+    generation: u64,
+    client: FutureProducer,
+}
+
+impl Publisher for KafkaPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        let message = self.format.encode(event);
+        let topic = self.topic.resolve(event);
+        let content_type = Header { key: "content-type", value: Some(&*message.content_type) };
+        let headers =
+            message.attributes.iter().fold(OwnedHeaders::new().insert(content_type), |headers, (name, value)| {
+                headers.insert(Header { key: &format!("ce_{name}"), value: Some(value) })
+            });
+        let record =
+            FutureRecord::to(&topic).key(event.context.ordering_key().id).payload(&message.body).headers(headers);
+        let producer = self.lock_producer().clone();
+        let error = match producer.client.send_result(record) {
+            Ok(report) => match report.await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err((error, _))) => error,
+                Err(error) => return Err(PublishError::unavailable(error)),
+            },
+            // The client checks each message's size separately, so a retry cannot succeed.
+            Err((KafkaError::MessageProduction(code @ RDKafkaErrorCode::MessageSizeTooLarge), _)) => {
+                return Err(PublishError::rejected(KafkaError::MessageProduction(code)));
+            }
+            Err((error, _)) => error,
+        };
+        self.replace_producer_if_fatal(&producer, &error);
+        Err(classify_error(error))
+    }
+
+    fn client_timeout(&self) -> Option<Duration> {
+        Some(self.timeout)
+    }
+}
+
+/// Converts a send error. Rejections are retryable because the broker rejects whole batches, so another message may be
+/// the cause.
+fn classify_error(error: KafkaError) -> PublishError {
+    match error.rdkafka_error_code() {
+        Some(
+            RDKafkaErrorCode::MessageSizeTooLarge
+            | RDKafkaErrorCode::InvalidMessageSize
+            | RDKafkaErrorCode::MessageBatchTooLarge
+            | RDKafkaErrorCode::InvalidRecord,
+        ) => PublishError::rejected_retryable(error),
+        _ => PublishError::unavailable(error),
+    }
+}
+
+impl fmt::Debug for KafkaPublisher {
+    /// Omits the configuration, which may contain credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaPublisher").field("topic", &self.topic).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,384 @@
+//! Consumes from Kafka and compatible brokers through librdkafka.
+
+use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Duration};
+
+use futures_util::FutureExt as _;
+use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use rdkafka::{
+    ClientConfig, ClientContext, Message as _, Offset, TopicPartitionList,
+    consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance, StreamConsumer},
+    error::{KafkaError, RDKafkaErrorCode},
+    message::{BorrowedMessage, Headers as _},
+};
+use tokio::{sync::oneshot, time::sleep};
+
+use super::offsets::OffsetTracker;
+use crate::{attribute::attribute_name, error::BrokerError, group::Group, resumable::ResumableFuture};
+
+/// Starts the metadata of a committed offset, which names the owner of its group.
+const OWNER_PREFIX: &str = "outbox consumer ";
+/// Two consumers that start before their topic exists, or at the same moment, only meet in a later check.
+const OWNER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Receives events from Kafka as a member of its consumer's [group](Self::group).
+///
+/// An aggregate's events share a partition, so they go to one consumer instance at a time. Offsets are committed once
+/// per second by default and never pass an unacknowledged event. After a crash, delivery resumes from the committed
+/// offset.
+///
+/// An instance that stops reading for longer than `max.poll.interval.ms` (default: one minute, or `session.timeout.ms`
+/// if that is longer), for example during a database outage, leaves the group and rejoins when it resumes.
+///
+/// Create the topics first, because the client is slow to discover a topic that was missing at startup. Adding
+/// partitions moves aggregates between partitions, so stop the relay and let all groups catch up before doing so.
+///
+/// ```
+/// use outbox_brokers::{BrokerError, KafkaSource, rdkafka::ClientConfig};
+///
+/// fn source() -> Result<KafkaSource, BrokerError> {
+///     let mut kafka = ClientConfig::new();
+///     kafka.set("bootstrap.servers", "127.0.0.1:9092");
+///     KafkaSource::new(kafka, &["outbox"])
+/// }
+/// assert!(source().is_ok()); // connects when its consumer starts
+/// ```
+pub struct KafkaSource {
+    config: ClientConfig,
+    selection: Selection,
+    group: Group,
+    client: Option<Arc<Client>>,
+    is_subscribed: bool,
+    /// Reads the group's offsets: before subscribing, and then periodically.
+    checking: ResumableFuture<Result<TopicPartitionList, SourceError>>,
+}
+
+#[derive(Clone, Debug)]
+enum Selection {
+    Topics(Vec<String>),
+    Partitions(String, Vec<i32>),
+}
+
+impl KafkaSource {
+    /// Creates a source that subscribes to `topics`. A new group starts at the oldest event.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::InvalidConfig`] if `group.id` is set or `auto.offset.reset` is not `earliest`, and
+    /// [`BrokerError::Client`] if librdkafka rejects a setting.
+    pub fn new(config: ClientConfig, topics: &[&str]) -> Result<Self, BrokerError> {
+        Self::with_selection(config, Selection::Topics(topics.iter().map(ToString::to_string).collect()))
+    }
+
+    /// Creates a source that reads a fixed set of partitions. The group is used only to store offsets.
+    ///
+    /// **The caller must ensure that exactly one instance reads each partition.**
+    ///
+    /// # Errors
+    /// Returns the same errors as [`new`](Self::new).
+    pub fn assign(
+        config: ClientConfig,
+        topic: &str,
+        partitions: impl IntoIterator<Item = i32>,
+    ) -> Result<Self, BrokerError> {
+        Self::with_selection(config, Selection::Partitions(topic.to_owned(), partitions.into_iter().collect()))
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.group.explicit = Some(name.into());
+        self
+    }
+
+    fn with_selection(mut config: ClientConfig, selection: Selection) -> Result<Self, BrokerError> {
+        if let Some(value) = config.get("group.id").map(str::to_owned) {
+            let reason = "the group is named after the consumer; remove this setting, or use `KafkaSource::group`";
+            return Err(BrokerError::InvalidConfig { name: "group.id", value, reason });
+        }
+        let reset =
+            config.get("auto.offset.reset").filter(|reset| !["earliest", "smallest", "beginning"].contains(reset));
+        if let Some(value) = reset.map(str::to_owned) {
+            let reason = "events would be skipped on partitions without a committed offset; use `earliest`";
+            return Err(BrokerError::InvalidConfig { name: "auto.offset.reset", value, reason });
+        }
+        // librdkafka requires the poll interval to be at least the session timeout.
+        let session_timeout = config.get("session.timeout.ms").and_then(|millis| millis.trim().parse::<u32>().ok());
+        let max_poll_interval = session_timeout.unwrap_or_default().max(60_000).to_string();
+        for (name, value) in [
+            ("auto.offset.reset", "earliest"),
+            ("auto.commit.interval.ms", "1000"),
+            // A rebalance waits this long for a member that has stopped polling.
+            ("max.poll.interval.ms", max_poll_interval.as_str()),
+            // Limits the prefetch buffer and the size of a fetch. A smaller buffer must be refilled sooner.
+            ("queued.max.messages.kbytes", "16384"),
+            ("fetch.queue.backoff.ms", "100"),
+        ] {
+            if config.get(name).is_none() {
+                config.set(name, value);
+            }
+        }
+        // Offsets are stored on acknowledgement, and librdkafka commits the stored offsets periodically.
+        config.set("enable.auto.offset.store", "false").set("enable.auto.commit", "true");
+        super::init_openssl();
+        config.create_native_config()?;
+        let (group, checking) = (Group::default(), ResumableFuture::default());
+        Ok(Self { config, selection, group, client: None, is_subscribed: false, checking })
+    }
+
+    fn client(&mut self) -> Result<Arc<Client>, SourceError> {
+        if let Some(client) = &self.client {
+            return Ok(Arc::clone(client));
+        }
+        self.group.check_named()?;
+        let offsets = Arc::new(OffsetTracker::default());
+        let context = RebalanceContext(Arc::clone(&offsets));
+        let consumer = self.config.set("group.id", self.group.name()).create_with_context(context);
+        let owner = self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}"));
+        let client = Client { consumer: Some(consumer.map_err(SourceError::fatal)?), offsets, owner };
+        Ok(Arc::clone(self.client.insert(Arc::new(client))))
+    }
+
+    /// Waits for a delivery, or returns `None` after a check of the group. Subscribes after the first check.
+    async fn poll(&mut self) -> Result<Option<Incoming>, SourceError> {
+        let client = self.client()?;
+        let check = || check_group(Arc::clone(&client), self.selection.clone(), self.group.clone(), self.is_subscribed);
+        let checked = tokio::select! {
+            biased;
+            checked = self.checking.resume_or_start(check) => checked,
+            // Before subscribing, this only reports connection errors.
+            received = client.receive() => return received.map(Some),
+        };
+        match checked {
+            Err(error @ SourceError::Fatal { .. }) => Err(error),
+            _ if self.is_subscribed => Ok(None),
+            checked => {
+                client.subscribe(&self.selection, &checked?).map_err(SourceError::fatal)?;
+                self.is_subscribed = true;
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Returns the group's offsets, unless another consumer has committed one. The first check also claims the group.
+async fn check_group(
+    client: Arc<Client>,
+    selection: Selection,
+    group: Group,
+    is_repeated: bool,
+) -> Result<TopicPartitionList, SourceError> {
+    if is_repeated {
+        sleep(OWNER_CHECK_INTERVAL).await;
+    }
+    let check = move || {
+        let offsets = client.committed_offsets(&selection).map_err(SourceError::unavailable)?;
+        let Some(ours) = &client.owner else { return Ok(offsets) };
+        let mut owners: Vec<_> = offsets.elements().iter().map(|element| element.metadata().to_owned()).collect();
+        owners.retain(|owner| owner.starts_with(OWNER_PREFIX));
+        if let Some(other) = owners.iter().find(|owner| *owner != ours) {
+            return Err(group.conflict(other, "reset the group's offsets to the earliest"));
+        }
+        if owners.is_empty() && !is_repeated {
+            // This fails if the group has members, whose next commit names the owner.
+            let _ = client.claim_group(&offsets);
+        }
+        Ok(offsets)
+    };
+    // These requests block. Runtime shutdown would wait for `spawn_blocking`.
+    let (sender, receiver) = oneshot::channel();
+    let builder = thread::Builder::new().name("outbox-kafka-group".into());
+    builder.spawn(move || drop(sender.send(check()))).map_err(SourceError::unavailable)?;
+    receiver.await.map_err(SourceError::unavailable)?
+}
+
+/// The Kafka consumer, shared by the source and its unacknowledged deliveries.
+struct Client {
+    /// `None` only during drop.
+    consumer: Option<StreamConsumer<RebalanceContext>>,
+    offsets: Arc<OffsetTracker>,
+    /// The metadata of every committed offset.
+    owner: Option<String>,
+}
+
+impl Client {
+    fn consumer(&self) -> Result<&StreamConsumer<RebalanceContext>, KafkaError> {
+        self.consumer.as_ref().ok_or(KafkaError::Canceled)
+    }
+
+    /// Returns the selected partitions with their committed offsets. Blocks.
+    fn committed_offsets(&self, selection: &Selection) -> Result<TopicPartitionList, KafkaError> {
+        let (consumer, mut list) = (self.consumer()?, TopicPartitionList::new());
+        match selection {
+            Selection::Partitions(topic, partitions) => {
+                for partition in partitions {
+                    list.add_partition(topic, *partition);
+                }
+            }
+            Selection::Topics(topics) => {
+                for name in topics {
+                    // librdkafka treats a name that starts with `^` as a pattern, which may match any topic.
+                    let name = Some(name.as_str()).filter(|name| !name.starts_with('^'));
+                    for topic in consumer.fetch_metadata(name, REQUEST_TIMEOUT)?.topics() {
+                        for partition in topic.partitions() {
+                            list.add_partition(topic.name(), partition.id());
+                        }
+                    }
+                }
+            }
+        }
+        if list.count() == 0 {
+            return Ok(list);
+        }
+        let offsets = consumer.committed_offsets(list, REQUEST_TIMEOUT)?;
+        let is_missing =
+            |error: &KafkaError| error.rdkafka_error_code() == Some(RDKafkaErrorCode::UnknownTopicOrPartition);
+        let error =
+            offsets.elements().iter().filter_map(|element| element.error().err()).find(|error| !is_missing(error));
+        error.map_or(Ok(offsets), Err)
+    }
+
+    /// Commits one of `offsets` again, with the owner's name. Blocks.
+    fn claim_group(&self, offsets: &TopicPartitionList) -> Result<(), KafkaError> {
+        let elements = offsets.elements();
+        let Some(first) = elements.first() else { return Ok(()) };
+        let next = if let Offset::Offset(next) = first.offset() { next } else { 0 };
+        self.consumer()?.commit(&self.position(first.topic(), first.partition(), next)?, CommitMode::Sync)
+    }
+
+    /// Returns a list with the offset at which reading a partition resumes.
+    fn position(&self, topic: &str, partition: i32, next: i64) -> Result<TopicPartitionList, KafkaError> {
+        let mut list = TopicPartitionList::new();
+        let mut element = list.add_partition(topic, partition);
+        element.set_offset(Offset::Offset(next))?;
+        if let Some(owner) = &self.owner {
+            element.set_metadata(owner);
+        }
+        Ok(list)
+    }
+
+    fn subscribe(&self, selection: &Selection, offsets: &TopicPartitionList) -> Result<(), KafkaError> {
+        if let Selection::Topics(topics) = selection {
+            return self.consumer()?.subscribe(&topics.iter().map(String::as_str).collect::<Vec<_>>());
+        }
+        // If librdkafka fetched the offsets itself, it would give up on the partitions after a failure.
+        let mut list = TopicPartitionList::new();
+        for element in offsets.elements() {
+            let offset = if let Offset::Offset(_) = element.offset() { element.offset() } else { Offset::Beginning };
+            list.add_partition_offset(element.topic(), element.partition(), offset)?;
+        }
+        self.consumer()?.assign(&list)
+    }
+
+    /// Cancel safe.
+    async fn receive(self: &Arc<Self>) -> Result<Incoming, SourceError> {
+        let consumer = self.consumer().map_err(SourceError::fatal)?;
+        let mut received = consumer.recv().await;
+        // An outage queues one error per connection attempt ahead of later messages. Drain them here so that the caller
+        // does not back off for each one.
+        while let Err(error) = &received
+            && !matches!(error, KafkaError::MessageConsumptionFatal(_))
+            && let Some(next) = consumer.recv().now_or_never()
+        {
+            if !is_outage(error) {
+                // Some errors, such as a missing topic, are reported only once.
+                tracing::warn!(cause = %error, "Kafka consumer reported an error; continuing with available messages");
+            }
+            received = next;
+        }
+        let message = match received {
+            Ok(message) => message,
+            Err(error @ KafkaError::MessageConsumptionFatal(_)) => return Err(SourceError::fatal(error)),
+            Err(error) => return Err(SourceError::unavailable(error)),
+        };
+        let (topic, partition, offset) = (message.topic().to_owned(), message.partition(), message.offset());
+        self.offsets.record_delivery(&topic, partition, offset);
+        let client = Arc::clone(self);
+        let acknowledge = async move || client.acknowledge(&topic, partition, offset).map_err(SourceError::unavailable);
+        Ok(Incoming::new(to_envelope(&message), acknowledge))
+    }
+
+    fn acknowledge(&self, topic: &str, partition: i32, offset: i64) -> Result<(), KafkaError> {
+        let Some(committable) = self.offsets.acknowledge(topic, partition, offset) else { return Ok(()) };
+        match self.consumer()?.store_offsets(&self.position(topic, partition, committable + 1)?) {
+            // The partition was revoked. Its new owner receives the event again.
+            Err(KafkaError::StoreOffset(RDKafkaErrorCode::State | RDKafkaErrorCode::UnknownPartition)) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        let consumer = self.consumer.take();
+        // Closing blocks until the consumer has left the group, which can take a minute if the broker is down. Use a
+        // detached thread, since runtime shutdown would wait for `spawn_blocking`. If the process exits first, events
+        // with uncommitted offsets are redelivered.
+        let builder = thread::Builder::new().name("outbox-kafka-close".into());
+        drop(builder.spawn(move || drop(consumer)));
+    }
+}
+
+/// Resets offset tracking for partitions that are assigned or revoked.
+struct RebalanceContext(Arc<OffsetTracker>);
+
+impl ClientContext for RebalanceContext {}
+
+impl ConsumerContext for RebalanceContext {
+    fn pre_rebalance(&self, _: &BaseConsumer<Self>, rebalance: &Rebalance<'_>) {
+        if let Rebalance::Assign(partitions) | Rebalance::Revoke(partitions) = rebalance {
+            for element in partitions.elements() {
+                self.0.reset(element.topic(), element.partition());
+            }
+        }
+    }
+}
+
+impl Source for KafkaSource {
+    /// Kafka retains events, so this does not wait for an assignment, which may require a topic that the first publish
+    /// creates.
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.group.set_consumer(consumer);
+        while !self.is_subscribed {
+            self.poll().await?;
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        loop {
+            if let Some(incoming) = self.poll().await? {
+                return Ok(Some(incoming));
+            }
+        }
+    }
+}
+
+fn is_outage(error: &KafkaError) -> bool {
+    use RDKafkaErrorCode::{AllBrokersDown, BrokerTransportFailure};
+    matches!(error.rdkafka_error_code(), Some(AllBrokersDown | BrokerTransportFailure))
+}
+
+fn to_envelope(message: &BorrowedMessage<'_>) -> Envelope {
+    let (mut attributes, mut content_type) = (BTreeMap::new(), Cow::Borrowed(""));
+    for header in message.headers().into_iter().flat_map(|headers| headers.iter()) {
+        let value = String::from_utf8_lossy(header.value.unwrap_or_default());
+        if header.key.eq_ignore_ascii_case("content-type") {
+            content_type = value;
+        } else if let Some(name) = attribute_name(header.key) {
+            attributes.insert(name, value.into_owned());
+        }
+    }
+    let location = format!("kafka {}/{}/{}", message.topic(), message.partition(), message.offset());
+    decode_message(attributes, &content_type, message.payload().unwrap_or_default(), &location)
+}
+
+impl fmt::Debug for KafkaSource {
+    /// Omits the configuration, which may contain credentials.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("KafkaSource")
+            .field("selection", &self.selection)
+            .field("group", &self.group)
+            .finish_non_exhaustive()
+    }
+}

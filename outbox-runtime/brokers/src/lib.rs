@@ -1,0 +1,59 @@
+//! Publishers and sources that connect [`outbox_runtime`] to message brokers and webhooks.
+//!
+//! # Feature flags
+//!
+//! No feature is enabled by default. Select the database with the features of `outbox-runtime`.
+//!
+//! | Feature | Enables |
+//! | --- | --- |
+//! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker, and a re-export of its client |
+//! | `http` | A webhook publisher |
+//! | `kafka-tls`, `redis-tls` | That broker with [TLS](TlsConfig), which `nats`, `rabbitmq` and `http` include |
+
+#[cfg(feature = "_source")]
+mod attribute;
+#[cfg(any(feature = "_source", feature = "http"))]
+mod destination;
+mod error;
+#[cfg(feature = "_source")]
+mod group;
+#[cfg(feature = "http")]
+mod http;
+#[cfg(feature = "kafka")]
+mod kafka;
+#[cfg(feature = "nats")]
+mod nats;
+mod partition;
+#[cfg(any(feature = "http", feature = "nats"))]
+mod percent;
+#[cfg(feature = "rabbitmq")]
+mod rabbitmq;
+#[cfg(feature = "redis")]
+mod redis_streams;
+#[cfg(feature = "_source")]
+mod resumable;
+mod tls;
+
+// Dependencies that appear in the public API, re-exported so that users get matching versions.
+#[cfg(feature = "nats")]
+pub use async_nats;
+#[cfg(feature = "rabbitmq")]
+pub use lapin;
+#[cfg(feature = "kafka")]
+pub use rdkafka;
+#[cfg(feature = "redis")]
+pub use redis;
+
+pub use error::BrokerError;
+#[cfg(feature = "http")]
+pub use http::HttpPublisher;
+#[cfg(feature = "kafka")]
+pub use kafka::{KafkaPublisher, KafkaSource};
+#[cfg(feature = "nats")]
+pub use nats::{NatsPublisher, NatsSource, connect_nats};
+pub use partition::{PARTITIONS, partition_of};
+#[cfg(feature = "rabbitmq")]
+pub use rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource};
+#[cfg(feature = "redis")]
+pub use redis_streams::{RedisPublisher, RedisSource};
+pub use tls::TlsConfig;

@@ -1,0 +1,451 @@
+//! Consumes from NATS JetStream.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    pin::Pin,
+    sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use async_nats::{
+    Client,
+    jetstream::{
+        self, AckKind, Message,
+        consumer::{AckPolicy, PullConsumer, pull},
+        message::Acker,
+    },
+};
+use futures_util::{
+    future::try_join_all,
+    stream::{SelectAll, Stream, StreamExt as _},
+};
+use outbox_runtime::{
+    AckFuture, Acknowledge, BoxError, ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message,
+};
+use tokio::{runtime::Handle, sync::watch, time::Instant};
+
+use super::{
+    history::{History, MessageId, Progress},
+    members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share},
+};
+use crate::{
+    attribute::attribute_name, destination::DEFAULT_DESTINATION, group::Group, partition::PARTITIONS, percent,
+    resumable::ResumableFuture,
+};
+
+/// Receives events from a JetStream stream. The instances of a consumer form a [group](Self::group) and share the
+/// events.
+///
+/// Creates one durable JetStream consumer per [partition](crate::partition_of), named `GROUP-0` to `GROUP-31`. If an
+/// instance crashes, its messages are redelivered after [`ack_wait`](Self::ack_wait).
+///
+/// For a consumer with the default order policy that does not join mid-stream, each partition has up to 16
+/// unacknowledged messages. The instances divide the partitions among themselves, which requires permission to publish
+/// and subscribe to `_OUTBOX.members.STREAM.GROUP`. After a crash or a rebalance, an event can overtake a predecessor
+/// that awaits redelivery, and is parked until then. For all other consumers, each partition has one unacknowledged
+/// message, so events never overtake each other.
+///
+/// A new group starts at the oldest event in the stream. Limits on the stream's age, length or size can delete unread
+/// events; interest and work-queue retention wait for acknowledgement.
+///
+/// Reading fails with [`SourceError::Fatal`] if the group already exists with a different subject.
+///
+/// ```
+/// use outbox_brokers::{NatsSource, async_nats};
+/// use outbox_runtime::BoxError;
+///
+/// async fn source() -> Result<NatsSource, BoxError> {
+///     Ok(NatsSource::new(async_nats::connect("127.0.0.1:4222").await?))
+/// }
+/// ```
+#[doc(alias = "JetStream")]
+pub struct NatsSource {
+    config: SubscriptionConfig,
+    subscription: Option<Subscription>,
+    subscribing: ResumableFuture<Result<Subscription, SourceError>>,
+    deferred_naks: DeferredNaks,
+}
+
+/// Starts the description of a JetStream consumer, which names the owner of its group.
+const OWNER_PREFIX: &str = "outbox consumer ";
+
+/// How long a dropped source keeps receiving messages that the server has already dispatched to it.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Dropped deliveries to negatively acknowledge (NAK) after unsubscribing. An earlier NAK would let the server
+/// redeliver them to this source. `None` once the source is dropped.
+type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
+
+/// The maximum number of unacknowledged messages per partition, if the consumer allows reordering.
+const MAX_IN_FLIGHT: i64 = 16;
+
+type Messages = SelectAll<PartitionMessages>;
+
+struct PartitionMessages {
+    partition: usize,
+    messages: pull::Stream,
+}
+
+impl Stream for PartitionMessages {
+    type Item = <pull::Stream as Stream>::Item;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.messages.poll_next_unpin(context)
+    }
+}
+
+struct Subscription {
+    consumers: Vec<PullConsumer>,
+    messages: Messages,
+    /// Closed if this instance reads all consumers.
+    share: watch::Receiver<Share>,
+    max_bytes: usize,
+    /// Ends with the subscription, because a JetStream consumer that was created again must start over.
+    history: Arc<History>,
+}
+
+impl Subscription {
+    /// Releases the partitions that left the share, and starts reading those that joined it.
+    ///
+    /// The other partitions stay subscribed, because a message that is sent while unsubscribing waits for `ack_wait`.
+    async fn rebalance(mut self) -> Result<Self, SourceError> {
+        let share = *self.share.borrow_and_update();
+        let (kept, revoked) = self.messages.into_iter().partition(|open| share.contains(open.partition));
+        self.messages = kept;
+        release(revoked, Vec::new()).await;
+        for (partition, consumer) in self.consumers.iter().enumerate() {
+            if share.contains(partition) && !self.messages.iter().any(|open| open.partition == partition) {
+                let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
+                let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
+                let messages = messages.map_err(SourceError::unavailable)?;
+                self.messages.push(PartitionMessages { partition, messages });
+            }
+        }
+        Ok(self)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct SubscriptionConfig {
+    client: Client,
+    group: Group,
+    stream: String,
+    subject: String,
+    is_partitioned: bool,
+    allows_reordering: bool,
+    ack_wait: Duration,
+    idle: IdleTicks,
+}
+
+impl NatsSource {
+    /// Creates a source that reads the stream `outbox`. Subscribes when its consumer starts.
+    pub fn new(client: Client) -> Self {
+        let (stream, subject, ack_wait) =
+            (DEFAULT_DESTINATION.into(), DEFAULT_DESTINATION.into(), Duration::from_secs(10));
+        let config = SubscriptionConfig {
+            client,
+            group: Group::default(),
+            stream,
+            subject,
+            is_partitioned: true,
+            allows_reordering: false,
+            ack_wait,
+            idle: IdleTicks::default(),
+        };
+        Self {
+            config,
+            subscription: None,
+            subscribing: ResumableFuture::default(),
+            deferred_naks: Arc::new(Mutex::new(Some(Vec::new()))),
+        }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.config.group.explicit = Some(name.into());
+        self
+    }
+
+    /// Sets the stream name and the publisher's [subject prefix](crate::NatsPublisher::subject). Both default to
+    /// `outbox`.
+    pub fn stream(mut self, name: impl Into<String>, subject: impl Into<String>) -> Self {
+        (self.config.stream, self.config.subject) = (name.into(), subject.into());
+        self.config.is_partitioned = true;
+        self
+    }
+
+    /// Reads `subject`, which may contain wildcards, from `stream` instead of reading partitions. Use this for
+    /// foreign events (see `Consumer::accept_foreign_events`).
+    ///
+    /// Creates one durable JetStream consumer named after the group, so each subject of a stream needs its own group.
+    /// The instances share up to 32 unacknowledged messages, in no particular order.
+    pub fn plain_subject(mut self, stream: impl Into<String>, subject: impl Into<String>) -> Self {
+        (self.config.stream, self.config.subject) = (stream.into(), subject.into());
+        self.config.is_partitioned = false;
+        self
+    }
+
+    /// Sets how long the server waits for an acknowledgement before redelivering, possibly to another instance.
+    /// Defaults to 10 seconds, and is capped at one day.
+    ///
+    /// A slower handler is not interrupted. Its source ignores the redelivery, and another instance discards it as a
+    /// duplicate.
+    pub fn ack_wait(mut self, timeout: Duration) -> Self {
+        self.config.ack_wait = timeout.min(Duration::from_hours(24));
+        self
+    }
+
+    async fn ensure_subscribed(&mut self) -> Result<(), SourceError> {
+        if self.subscription.is_none() {
+            let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
+            self.subscription = Some(subscription?);
+        }
+        Ok(())
+    }
+}
+
+impl SubscriptionConfig {
+    async fn subscribe(self) -> Result<Subscription, SourceError> {
+        self.group.check_named()?;
+        if self.group.name().contains(|c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c)) {
+            return Err(SourceError::fatal(format!(
+                "invalid NATS group `{}`; set `NatsSource::group` to a name without whitespace, `.`, `*`, `>` or \
+                 slashes",
+                self.group
+            )));
+        }
+        let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
+            durable_name: Some(name),
+            description: self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}")),
+            filter_subject,
+            ack_policy: AckPolicy::Explicit,
+            ack_wait: self.ack_wait,
+            max_ack_pending,
+            ..Default::default()
+        };
+        let Self { client, group, stream, subject, .. } = &self;
+        let is_divided = self.is_partitioned && self.allows_reordering;
+        let configs: Vec<pull::Config> = if self.is_partitioned {
+            let in_flight = if is_divided { MAX_IN_FLIGHT } else { 1 };
+            (0..PARTITIONS)
+                .map(|index| config(format!("{group}-{index}"), format!("{subject}.{index}"), in_flight))
+                .collect()
+        } else {
+            vec![config(group.to_string(), subject.clone(), PARTITIONS.into())]
+        };
+        let opened = &jetstream::new(client.clone()).get_stream(stream).await.map_err(SourceError::unavailable)?;
+        let consumers = try_join_all(configs.into_iter().map(|config| open_consumer(opened, group, config))).await?;
+        let share = if is_divided {
+            let joining = members::join(client.clone(), format!("_OUTBOX.members.{stream}.{group}"), self.idle.clone());
+            joining.await.map_err(SourceError::unavailable)?
+        } else {
+            watch::channel(Share::ALL).1
+        };
+        // Creating a consumer also updates it, so another source that started at the same time may have replaced it.
+        if let Some(first) = consumers.first().map(PullConsumer::cached_info) {
+            let current = opened.consumer_info(first.name.clone()).await.map_err(SourceError::unavailable)?;
+            check_owner(group, first.config.description.as_deref(), current.config.description.as_deref())?;
+        }
+        // Limits the prefetch buffer of each partition. The client asks for more once half of it is used, and the other
+        // half must fit any message.
+        let max_bytes = client.server_info().max_payload.saturating_add(64 << 10).saturating_mul(2);
+        Subscription { consumers, messages: SelectAll::new(), share, max_bytes, history: Arc::default() }
+            .rebalance()
+            .await
+    }
+}
+
+/// Creates or updates a durable consumer. Refuses to change its filter, because the consumer would keep its position
+/// and skip the new subject's earlier messages.
+async fn open_consumer(
+    stream: &jetstream::stream::Stream,
+    group: &Group,
+    mut config: pull::Config,
+) -> Result<PullConsumer, SourceError> {
+    let name = config.durable_name.clone().unwrap_or_default();
+    stream.get_or_create_consumer(&name, config.clone()).await.map_err(SourceError::unavailable)?;
+    // Read the filter back, in case another source created the consumer at the same time.
+    let existing = stream.consumer_info(name.clone()).await.map_err(SourceError::unavailable)?.config;
+    check_owner(group, config.description.as_deref(), existing.description.as_deref())?;
+    config.description = config.description.or(existing.description);
+    let existing = existing.filter_subject;
+    if existing != config.filter_subject {
+        return Err(SourceError::fatal(format!(
+            "cannot read subject `{}`: JetStream consumer `{name}` already reads `{existing}`; use another group, or \
+             delete the group's consumers to start again at the oldest message",
+            config.filter_subject
+        )));
+    }
+    stream.create_consumer(config).await.map_err(SourceError::unavailable)
+}
+
+/// Fails if the description of a JetStream consumer names another owner.
+fn check_owner(group: &Group, ours: Option<&str>, existing: Option<&str>) -> Result<(), SourceError> {
+    match existing.filter(|existing| existing.starts_with(OWNER_PREFIX)) {
+        Some(owner) if ours.is_some_and(|ours| ours != owner) => {
+            Err(group.conflict(owner, "delete the group's JetStream consumers"))
+        }
+        _ => Ok(()),
+    }
+}
+
+impl Source for NatsSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.config.group.set_consumer(consumer);
+        self.config.allows_reordering = consumer.allows_reordering;
+        self.ensure_subscribed().await
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        loop {
+            self.config.idle.reset();
+            self.ensure_subscribed().await?;
+            let Some(Subscription { messages, share, history, .. }) = &mut self.subscription else { continue };
+            // With more instances than partitions, some have nothing to read.
+            let is_idle = messages.is_empty();
+            let received = tokio::select! {
+                biased;
+                Ok(()) = share.changed() => {
+                    if let Some(subscription) = self.subscription.take() {
+                        self.subscription = Some(self.subscribing.resume_or_start(|| subscription.rebalance()).await?);
+                    }
+                    continue;
+                }
+                received = messages.next(), if !is_idle => received,
+                () = tokio::time::sleep(HEARTBEAT_INTERVAL) => continue,
+            };
+            let error: BoxError = match received {
+                Some(Ok(message)) => {
+                    let info = message.info().ok();
+                    let id = info.as_ref().map(MessageId::from);
+                    let is_redelivery = info.is_some_and(|info| info.delivered > 1);
+                    match id.filter(|_| is_redelivery).and_then(|id| history.get(id)) {
+                        Some(Progress::Processing) => continue,
+                        Some(Progress::Acknowledged) => {
+                            // The first acknowledgement may have been lost. If this one is too, another copy follows.
+                            let _ = message.ack().await;
+                            continue;
+                        }
+                        Some(Progress::Abandoned) | None => {}
+                    }
+                    let envelope = to_envelope(&message);
+                    let handle = AckHandle {
+                        acker: Some(message.split().1),
+                        deferred_naks: Arc::clone(&self.deferred_naks),
+                        id,
+                        history: Arc::clone(history),
+                    };
+                    handle.record(Progress::Processing);
+                    return Ok(Some(Incoming::new(envelope, handle)));
+                }
+                Some(Err(error)) => error.into(),
+                None => "NATS subscription ended".into(),
+            };
+            self.subscription = None;
+            return Err(SourceError::unavailable(error));
+        }
+    }
+}
+
+fn to_envelope(message: &Message) -> Envelope {
+    let (mut attributes, mut content_type) = (BTreeMap::new(), "");
+    for (name, values) in message.headers.iter().flat_map(|headers| headers.iter()) {
+        let Some(value) = values.first() else { continue };
+        let name: &str = name.as_ref();
+        if name.eq_ignore_ascii_case("content-type") {
+            content_type = value.as_str();
+        } else if let Some(name) = attribute_name(name) {
+            attributes.insert(name, percent::decode(value.as_str()).into_owned());
+        }
+    }
+    let location =
+        message.info().map(|info| format!("nats {}/{}", info.stream, info.stream_sequence)).unwrap_or_default();
+    decode_message(attributes, content_type, &message.payload, &location)
+}
+
+impl Drop for NatsSource {
+    fn drop(&mut self) {
+        let deferred_naks = self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let subscription = self.subscription.take();
+        let Ok(runtime) = Handle::try_current() else { return };
+        runtime.spawn(async move {
+            let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
+            release(messages.unwrap_or_default(), deferred_naks.unwrap_or_default()).await;
+        });
+    }
+}
+
+/// Stops reading, and then requests the redelivery of `unprocessed` and of all prefetched messages.
+async fn release(mut messages: Messages, mut unprocessed: Vec<Acker>) {
+    // Each acknowledgement makes the server send the partition's next message. NAK those too, so that another instance
+    // does not have to wait for `ack_wait`.
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
+    while let Ok(Some(message)) = tokio::time::timeout_at(deadline, messages.next()).await {
+        unprocessed.extend(message.map(|message| message.split().1));
+    }
+    drop(messages);
+    // The client unsubscribes in the background. Until then, the server could redeliver to the dropped subscription.
+    if !unprocessed.is_empty() {
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
+    }
+    for acker in unprocessed {
+        let _ = acker.ack_with(AckKind::Nak(None)).await;
+    }
+}
+
+/// Requests immediate redelivery. If the request fails, the server redelivers after `ack_wait`.
+fn spawn_nak(acker: Acker) {
+    if let Ok(runtime) = Handle::try_current() {
+        runtime.spawn(async move { acker.ack_with(AckKind::Nak(None)).await });
+    }
+}
+
+/// Acknowledges a message, or schedules a NAK if dropped, because an unacknowledged message blocks its partition.
+struct AckHandle {
+    acker: Option<Acker>,
+    deferred_naks: DeferredNaks,
+    id: Option<MessageId>,
+    history: Arc<History>,
+}
+
+impl AckHandle {
+    fn record(&self, progress: Progress) {
+        if let Some(id) = self.id {
+            self.history.set(id, progress);
+        }
+    }
+}
+
+impl Acknowledge for AckHandle {
+    fn acknowledge(mut self: Box<Self>) -> AckFuture {
+        self.record(Progress::Acknowledged);
+        let acker = self.acker.take();
+        Box::pin(async move {
+            match acker {
+                Some(acker) => acker.double_ack().await.map_err(SourceError::unavailable),
+                None => Ok(()),
+            }
+        })
+    }
+}
+
+impl Drop for AckHandle {
+    fn drop(&mut self) {
+        let Some(acker) = self.acker.take() else { return };
+        self.record(Progress::Abandoned);
+        match &mut *self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(deferred_naks) => deferred_naks.push(acker),
+            None => spawn_nak(acker),
+        }
+    }
+}
+
+impl fmt::Debug for NatsSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NatsSource").field("config", &self.config).finish_non_exhaustive()
+    }
+}

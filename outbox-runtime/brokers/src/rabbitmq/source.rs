@@ -1,0 +1,400 @@
+//! Consumes from RabbitMQ.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
+
+use chrono::DateTime;
+use futures_util::{
+    FutureExt as _, TryFutureExt as _,
+    stream::{self, AbortHandle, BoxStream, SelectAll, StreamExt as _},
+};
+use lapin::{
+    Channel, Connection, ExchangeKind,
+    message::Delivery,
+    options::{
+        BasicAckOptions, BasicConsumeOptions, BasicQosOptions, ExchangeDeclareOptions, QueueBindOptions,
+        QueueDeclareOptions,
+    },
+    types::{AMQPValue, FieldTable, ShortString},
+};
+use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::connection::{RabbitConnector, is_precondition_failed, with_timeout};
+use crate::{
+    attribute::attribute_name, destination::DEFAULT_DESTINATION, error::BrokerError, group::Group,
+    partition::PARTITIONS, resumable::ResumableFuture,
+};
+
+/// Receives events from RabbitMQ. The instances of a consumer form a [group](Self::group) and share a set of
+/// queues.
+///
+/// Declares one durable queue per [partition](crate::partition_of), named `GROUP.0` to `GROUP.31`, with a single active
+/// consumer. Every instance subscribes to all queues. One that receives from more than its share hands the others over
+/// to the next instance, within a few seconds. After a handover or a crash, unacknowledged events are redelivered in
+/// order.
+///
+/// A group receives only events published after its queues were declared. Delete the queues of a group that is no
+/// longer used, or they grow without limit. The exchange `GROUP.consumer` routes nothing; its argument names the
+/// group's consumer.
+///
+/// ```
+/// use outbox_brokers::{RabbitConnector, RabbitSource};
+///
+/// let source = RabbitSource::new(RabbitConnector::new("amqp://127.0.0.1:5672")).prefetch(32);
+/// ```
+#[derive(Debug)]
+#[doc(alias("AMQP", "RabbitMQ"))]
+pub struct RabbitSource {
+    config: SubscriptionConfig,
+    subscription: Option<Subscription>,
+    subscribing: ResumableFuture<Result<Subscription, SourceError>>,
+}
+
+#[derive(Clone, Debug)]
+struct SubscriptionConfig {
+    connector: RabbitConnector,
+    group: Group,
+    exchange: String,
+    plain_queue: Option<String>,
+    prefetch: u16,
+    quorum_queues: bool,
+}
+
+/// Minimum time between checks for other instances.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(2);
+
+type PartitionStream = BoxStream<'static, Option<(u16, lapin::Result<Delivery>)>>;
+
+struct Subscription {
+    connection: Connection,
+    config: SubscriptionConfig,
+    /// Each partition has its own channel, because only closing a channel requeues its unacknowledged messages before
+    /// the next consumer becomes active.
+    channels: BTreeMap<u16, (Channel, AbortHandle)>,
+    /// Yields a `None` item when the server cancels a queue's consumer because the queue was deleted or its node
+    /// failed.
+    deliveries: SelectAll<PartitionStream>,
+    /// The partitions that have delivered a message. The server does not report which consumer is active.
+    active: BTreeSet<u16>,
+    rebalance_at: Instant,
+}
+
+impl Subscription {
+    /// Subscribes to `queue`, behind its existing consumers.
+    async fn consume(&mut self, partition: u16, queue: ShortString) -> lapin::Result<()> {
+        let channel = self.connection.create_channel().await?;
+        channel.basic_qos(self.config.prefetch, BasicQosOptions::default()).await?;
+        let (options, no_arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let consumer = channel.basic_consume(queue, ShortString::default(), options, no_arguments).await?;
+        let deliveries = consumer.map(move |delivery| Some((partition, delivery))).chain(stream::iter([None]));
+        let (deliveries, abort) = stream::abortable(deliveries);
+        self.deliveries.push(deliveries.boxed());
+        self.channels.insert(partition, (channel, abort));
+        Ok(())
+    }
+
+    /// Hands over the active partitions that exceed this instance's share.
+    async fn rebalance(mut self) -> lapin::Result<Self> {
+        let Some((&partition, (channel, _))) = self.channels.first_key_value() else { return Ok(self) };
+        let passive = QueueDeclareOptions { passive: true, ..DURABLE };
+        let queue = channel.queue_declare(self.config.queue_name(partition), passive, FieldTable::default());
+        let instances = with_timeout(queue).await?.consumer_count().max(1);
+        let share = usize::try_from(u32::from(PARTITIONS).div_ceil(instances)).unwrap_or(usize::MAX);
+        while self.active.len() > share
+            && let Some(partition) = self.active.pop_last()
+            && let Some((channel, abort)) = self.channels.remove(&partition)
+        {
+            abort.abort();
+            with_timeout(channel.close(200, "partition handed over".into())).await?;
+            with_timeout(self.consume(partition, self.config.queue_name(partition))).await?;
+        }
+        self.rebalance_at = Instant::now() + REBALANCE_INTERVAL;
+        Ok(self)
+    }
+}
+
+impl Drop for Subscription {
+    /// Closes the connection before the consumers are cancelled. Otherwise another instance could take over a queue
+    /// before the unacknowledged messages are requeued.
+    fn drop(&mut self) {
+        // One poll submits the request, and the connection completes it in the background.
+        let _ = self.connection.close(200, "consumer stopped".into()).now_or_never();
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").finish_non_exhaustive()
+    }
+}
+
+impl RabbitSource {
+    /// Creates a source that connects when its consumer starts.
+    ///
+    /// Reading fails with a fatal error if the group name exceeds 246 bytes or the exchange name exceeds 255.
+    pub fn new(connector: RabbitConnector) -> Self {
+        let (group, exchange) = (Group::default(), DEFAULT_DESTINATION.into());
+        let config =
+            SubscriptionConfig { connector, group, exchange, plain_queue: None, prefetch: 16, quorum_queues: false };
+        Self { config, subscription: None, subscribing: ResumableFuture::default() }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.config.group.explicit = Some(name.into());
+        self
+    }
+
+    /// Sets the exchange to which the queues are bound. Defaults to `outbox`.
+    pub fn exchange(mut self, name: impl Into<String>) -> Self {
+        self.config.exchange = name.into();
+        self
+    }
+
+    /// Reads an existing queue instead of the group's partitions. Use this for
+    /// foreign events (see `Consumer::accept_foreign_events`).
+    ///
+    /// Declares and binds nothing, so the group, exchange and queue type are unused. The source is unavailable while
+    /// the queue does not exist. **Each consumer needs its own queue**, because the readers of a queue divide its
+    /// messages.
+    pub fn plain_queue(mut self, name: impl Into<String>) -> Self {
+        self.config.plain_queue = Some(name.into());
+        self
+    }
+
+    /// Sets the maximum number of unacknowledged deliveries per queue. Defaults to 16; 0 is treated as 1.
+    pub fn prefetch(mut self, count: u16) -> Self {
+        self.config.prefetch = count.max(1);
+        self
+    }
+
+    /// Declares the queues as quorum queues, which are replicated across nodes.
+    ///
+    /// Set this before the group first connects, because the type of an existing queue cannot be changed.
+    pub fn quorum_queues(mut self) -> Self {
+        self.config.quorum_queues = true;
+        self
+    }
+
+    async fn ensure_subscribed(&mut self) -> Result<(), SourceError> {
+        if self.subscription.is_none() {
+            if self.config.plain_queue.is_none() {
+                self.config.group.check_named()?;
+            }
+            self.config.check_names().map_err(SourceError::fatal)?;
+            self.subscription = Some(self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await?);
+        }
+        Ok(())
+    }
+}
+
+const DURABLE: QueueDeclareOptions =
+    QueueDeclareOptions { passive: false, durable: true, exclusive: false, auto_delete: false, nowait: false };
+
+impl SubscriptionConfig {
+    /// Rejects names that AMQP cannot represent. Truncating them would make partitions or groups share a queue.
+    fn check_names(&self) -> Result<(), BrokerError> {
+        if let Some(queue) = &self.plain_queue
+            && (queue.is_empty() || ShortString::try_new(queue.as_str()).is_err())
+        {
+            let reason = "use a name of 1 to 255 bytes";
+            return Err(BrokerError::InvalidConfig { name: "plain_queue", value: queue.clone(), reason });
+        }
+        if ShortString::try_new(self.owner_exchange()).is_err() {
+            let reason = "the names derived from it would be too long for RabbitMQ; use at most 246 bytes";
+            return Err(BrokerError::InvalidConfig { name: "group", value: self.group.to_string(), reason });
+        }
+        if ShortString::try_new(&*self.exchange).is_err() {
+            let reason = "the name is too long for RabbitMQ; use at most 255 bytes";
+            return Err(BrokerError::InvalidConfig { name: "exchange", value: self.exchange.clone(), reason });
+        }
+        Ok(())
+    }
+
+    fn owner_exchange(&self) -> String {
+        format!("{}.consumer", self.group)
+    }
+
+    /// Assigns the group to its consumer, or fails if it has another.
+    ///
+    /// AMQP cannot read an exchange's arguments, but declaring it with another `alternate-exchange` fails. Unlike a
+    /// queue, an exchange is available while any node is.
+    async fn claim_group(&self, connection: &Connection) -> Result<(), SourceError> {
+        let Some(owner) = self.group.owner().filter(|_| self.plain_queue.is_none()) else { return Ok(()) };
+        let (exchange, mut arguments) = (self.owner_exchange(), FieldTable::default());
+        arguments.insert("alternate-exchange".into(), AMQPValue::LongString(owner.into()));
+        let declaring = async {
+            let channel = connection.create_channel().await?;
+            let options = ExchangeDeclareOptions { durable: true, internal: true, ..Default::default() };
+            channel
+                .exchange_declare(ShortString::truncated(&*exchange), ExchangeKind::Fanout, options, arguments)
+                .await?;
+            channel.close(200, "group claimed".into()).await
+        };
+        match with_timeout(declaring).await {
+            Err(error) if is_precondition_failed(&error) => {
+                let release = format!("delete the exchange `{exchange}`");
+                Err(self.group.conflict(&format!("another consumer ({error})"), &release))
+            }
+            result => result.map_err(SourceError::unavailable),
+        }
+    }
+
+    fn queue_name(&self, partition: u16) -> ShortString {
+        ShortString::truncated(format!("{}.{partition}", self.group))
+    }
+
+    /// Returns the arguments for declaring the queues.
+    ///
+    /// For quorum queues, declares the first queue to detect whether it already exists without a delivery limit.
+    async fn queue_arguments(&self, connection: &Connection) -> lapin::Result<FieldTable> {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+        if !self.quorum_queues {
+            return Ok(arguments);
+        }
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        // RabbitMQ 4 drops a message after 20 deliveries, including prefetches that were never processed. It treats -1
+        // as unlimited, but RabbitMQ 3 treats -1 as already exceeded, so use the largest value instead.
+        let mut unlimited = arguments.clone();
+        unlimited.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
+        // Use a separate channel, because a failed declaration closes it.
+        let channel = with_timeout(connection.create_channel()).await?;
+        match with_timeout(channel.queue_declare(self.queue_name(0), DURABLE, unlimited.clone())).await {
+            Ok(_) => {
+                with_timeout(channel.close(200, "queue declared".into())).await?;
+                Ok(unlimited)
+            }
+            Err(error) if is_precondition_failed(&error) => {
+                tracing::info!(
+                    queue = %self.queue_name(0),
+                    "queue was declared without `x-delivery-limit`; RabbitMQ 4 and later drop events after 20 failed \
+                     deliveries unless a policy raises `delivery-limit`"
+                );
+                Ok(arguments)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn subscribe(self) -> Result<Subscription, SourceError> {
+        let subscription = Subscription {
+            connection: self.connector.connect().await.map_err(SourceError::unavailable)?,
+            config: self.clone(),
+            channels: BTreeMap::new(),
+            deliveries: SelectAll::new(),
+            active: BTreeSet::new(),
+            rebalance_at: Instant::now() + REBALANCE_INTERVAL,
+        };
+        self.claim_group(&subscription.connection).await?;
+        self.consume_queues(subscription).await.map_err(SourceError::unavailable)
+    }
+
+    async fn consume_queues(&self, mut subscription: Subscription) -> lapin::Result<Subscription> {
+        if let Some(queue) = &self.plain_queue {
+            with_timeout(subscription.consume(0, ShortString::truncated(queue.as_str()))).await?;
+            return Ok(subscription);
+        }
+        let channel = with_timeout(subscription.connection.create_channel()).await?;
+        let exchange = ShortString::truncated(&*self.exchange);
+        let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
+        with_timeout(channel.exchange_declare(exchange.clone(), ExchangeKind::Direct, durable, FieldTable::default()))
+            .await?;
+        let arguments = self.queue_arguments(&subscription.connection).await?;
+        for partition in 0..PARTITIONS {
+            let name = self.queue_name(partition);
+            let subscribing = async {
+                channel.queue_declare(name.clone(), DURABLE, arguments.clone()).await?;
+                let routing_key = ShortString::truncated(partition.to_string());
+                let (options, no_arguments) = (QueueBindOptions::default(), FieldTable::default());
+                channel.queue_bind(name.clone(), exchange.clone(), routing_key, options, no_arguments).await?;
+                subscription.consume(partition, name.clone()).await
+            };
+            // A quorum queue without a leader never responds.
+            with_timeout(subscribing).await?;
+        }
+        Ok(subscription)
+    }
+}
+
+impl Source for RabbitSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.config.group.set_consumer(consumer);
+        self.ensure_subscribed().await
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.ensure_subscribed().await?;
+        if let Some(due) =
+            self.subscription.take_if(|open| open.active.len() > 1 && open.rebalance_at <= Instant::now())
+        {
+            let rebalanced = self.subscribing.resume_or_start(|| due.rebalance().map_err(SourceError::unavailable));
+            self.subscription = Some(rebalanced.await?);
+        }
+        let subscription = self.subscription.as_mut().ok_or_else(|| SourceError::unavailable("not subscribed"))?;
+        match subscription.deliveries.next().await {
+            Some(Some((partition, Ok(delivery)))) => {
+                subscription.active.insert(partition);
+                let handover = subscription.channels.get(&partition).map(|(_, abort)| abort.clone());
+                let (envelope, acker) = (to_envelope(&delivery), delivery.acker);
+                let acknowledge = async move || match acker.ack(BasicAckOptions::default()).await {
+                    // After a handover, the next instance discards the event as a duplicate.
+                    Err(error) if !handover.is_some_and(|handover| handover.is_aborted()) => {
+                        Err(SourceError::unavailable(error))
+                    }
+                    _ => Ok(()),
+                };
+                Ok(Some(Incoming::new(envelope, acknowledge)))
+            }
+            ended => {
+                self.subscription = None;
+                Err(match ended {
+                    Some(Some((_, Err(error)))) => SourceError::unavailable(error),
+                    _ => SourceError::unavailable("RabbitMQ ended the subscription"),
+                })
+            }
+        }
+    }
+}
+
+/// Converts a header to the string form of an attribute. The AMQP binding also allows native types.
+fn attribute_value(name: &str, value: &AMQPValue) -> Option<String> {
+    Some(match value {
+        AMQPValue::LongString(text) => String::from_utf8_lossy(text.as_bytes()).into_owned(),
+        AMQPValue::ByteArray(bytes) => String::from_utf8_lossy(bytes.as_slice()).into_owned(),
+        AMQPValue::Boolean(flag) => flag.to_string(),
+        AMQPValue::Timestamp(seconds) => DateTime::from_timestamp(i64::try_from(*seconds).ok()?, 0)?.to_rfc3339(),
+        AMQPValue::LongLongInt(millis) if name == "time" => DateTime::from_timestamp_millis(*millis)?.to_rfc3339(),
+        AMQPValue::ShortShortInt(number) => number.to_string(),
+        AMQPValue::ShortShortUInt(number) => number.to_string(),
+        AMQPValue::ShortInt(number) => number.to_string(),
+        AMQPValue::ShortUInt(number) => number.to_string(),
+        AMQPValue::LongInt(number) => number.to_string(),
+        AMQPValue::LongUInt(number) => number.to_string(),
+        AMQPValue::LongLongInt(number) => number.to_string(),
+        _ => return None,
+    })
+}
+
+fn to_envelope(delivery: &Delivery) -> Envelope {
+    let mut attributes = BTreeMap::new();
+    let headers = delivery.properties.headers().as_ref();
+    for (name, value) in headers.into_iter().flat_map(FieldTable::inner) {
+        if let Some(name) = attribute_name(name.as_str())
+            && let Some(value) = attribute_value(&name, value)
+        {
+            attributes.insert(name, value);
+        }
+    }
+    let content_type = delivery.properties.content_type().as_ref().map_or("", ShortString::as_str);
+    // RabbitMQ messages have no offset, so use the content. Identical unreadable messages count as duplicates.
+    let location = format!("rabbitmq {:032x} {attributes:?}", xxh3_128(&delivery.data));
+    decode_message(attributes, content_type, &delivery.data, &location)
+}

@@ -1,0 +1,281 @@
+//! Publishes to Redis Streams.
+
+use std::{
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use outbox_runtime::{BoxError, CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use redis::{
+    Client, Cmd, RedisError, RedisResult,
+    aio::{ConnectionManager, ConnectionManagerConfig},
+};
+use tokio::sync::OnceCell;
+
+use super::keys::stream_key;
+use crate::{destination::Destination, error::BrokerError, partition::partition_of};
+
+/// Applies separately to connecting and to the response. The sum must be shorter than the relay's default publish
+/// timeout of 10 seconds.
+const TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_BATCH_SIZE: usize = 100;
+/// The server's default `proto-max-bulk-len`.
+const DEFAULT_MAX_MESSAGE_SIZE: usize = 512 << 20;
+
+/// Publishes events to one Redis stream per [partition](partition_of), named `{outbox}:0` to `{outbox}:31`.
+///
+/// The braces are a hash tag that keeps the streams in one cluster slot. Streams are not trimmed by default; see
+/// [`max_len`](Self::max_len).
+///
+/// Up to 100 waiting events of one aggregate are added in one `MULTI` transaction, unless an ACL denies it.
+///
+/// By default, an event is acknowledged once it is in the server's memory, so a crash or failover can lose it.
+/// Configure `appendfsync always` to wait for the disk, and [`min_replicas`](Self::min_replicas) to wait for
+/// replication.
+///
+/// | Failure | [`PublishError`] |
+/// | --- | --- |
+/// | Body exceeds [`max_message_size`](Self::max_message_size) | `Rejected`, permanent |
+/// | Any other, such as unreachable, out of memory, read-only, not authorized or 3-second timeout | `Unavailable` |
+///
+/// ```
+/// use outbox_brokers::{BrokerError, RedisPublisher, redis::Client};
+///
+/// async fn publisher() -> Result<RedisPublisher, BrokerError> {
+///     RedisPublisher::new(Client::open("redis://127.0.0.1/")?)
+/// }
+/// ```
+#[derive(Clone)]
+pub struct RedisPublisher {
+    client: Client,
+    connection: Arc<Mutex<VersionedConnection>>,
+    stream: Destination,
+    format: CloudEvents,
+    max_len: Option<usize>,
+    min_replicas: usize,
+    max_message_size: usize,
+}
+
+impl RedisPublisher {
+    /// Creates a publisher that connects on the first publish. Must be called within a Tokio runtime.
+    ///
+    /// # Errors
+    /// Returns [`BrokerError::Client`] if the client's configuration is invalid.
+    pub fn new(client: Client) -> Result<Self, BrokerError> {
+        #[cfg(feature = "redis-tls")]
+        crate::tls::ensure_crypto_provider();
+        let connection = Arc::new(Mutex::new(connect(&client, 0)?));
+        let (stream, format) = (Destination::default(), CloudEvents::default());
+        Ok(Self {
+            client,
+            connection,
+            stream,
+            format,
+            max_len: None,
+            min_replicas: 0,
+            max_message_size: DEFAULT_MAX_MESSAGE_SIZE,
+        })
+    }
+
+    fn lock_connection(&self) -> MutexGuard<'_, VersionedConnection> {
+        self.connection.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the failed connection, unless a concurrent publish already has, and wraps `error` as `Unavailable`.
+    ///
+    /// `ConnectionManager` reconnects only after certain errors. It caches a handshake error indefinitely and stays
+    /// connected to a primary that a failover has demoted. Replacing it is cheap because it connects lazily.
+    fn reconnect_after_error(&self, generation: u64, error: impl Into<BoxError>) -> PublishError {
+        let mut current = self.lock_connection();
+        if current.generation == generation
+            && let Ok(connection) = connect(&self.client, generation + 1)
+        {
+            *current = connection;
+        }
+        PublishError::unavailable(error)
+    }
+
+    /// Sets a function that selects the stream name by ordering key, without braces or partition. Defaults to `outbox`
+    /// for all events.
+    pub fn stream(mut self, name: impl Fn(OrderingKey<'_>) -> String + Send + Sync + 'static) -> Self {
+        self.stream = Destination::per_key(name);
+        self
+    }
+
+    /// Trims each partition's stream to approximately `entries` entries (`MAXLEN ~`). Disabled by default.
+    ///
+    /// **Trimming also deletes unread events.** It is safer to run `XTRIM` with a `MINID` that all consumers have
+    /// passed.
+    pub fn max_len(mut self, entries: usize) -> Self {
+        self.max_len = Some(entries.min(isize::MAX.cast_unsigned()));
+        self
+    }
+
+    /// Sets how many replicas must confirm an event before it is acknowledged (`WAIT`). Defaults to 0.
+    pub fn min_replicas(mut self, count: usize) -> Self {
+        self.min_replicas = count;
+        self
+    }
+
+    /// Sets the maximum size of a message body in bytes. Larger events are rejected without being sent.
+    ///
+    /// Should match `proto-max-bulk-len`, above which the server closes the connection. Defaults to 512 MiB.
+    pub fn max_message_size(mut self, bytes: usize) -> Self {
+        self.max_message_size = bytes;
+        self
+    }
+
+    /// Sets how events are encoded. Defaults to [`CloudEvents::default`].
+    pub fn format(mut self, format: CloudEvents) -> Self {
+        self.format = format;
+        self
+    }
+
+    fn encode(&self, event: &Envelope) -> Result<Cmd, PublishError> {
+        let message = self.format.encode(event);
+        if message.body.len() > self.max_message_size {
+            let reason = format!(
+                "message of {} bytes exceeds the Redis publisher's `max_message_size` of {}",
+                message.body.len(),
+                self.max_message_size
+            );
+            return Err(PublishError::rejected(reason));
+        }
+        let mut xadd = redis::cmd("XADD");
+        xadd.arg(stream_key(&self.stream.resolve(event), partition_of(event.context.ordering_key().id)));
+        if let Some(max_len) = self.max_len {
+            xadd.arg("MAXLEN").arg("~").arg(max_len);
+        }
+        xadd.arg("*").arg("content-type").arg(&*message.content_type);
+        for (name, value) in &message.attributes {
+            xadd.arg(format!("ce_{name}")).arg(value);
+        }
+        xadd.arg("data").arg(message.body);
+        Ok(xadd)
+    }
+
+    /// Checks once per connection whether `MULTI` is permitted. If it is not, the server still executes the commands
+    /// that follow it, so a batch would not be atomic.
+    async fn permits_transactions(&self) -> Result<bool, PublishError> {
+        let VersionedConnection { generation, mut connection, permits_transactions } = self.lock_connection().clone();
+        let probe = async || match redis::pipe().cmd("MULTI").cmd("EXEC").exec_async(&mut connection).await {
+            Ok(()) => Ok(true),
+            Err(error) if is_transaction_denied(&error) => Ok(false),
+            Err(error) => Err(self.reconnect_after_error(generation, error)),
+        };
+        permits_transactions.get_or_try_init(probe).await.copied()
+    }
+
+    /// Stores all messages or none. They belong to one stream, so the server cannot fail only some of them.
+    async fn send(&self, commands: Vec<Cmd>) -> Result<(), PublishError> {
+        let mut pipeline = redis::pipe();
+        let is_batch = commands.len() > 1;
+        if is_batch {
+            pipeline.cmd("MULTI").ignore();
+        }
+        for command in commands {
+            pipeline.add_command(command).ignore();
+        }
+        if is_batch {
+            // The client only checks the replies inside this one for errors if it is not ignored.
+            pipeline.cmd("EXEC");
+        }
+        if self.min_replicas > 0 {
+            // `WAIT` covers only writes made on the same connection, and does not wait inside `MULTI`.
+            pipeline.cmd("WAIT").arg(self.min_replicas).arg(u64::try_from(TIMEOUT.as_millis() / 2).unwrap_or(u64::MAX));
+        }
+        let VersionedConnection { generation, mut connection, .. } = self.lock_connection().clone();
+        let replies: Vec<redis::Value> = pipeline
+            .query_async(&mut connection)
+            .await
+            .map_err(|error| self.reconnect_after_error(generation, error))?;
+        let confirmed = match replies.last() {
+            Some(redis::Value::Int(replicas)) => usize::try_from(*replicas).unwrap_or(0),
+            _ => 0,
+        };
+        if confirmed < self.min_replicas {
+            let reason = format!("only {confirmed} of {} replicas acknowledged the event", self.min_replicas);
+            // Reconnect, because the replicas may be following a new primary.
+            return Err(self.reconnect_after_error(generation, reason));
+        }
+        Ok(())
+    }
+}
+
+/// The server aborts an empty transaction only if it refuses `EXEC`.
+fn is_transaction_denied(error: &RedisError) -> bool {
+    let replies = error.clone().into_server_errors();
+    replies.is_some_and(|replies| replies.iter().any(|(_, reply)| matches!(reply.code(), "NOPERM" | "EXECABORT")))
+}
+
+#[derive(Clone)]
+struct VersionedConnection {
+    generation: u64,
+    connection: ConnectionManager,
+    permits_transactions: Arc<OnceCell<bool>>,
+}
+
+fn connect(client: &Client, generation: u64) -> RedisResult<VersionedConnection> {
+    let config = ConnectionManagerConfig::new()
+        .set_connection_timeout(Some(TIMEOUT))
+        .set_response_timeout(Some(TIMEOUT))
+        .set_number_of_retries(0);
+    let connection = ConnectionManager::new_lazy_with_config(client.clone(), config)?;
+    Ok(VersionedConnection { generation, connection, permits_transactions: Arc::default() })
+}
+
+impl Publisher for RedisPublisher {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        self.send(vec![self.encode(event)?]).await
+    }
+
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+        let size = match events.len() {
+            0 | 1 => 1,
+            count => match self.permits_transactions().await {
+                Ok(true) => count,
+                Ok(false) => 1,
+                Err(error) => return (0, Err(error)),
+            },
+        };
+        let mut acknowledged = 0;
+        for chunk in events.chunks(size) {
+            let mut commands = Vec::with_capacity(size);
+            let encoded = chunk.iter().try_for_each(|event| self.encode(event).map(|command| commands.push(command)));
+            let count = commands.len();
+            if count > 0
+                && let Err(error) = self.send(commands).await
+            {
+                return (acknowledged, Err(error));
+            }
+            acknowledged += count;
+            if encoded.is_err() {
+                return (acknowledged, encoded);
+            }
+        }
+        (acknowledged, Ok(()))
+    }
+
+    fn max_batch_size(&self) -> usize {
+        MAX_BATCH_SIZE
+    }
+
+    fn client_timeout(&self) -> Option<Duration> {
+        Some(2 * TIMEOUT)
+    }
+
+    /// Limits concurrency when waiting for replicas, because each `WAIT` blocks the shared connection.
+    fn max_in_flight(&self) -> Option<usize> {
+        (self.min_replicas > 0).then_some(16)
+    }
+}
+
+impl fmt::Debug for RedisPublisher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisPublisher")
+            .field("stream", &self.stream)
+            .field("max_len", &self.max_len)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,225 @@
+//! Consumes from Redis Streams.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+    time::Duration,
+};
+
+use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use redis::{Client, aio::MultiplexedConnection};
+use tokio::runtime::Handle;
+use uuid::Uuid;
+
+use super::{
+    keys::GroupKeys,
+    reader::{Entry, Reader, leave_group},
+};
+use crate::{attribute::attribute_name, destination::DEFAULT_DESTINATION, group::Group, resumable::ResumableFuture};
+
+/// Receives events from Redis Streams. The instances of a consumer form a [group](Self::group) and share the
+/// events.
+///
+/// The 32 streams, one per [partition](crate::partition_of), are divided evenly among the group's instances. Ownership
+/// is based on a [lease](Self::lease) that uses the server's clock, and every read checks it atomically. When a stream
+/// moves to another instance, its unacknowledged events are redelivered first, in order.
+///
+/// A new group starts at the oldest event.
+///
+/// ```
+/// use outbox_brokers::{RedisSource, redis::Client};
+///
+/// let source = RedisSource::new(Client::open("redis://127.0.0.1/")?);
+/// # Ok::<(), outbox_runtime::BoxError>(())
+/// ```
+pub struct RedisSource {
+    client: Client,
+    keys: GroupKeys,
+    member: String,
+    lease: Duration,
+    buffered: VecDeque<Entry>,
+    reader: Option<Reader>,
+    /// The latest reader's connection, used to acknowledge entries and to leave the group.
+    connection: Option<MultiplexedConnection>,
+    /// Survives cancellation. Entries fetched by a dropped read would stay pending until the stream changed owner.
+    reading: ResumableFuture<Result<(Reader, Vec<Entry>), SourceError>>,
+}
+
+impl RedisSource {
+    /// Creates a source that reads `{outbox}:0` to `{outbox}:31`. Connects when its consumer starts.
+    pub fn new(client: Client) -> Self {
+        #[cfg(feature = "redis-tls")]
+        crate::tls::ensure_crypto_provider();
+        Self {
+            client,
+            keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: Group::default(), is_partitioned: true },
+            member: Uuid::now_v7().to_string(),
+            lease: Duration::from_secs(15),
+            buffered: VecDeque::new(),
+            reader: None,
+            connection: None,
+            reading: ResumableFuture::default(),
+        }
+    }
+
+    /// Sets the group. Defaults to the consumer's name.
+    ///
+    /// The group belongs to the first consumer that connects to it. Any other fails with [`SourceError::Fatal`].
+    pub fn group(mut self, name: impl Into<String>) -> Self {
+        self.keys.group.explicit = Some(name.into());
+        self
+    }
+
+    /// Sets the stream name, which must match [the publisher's](crate::RedisPublisher::stream). Defaults to `outbox`.
+    pub fn stream(mut self, name: &str) -> Self {
+        self.keys.stream = name.into();
+        self.keys.is_partitioned = true;
+        self
+    }
+
+    /// Reads the single stream at `key` instead of partitions. Use this for
+    /// foreign events (see `Consumer::accept_foreign_events`). One instance reads, and the others are standbys.
+    ///
+    /// An entry has its body in the field `data`. In binary mode, it also has a field for each attribute, such as
+    /// `ce_id`, and optionally `content-type`.
+    pub fn plain_stream(mut self, key: &str) -> Self {
+        self.keys.stream = key.into();
+        self.keys.is_partitioned = false;
+        self
+    }
+
+    /// Sets how long after this instance's last heartbeat other instances may take over its streams.
+    ///
+    /// Defaults to 15 seconds. Clamped to between 1 second and one day.
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.lease = lease.clamp(Duration::from_secs(1), Duration::from_hours(24));
+        self
+    }
+
+    async fn ensure_joined(&mut self) -> Result<(), SourceError> {
+        if self.connection.is_none() {
+            self.keys.group.check_named()?;
+            let (client, keys, member, lease) =
+                (self.client.clone(), self.keys.clone(), self.member.clone(), self.lease);
+            let joined = self.reading.resume_or_start(|| async move {
+                let connecting = Reader::connect(&client, keys.clone(), member, lease);
+                let mut reader = connecting.await.map_err(SourceError::unavailable)?;
+                if let Some(consumer) = keys.group.owner()
+                    && let Some(owner) = reader.claim_group(&consumer).await.map_err(SourceError::unavailable)?
+                    && owner != consumer
+                {
+                    let release = format!("delete the key `{}`", keys.consumer());
+                    return Err(keys.group.conflict(&format!("consumer {owner}"), &release));
+                }
+                reader.rebalance().await.map_err(SourceError::unavailable)?;
+                Ok((reader, Vec::new()))
+            });
+            let (reader, _) = joined.await?;
+            self.connection = Some(reader.connection());
+            self.reader = Some(reader);
+        }
+        Ok(())
+    }
+}
+
+impl Source for RedisSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        self.keys.group.set_consumer(consumer);
+        self.ensure_joined().await
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        self.ensure_joined().await?;
+        loop {
+            while let Some(entry) = self.buffered.pop_front() {
+                let Some(connection) = &self.connection else { break };
+                if let Some(incoming) = into_incoming(entry, &self.keys, connection.clone()).await {
+                    return Ok(Some(incoming));
+                }
+            }
+            let (client, keys, member, lease) = (&self.client, &self.keys, &self.member, self.lease);
+            let reader = &mut self.reader;
+            let read = self.reading.resume_or_start(|| {
+                let (reader, client, keys, member) = (reader.take(), client.clone(), keys.clone(), member.clone());
+                async move {
+                    let reader = match reader {
+                        Some(reader) => reader,
+                        None => {
+                            Reader::connect(&client, keys, member, lease).await.map_err(SourceError::unavailable)?
+                        }
+                    };
+                    reader.read().await.map_err(SourceError::unavailable)
+                }
+            });
+            let (reader, entries) = read.await?;
+            self.connection = Some(reader.connection());
+            self.reader = Some(reader);
+            self.buffered.extend(entries);
+        }
+    }
+}
+
+/// Converts an entry to a delivery. Returns `None` if the entry was trimmed while pending.
+async fn into_incoming(entry: Entry, keys: &GroupKeys, mut connection: MultiplexedConnection) -> Option<Incoming> {
+    let Entry { stream, id, fields } = entry;
+    let Some(fields) = fields else {
+        tracing::error!(stream, id, "event lost for this consumer: stream entry was trimmed before it was read");
+        // Acknowledge the entry so that the loss is not logged again. A failure only repeats the log message.
+        let _ = redis::cmd("XACK").arg(stream).arg(keys.group.name()).arg(id).query_async::<()>(&mut connection).await;
+        return None;
+    };
+    let envelope = decode_fields(&fields, &format!("redis {stream}/{id}"));
+    let group = keys.group.to_string();
+    Some(Incoming::new(envelope, async move || {
+        let result = redis::cmd("XACK").arg(stream).arg(group).arg(id).query_async::<()>(&mut connection).await;
+        result.map_err(SourceError::unavailable)
+    }))
+}
+
+fn decode_fields(fields: &[Vec<u8>], location: &str) -> Envelope {
+    let (mut attributes, mut content_type, mut body) = (BTreeMap::new(), String::new(), &[][..]);
+    for pair in fields.chunks_exact(2) {
+        let [name, value] = pair else { continue };
+        let text = || String::from_utf8_lossy(value).into_owned();
+        match &**name {
+            b"content-type" => content_type = text(),
+            b"data" => body = value,
+            name => {
+                if let Some(name) = attribute_name(&String::from_utf8_lossy(name)) {
+                    attributes.insert(name, text());
+                }
+            }
+        }
+    }
+    if attributes.is_empty() && body.is_empty() {
+        // The entry is not a CloudEvent. Quarantine its fields, one name or value per line.
+        return decode_message(attributes, &content_type, &fields.join(&b'\n'), location);
+    }
+    decode_message(attributes, &content_type, body, location)
+}
+
+impl Drop for RedisSource {
+    /// Leaves the group in the background, so that other instances need not wait for the lease to expire.
+    fn drop(&mut self) {
+        if let (Some(connection), Ok(runtime)) = (self.connection.take(), Handle::try_current()) {
+            runtime.spawn(leave_group(self.keys.clone(), self.member.clone(), connection));
+        }
+    }
+}
+
+impl fmt::Debug for RedisSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RedisSource").field("keys", &self.keys).field("member", &self.member).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_without_data_is_quarantined_with_its_fields() {
+        let envelope = decode_fields(&[b"payload".to_vec(), b"text".to_vec()], "here");
+        assert_eq!(envelope.payload.get("body"), Some(&"payload\ntext".into()));
+    }
+}

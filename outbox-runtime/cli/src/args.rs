@@ -1,0 +1,739 @@
+//! Command-line arguments. The doc comments on commands and fields are their help text.
+
+use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
+
+use chrono::{DateTime, Utc};
+use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
+use uuid::Uuid;
+
+use outbox_runtime::{
+    BoxPublisher, DEFAULT_LANES, Publisher, Retention,
+    admin::repair::{Audit, Target},
+};
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  Success
+  1  The command failed; any partial changes are reported
+  2  Invalid arguments
+  3  `doctor` or `schema check` found a problem
+  4  Not confirmed; nothing was changed";
+
+/// The parsed arguments of the `outbox` command.
+///
+/// Embed it as a subcommand to give it access to your application's event types:
+///
+/// ```
+/// use outbox_cli::clap::{self, Parser, Subcommand};
+///
+/// #[derive(Parser)]
+/// struct Service {
+///     #[command(subcommand)]
+///     command: Command,
+/// }
+///
+/// #[derive(Subcommand)]
+/// enum Command {
+///     /// Start the server
+///     Serve,
+///     /// Inspect and repair the outbox
+///     Outbox(outbox_cli::Cli),
+/// }
+///
+/// async fn run(service: Service) -> std::process::ExitCode {
+///     match service.command {
+///         Command::Serve => std::process::ExitCode::SUCCESS,
+///         Command::Outbox(cli) => outbox_cli::run(cli).await,
+///     }
+/// }
+/// # let parsed = Service::try_parse_from(["service", "outbox", "status", "--database-url", "sqlite::memory:"]);
+/// # assert!(parsed.is_ok());
+/// ```
+#[derive(Parser)]
+#[command(
+    name = "outbox",
+    version,
+    about = "Inspect, repair and maintain a transactional outbox",
+    long_about = None,
+    after_help = EXIT_CODES,
+    max_term_width = 100
+)]
+pub struct Cli {
+    /// Database URL: postgres://…, mysql://… or sqlite://…
+    #[arg(long, env = "DATABASE_URL", hide_env_values = true, value_name = "URL", global = true, display_order = 100)]
+    database_url: Option<String>,
+    /// Print JSON instead of text
+    #[arg(long, global = true, display_order = 101)]
+    pub(super) json: bool,
+    #[command(subcommand)]
+    pub(super) command: Command,
+    #[arg(skip)]
+    pub(super) publishers: Vec<(String, BoxPublisher)>,
+}
+
+impl Cli {
+    /// Registers a publisher that `relay --to` and `replay --to` can select by `name`.
+    ///
+    /// ```
+    /// use outbox_cli::{Cli, clap::Parser as _};
+    /// use outbox_runtime::LocalBus;
+    ///
+    /// let cli = Cli::parse_from(["outbox", "replay", "--to", "bus", "--dry-run"]);
+    /// let cli = cli.publisher("bus", LocalBus::new(["billing"])?);
+    /// # let _ = cli;
+    /// # Ok::<(), outbox_runtime::LocalBusError>(())
+    /// ```
+    pub fn publisher(mut self, name: impl Into<String>, publisher: impl Publisher) -> Self {
+        self.publishers.push((name.into(), publisher.boxed()));
+        self
+    }
+
+    /// Returns the database URL. An empty value, as from `DATABASE_URL=`, counts as unset.
+    pub(super) fn database_url(&self) -> Option<&str> {
+        self.database_url.as_deref().filter(|url| !url.is_empty())
+    }
+}
+
+impl fmt::Debug for Cli {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Omit the database URL and the publishers, which may contain credentials.
+        f.debug_struct("Cli").field("command", &self.command).finish_non_exhaustive()
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    #[command(flatten)]
+    Database(DatabaseCommand),
+    /// Check, inspect and export locked event schemas
+    #[command(subcommand)]
+    Schema(SchemaCommand),
+    /// Print a shell completion script
+    Completions {
+        /// Shell to generate the script for
+        shell: clap_complete::Shell,
+    },
+    /// Generate man pages
+    Man {
+        /// Output directory
+        directory: PathBuf,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DatabaseCommand {
+    /// Create or upgrade the tables
+    Migrate {
+        /// Tables to migrate
+        #[arg(long, value_enum, default_value_t = Part::Both)]
+        part: Part,
+        /// Number of lanes; cannot be changed after the tables are created
+        #[arg(long, default_value_t = DEFAULT_LANES)]
+        lanes: u16,
+        /// Print the SQL that creates the tables, without connecting to a database
+        #[arg(long, value_enum, value_name = "DIALECT", conflicts_with = "dry_run")]
+        sql: Option<SqlDialect>,
+        #[command(flatten)]
+        mode: ModeArgs,
+    },
+    /// Show or set the ID that identifies this outbox to consumers
+    ProducerId {
+        /// New ID; cannot be changed after the first event is saved
+        #[arg(long, value_name = "ID")]
+        set: Option<String>,
+    },
+    /// Publish events to a broker until SIGTERM or Ctrl-C
+    Relay(Box<RelayArgs>),
+    /// Publish events with Debezium instead of a relay
+    #[command(subcommand)]
+    Debezium(DebeziumCommand),
+    /// Show the backlog, relays and parked events
+    Status,
+    /// Refresh the status periodically and show how fast the backlog changes
+    Top {
+        /// Refresh interval, such as 5s
+        #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+        interval: Duration,
+        /// Exit after this many refreshes instead of running until Ctrl-C
+        #[arg(long)]
+        count: Option<u32>,
+    },
+    /// Inspect the event log
+    #[command(subcommand)]
+    Events(EventsCommand),
+    /// Inspect and repair events that could not be published or consumed
+    #[command(subcommand)]
+    Quarantine(QuarantineCommand),
+    /// Inspect and repair sagas
+    #[command(subcommand)]
+    Saga(SagaCommand),
+    /// Publish logged events again, to all subscribers
+    Replay(Box<ReplayArgs>),
+    /// Delete old published events from the log
+    Cleanup(CleanupArgs),
+    /// Serve a web dashboard on this machine until Ctrl-C
+    #[cfg(feature = "dashboard")]
+    Dashboard(DashboardArgs),
+    /// Diagnose problems with the database, relays and consumers
+    Doctor,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct CleanupArgs {
+    /// Minimum time since an event was recorded, such as 30d (`m` is minutes, `M` is months)
+    #[arg(long, value_name = "AGE", value_parser = humantime::parse_duration)]
+    pub(super) older_than: Duration,
+    /// Delete the events even if a relay was started with an archive. They are not archived
+    #[arg(long)]
+    pub(super) without_archive: bool,
+    /// Like --without-archive, and also let later cleanups and relays delete events without an archive
+    #[arg(long)]
+    pub(super) stop_archiving: bool,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Part {
+    /// Tables for producers and relays
+    Outbox,
+    /// Tables for consumers
+    Inbox,
+    /// Outbox and inbox tables
+    Both,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SqlDialect {
+    Postgres,
+    #[value(alias = "mariadb")]
+    Mysql,
+    Sqlite,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct ModeArgs {
+    /// Show the planned changes without making them
+    #[arg(long)]
+    pub(super) dry_run: bool,
+}
+
+#[cfg(feature = "dashboard")]
+#[derive(Debug, Args)]
+pub(super) struct DashboardArgs {
+    /// Port on 127.0.0.1; 0 selects a free one
+    #[arg(long, default_value_t = 9465)]
+    pub(super) port: u16,
+    /// Allow retrying, skipping and replacing events, and repairing sagas
+    #[arg(long, requires = "actor")]
+    pub(super) allow_repairs: bool,
+    /// Allow viewing full payloads and error messages, which replacing a payload requires
+    #[arg(long)]
+    pub(super) allow_reveal: bool,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    pub(super) actor: Option<String>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DebeziumCommand {
+    /// Stop queueing events for relays, and create the connector's publication
+    Enable {
+        /// Name of the connector's replication slot and publication; must be unique on the server
+        #[arg(long, value_name = "NAME", default_value = "outbox_debezium")]
+        slot: String,
+    },
+    /// Print the connector's configuration as JSON, without the host and credentials
+    Config {
+        /// Kafka topic for the events
+        #[arg(long, value_name = "NAME", default_value = "outbox", value_parser = parse_destination)]
+        topic: String,
+    },
+    /// Return publishing to relays, which publish every event in the log again
+    Disable {
+        /// Do not prompt for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum EventsCommand {
+    /// List events, newest first by default
+    List {
+        /// Filter by aggregate type
+        #[arg(long, value_name = "NAME")]
+        aggregate_type: Option<String>,
+        /// Filter by aggregate ID
+        #[arg(long, value_name = "ID")]
+        aggregate_id: Option<String>,
+        /// Filter by event type
+        #[arg(long, value_name = "TYPE")]
+        event_type: Option<String>,
+        /// List only unpublished events, oldest first
+        #[arg(long)]
+        unpublished: bool,
+        /// Filter by state; implies --unpublished
+        #[arg(long, value_enum)]
+        state: Option<UnpublishedState>,
+        #[command(flatten)]
+        page: PageArgs,
+    },
+    /// Show an event's state, headers and payload
+    Show {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum UnpublishedState {
+    /// Ready for a relay to publish
+    Pending,
+    /// Blocked by an earlier event of its aggregate
+    Waiting,
+    /// Failed and will be retried
+    Retrying,
+    /// Held until its scheduled time
+    Scheduled,
+    /// Needs a repair
+    Quarantined,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(super) struct PageArgs {
+    /// Maximum number of events to list
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(super) limit: u32,
+    /// Start after this event, the last one of the previous page
+    #[arg(long, value_name = "EVENT_ID")]
+    pub(super) after: Option<Uuid>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct DisplayArgs {
+    /// Show the full payload, including redacted fields and values of unknown event types
+    #[arg(long)]
+    pub(super) reveal: bool,
+    /// Show the fields that the lock files in this directory do not mark as sensitive
+    #[arg(long, value_name = "DIR")]
+    pub(super) schemas: Option<PathBuf>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct TargetArgs {
+    /// Operate on this consumer's parked events instead of the outbox
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct RepairArgs {
+    /// Reason to record in the audit log
+    #[arg(long)]
+    reason: String,
+    /// Name to record in the audit log
+    #[arg(long, env = "USER", hide_env_values = true)]
+    actor: String,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
+
+impl RepairArgs {
+    pub(super) fn audit(&self) -> Audit<'_> {
+        Audit { actor: &self.actor, reason: &self.reason }
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum QuarantineCommand {
+    /// List quarantined events, or a consumer's parked events
+    List {
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        page: PageArgs,
+    },
+    /// Show an event's error and payload
+    Show {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Retry one event, or all quarantined events
+    Retry {
+        /// ID of the event
+        #[arg(required_unless_present = "all", conflicts_with_all = ["all", "aggregate_type", "event_type"])]
+        event_id: Option<Uuid>,
+        /// Retry all quarantined events, preserving the order within each aggregate
+        #[arg(long)]
+        all: bool,
+        /// With --all, filter by aggregate type
+        #[arg(long, value_name = "NAME")]
+        aggregate_type: Option<String>,
+        /// With --all, filter by event type (not supported with --consumer)
+        #[arg(long, value_name = "TYPE", conflicts_with = "consumer")]
+        event_type: Option<String>,
+        /// Reason to record in the audit log
+        #[arg(long, default_value = "retried from the command line")]
+        reason: String,
+        /// Name to record in the audit log
+        #[arg(long, env = "USER", hide_env_values = true, default_value = "unknown")]
+        actor: String,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        mode: ModeArgs,
+    },
+    /// Replace an event's payload and retry it
+    Replace {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        target: TargetArgs,
+        /// JSON file with a payload of the current schema version, or `-` for standard input
+        #[arg(long, value_name = "FILE")]
+        payload: PathBuf,
+        /// Validate against the latest locked schema in this directory; required unless the event type is linked into
+        /// this program
+        #[arg(long, value_name = "DIR")]
+        schemas: Option<PathBuf>,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Skip an event; consumers get a marker in its place
+    Skip {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        target: TargetArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Let a consumer apply an event although earlier events are missing
+    AcceptGap {
+        /// ID of the first event after the gap
+        event_id: Uuid,
+        /// Consumer that parked the event
+        #[arg(long, value_name = "NAME")]
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
+impl QuarantineCommand {
+    pub(super) fn target(&self) -> Target<'_> {
+        match self {
+            Self::List { target, .. }
+            | Self::Show { target, .. }
+            | Self::Retry { target, .. }
+            | Self::Replace { target, .. }
+            | Self::Skip { target, .. } => target.consumer.as_deref().map_or(Target::Outbox, Target::Consumer),
+            Self::AcceptGap { consumer, .. } => Target::Consumer(consumer),
+        }
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SagaCommand {
+    /// List saga instances by name and key
+    List {
+        /// Filter by saga name
+        #[arg(long)]
+        name: Option<String>,
+        /// Filter by phase
+        #[arg(long, value_enum)]
+        phase: Option<SagaPhase>,
+        /// List only instances that cannot continue on their own
+        #[arg(long)]
+        stuck: bool,
+        /// Maximum number of instances to list
+        #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        limit: u32,
+        /// Start after this instance, the last one of the previous page
+        #[arg(long, value_name = "NAME/KEY")]
+        after: Option<String>,
+    },
+    /// Show an instance's state and history
+    Show {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        display: DisplayArgs,
+    },
+    /// Send the command or compensation of a stuck instance again
+    Retry {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Continue a stuck instance after performing its command or compensation manually
+    Resolve {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        /// Step that was performed or compensated; must be the current step
+        #[arg(long)]
+        step: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Compensate a running instance, unless it has reached an irreversible step
+    Abort {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum SagaPhase {
+    Running,
+    Compensating,
+    Completed,
+    Compensated,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct InstanceArgs {
+    /// Name of the saga
+    pub(super) name: String,
+    /// Key of the instance
+    pub(super) key: String,
+}
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct BrokerArgs {
+    /// Broker URL, or the name of a publisher registered by this program
+    #[arg(long, value_name = "URL", env = "OUTBOX_BROKER_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) to: String,
+    /// Topic, subject prefix, exchange or stream; defaults to `outbox`
+    #[arg(long, value_name = "NAME", env = "OUTBOX_DESTINATION", value_parser = parse_destination)]
+    pub(super) destination: Option<String>,
+    /// Base64 secret for signing webhook requests, with an optional `whsec_` prefix
+    #[arg(long, value_name = "SECRET", env = "OUTBOX_WEBHOOK_SECRET", hide_env_values = true)]
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    #[debug(skip)]
+    pub(super) webhook_secret: Option<String>,
+    /// CloudEvents `source` attribute; defaults to `urn:outbox:` and the aggregate type
+    #[arg(long, value_name = "URI", env = "OUTBOX_SOURCE", value_parser = NonEmptyStringValueParser::new())]
+    pub(super) source: Option<String>,
+    /// Send the CloudEvents attributes in the body instead of in headers
+    #[arg(long, env = "OUTBOX_STRUCTURED")]
+    pub(super) structured: bool,
+    /// PEM file with the certificate authority of the broker
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CA")]
+    pub(super) tls_ca: Option<PathBuf>,
+    /// PEM file with a client certificate for the broker
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_CERT", requires = "tls_key")]
+    pub(super) tls_cert: Option<PathBuf>,
+    /// PEM file with the private key of the client certificate
+    #[arg(long, value_name = "FILE", env = "OUTBOX_TLS_KEY", requires = "tls_cert")]
+    pub(super) tls_key: Option<PathBuf>,
+}
+
+fn parse_destination(name: &str) -> Result<String, &'static str> {
+    if name.is_empty() || name.len() > 255 || name.contains(char::is_control) {
+        return Err("expected 1 to 255 bytes without control characters");
+    }
+    Ok(name.to_owned())
+}
+
+#[derive(derive_more::Debug, Args)]
+pub(super) struct RelayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Address on which to serve /metrics, /live and /ready, without authentication
+    #[arg(long, value_name = "IP:PORT", env = "OUTBOX_HTTP_ADDRESS", default_value = "127.0.0.1:9464")]
+    pub(super) http_address: SocketAddr,
+    /// Log level: error, warn, info, debug or trace
+    #[arg(long, value_name = "LEVEL", env = "OUTBOX_LOG_LEVEL", default_value = "info")]
+    pub(super) log_level: tracing::Level,
+    /// How long to keep published events: a duration such as 30d, `forever` or `delete-on-ack`; by default, this relay
+    /// deletes nothing
+    #[arg(long, env = "OUTBOX_RETENTION", value_parser = parse_retention)]
+    pub(super) retention: Option<Retention>,
+    /// ID that is unique among running relays; defaults to a new UUID
+    #[arg(long, value_name = "ID", env = "OUTBOX_RELAY_ID")]
+    pub(super) relay_id: Option<String>,
+    /// Wake up on PostgreSQL notifications, in addition to polling
+    #[cfg(feature = "postgres")]
+    #[arg(long, env = "OUTBOX_LISTEN")]
+    pub(super) listen: bool,
+    /// Wake up on commits in PostgreSQL's logical replication stream, and poll less often; implies --listen
+    #[cfg(feature = "cdc")]
+    #[arg(long, env = "OUTBOX_CDC")]
+    pub(super) cdc: bool,
+    /// Database URL for notifications and CDC, to use another role or bypass a pooler; implies --listen
+    #[cfg(feature = "postgres")]
+    #[arg(long, value_name = "URL", env = "OUTBOX_LISTEN_URL", hide_env_values = true)]
+    #[debug(skip)]
+    pub(super) listen_url: Option<String>,
+    /// Maximum interval between polls of an empty outbox
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_POLL_INTERVAL", default_value = "1500ms")]
+    pub(super) poll_interval: humantime::Duration,
+    /// Time after which other relays take over from a crashed relay
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_LEASE", default_value = "15s")]
+    pub(super) lease: humantime::Duration,
+    /// Maximum time to wait for an acknowledgement; must be shorter than four fifths of the lease
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_PUBLISH_TIMEOUT", default_value = "10s")]
+    pub(super) publish_timeout: humantime::Duration,
+    /// Maximum time to finish publishes and release lanes after a signal
+    #[arg(long, value_name = "DURATION", env = "OUTBOX_SHUTDOWN_TIMEOUT", default_value = "20s")]
+    pub(super) shutdown_timeout: humantime::Duration,
+    /// Target number of events per read
+    #[arg(long, value_name = "EVENTS", env = "OUTBOX_BATCH", default_value_t = 2_000)]
+    pub(super) batch: usize,
+    /// Approximate memory limit for buffered events
+    #[arg(long, value_name = "BYTES", env = "OUTBOX_MAX_BUFFER_BYTES", default_value_t = 64 << 20)]
+    pub(super) max_buffer_bytes: usize,
+    /// Maximum number of concurrent publishes
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_IN_FLIGHT", default_value_t = 256)]
+    pub(super) max_in_flight: usize,
+    /// Maximum number of attempts for an event that the broker rejects; outages do not count
+    #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_ATTEMPTS", default_value_t = 8)]
+    pub(super) max_attempts: u32,
+    /// Policy for events that are rejected permanently or exhaust their attempts
+    #[arg(long, value_enum, value_name = "POLICY", env = "OUTBOX_POISON", default_value_t = Poison::Quarantine)]
+    pub(super) poison: Poison,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(super) enum Poison {
+    Quarantine,
+    RetryForever,
+    Skip,
+}
+
+/// Rejects `none` and `0`, which could mean either "delete nothing" or "keep nothing".
+fn parse_retention(text: &str) -> Result<Retention, &'static str> {
+    match (text, humantime::parse_duration(text)) {
+        ("forever", _) => Ok(Retention::Forever),
+        ("delete-on-ack", _) => Ok(Retention::None),
+        (_, Ok(duration)) if !duration.is_zero() => Ok(Retention::For(duration)),
+        _ => Err("expected a positive duration such as 30d, `forever` or `delete-on-ack`"),
+    }
+}
+
+#[derive(Debug, Args)]
+pub(super) struct ReplayArgs {
+    #[command(flatten)]
+    pub(super) broker: BrokerArgs,
+    /// Filter by aggregate type
+    #[arg(long, value_name = "NAME")]
+    pub(super) aggregate_type: Option<String>,
+    /// Filter by aggregate ID
+    #[arg(long, value_name = "ID", requires = "aggregate_type")]
+    pub(super) aggregate_id: Option<String>,
+    /// Filter by event type; ordered consumers may see the omitted events as gaps
+    #[arg(long, value_name = "TYPE")]
+    pub(super) event_type: Option<String>,
+    /// Select events recorded at or after this time, such as 2026-01-31T12:00:00Z
+    #[arg(long, value_name = "TIME")]
+    pub(super) from: Option<DateTime<Utc>>,
+    /// Select events recorded before this time
+    #[arg(long, value_name = "TIME")]
+    pub(super) until: Option<DateTime<Utc>>,
+    /// Maximum number of events per second
+    #[arg(long, value_name = "EVENTS")]
+    pub(super) rate: Option<u32>,
+    /// Replay aggregates even if some of their events are missing from the log
+    #[arg(long)]
+    pub(super) accept_gaps: bool,
+    /// Continue on errors: send undecodable payloads unchanged and skip events the broker rejects
+    #[arg(long)]
+    pub(super) continue_on_error: bool,
+    /// Resume an interrupted replay
+    #[arg(long, value_name = "REPLAY_ID")]
+    #[arg(conflicts_with_all = ["aggregate_type", "event_type", "from", "until", "dry_run"])]
+    pub(super) resume: Option<Uuid>,
+    /// Do not prompt for confirmation
+    #[arg(long, short)]
+    pub(super) yes: bool,
+    #[command(flatten)]
+    pub(super) mode: ModeArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum SchemaCommand {
+    #[cfg(feature = "schema-lock")]
+    #[command(flatten)]
+    Lock(LockCommand),
+    /// Print an AsyncAPI 3 document that describes every locked event version
+    Asyncapi(AsyncApiArgs),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct AsyncApiArgs {
+    #[command(flatten)]
+    pub(super) files: LockFileArgs,
+    /// Title of the API
+    #[arg(long, default_value = "Events")]
+    pub(super) title: String,
+    /// Version of the API
+    #[arg(long, default_value = "1.0.0", value_name = "VERSION")]
+    pub(super) api_version: String,
+    /// Topic, subject, exchange or stream to which the events are published
+    #[arg(long, value_name = "NAME")]
+    pub(super) address: Option<String>,
+    /// Prefix of the CloudEvents headers; use `ce_` for Kafka and Redis
+    #[arg(long, default_value = "ce-", value_name = "PREFIX")]
+    pub(super) header_prefix: String,
+}
+
+#[cfg(feature = "schema-lock")]
+#[derive(Debug, Subcommand)]
+pub(super) enum LockCommand {
+    /// Check this program's event types against the lock files
+    Check {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Also compare with the lock files at this Git revision, such as origin/main
+        #[arg(long, value_name = "REVISION")]
+        against: Option<String>,
+    },
+    /// Lock new schema versions, and update descriptions and redaction rules
+    Add {
+        #[command(flatten)]
+        files: LockFileArgs,
+    },
+    /// Show the locked schemas of an event type, or list all locked types
+    Show {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Event type, such as order.placed
+        event_type: Option<String>,
+    },
+    /// Show the differences between two versions of an event type
+    Diff {
+        #[command(flatten)]
+        files: LockFileArgs,
+        /// Event type, such as order.placed
+        event_type: String,
+        /// Version to compare from
+        old: u16,
+        /// Version to compare to
+        new: u16,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+pub(super) struct LockFileArgs {
+    /// Directory that contains the lock files
+    #[arg(long, default_value = "schemas", value_name = "DIR")]
+    pub(super) schemas: PathBuf,
+}

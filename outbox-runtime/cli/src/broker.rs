@@ -1,0 +1,198 @@
+//! Creates the publisher of `outbox relay` and `outbox replay`.
+
+use super::args::BrokerArgs;
+use outbox_brokers::TlsConfig;
+#[cfg(any(feature = "http", feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
+use outbox_runtime::Publisher as _;
+use outbox_runtime::{BoxError, BoxPublisher, CloudEvents, OrderingKey};
+
+/// How to connect to NATS. The other clients always connect in the background.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Connect {
+    /// Fails if the server is unavailable.
+    Immediately,
+    /// Retries indefinitely, so that only invalid arguments cause an error.
+    InBackground,
+}
+
+/// Returns the registered publisher named by `--to`, or else creates one from that URL.
+#[cfg_attr(
+    not(feature = "nats"),
+    allow(clippy::unused_async, unused_variables, reason = "only NATS connects here and uses every setting")
+)]
+pub(super) async fn publisher(
+    args: &BrokerArgs,
+    registered: &[(String, BoxPublisher)],
+    connect: Connect,
+) -> Result<BoxPublisher, BoxError> {
+    let (to, tls, format) = (args.to.as_str(), tls_config(args), cloud_events(args));
+    let scheme = to.split_once("://").map_or("", |(scheme, _)| scheme);
+    if tls != TlsConfig::default() && !TLS_SCHEMES.contains(&scheme) {
+        let schemes = TLS_SCHEMES.join(", ");
+        return Err(format!("--tls-ca and --tls-cert require a URL with one of these schemes: {schemes}").into());
+    }
+    let is_webhook = matches!(scheme, "http" | "https");
+    if args.webhook_secret.is_some() && !is_webhook {
+        return Err("--webhook-secret requires an http:// or https:// URL".into());
+    }
+    if args.destination.is_some() && is_webhook {
+        return Err("--destination does not apply to a webhook; put the path in the URL".into());
+    }
+    if let Some((_, publisher)) = registered.iter().find(|(name, _)| name == to) {
+        if args.destination.is_some() || args.source.is_some() || args.structured {
+            return Err("--destination, --source and --structured do not apply to a registered publisher".into());
+        }
+        return Ok(publisher.clone());
+    }
+    let name = args.destination.as_deref().unwrap_or("outbox").to_owned();
+    let destination = move |_: OrderingKey<'_>| name.clone();
+    match scheme {
+        #[cfg(feature = "nats")]
+        "nats" | "tls" => {
+            let options = if scheme == "tls" { tls.nats_options()? } else { async_nats::ConnectOptions::new() };
+            let options = if connect == Connect::InBackground { options.retry_on_initial_connect() } else { options };
+            let client = outbox_brokers::connect_nats(to, options).await?;
+            // Wait briefly for the connection, so that a normal start is not reported as an outage.
+            let _ = tokio::time::timeout(std::time::Duration::from_secs(1), client.flush()).await;
+            Ok(outbox_brokers::NatsPublisher::new(client).subject(destination).format(format).boxed())
+        }
+        #[cfg(not(feature = "redis-tls"))]
+        "rediss" => Err("rediss:// requires the Cargo feature `redis-tls`".into()),
+        #[cfg(feature = "redis-tls")]
+        "rediss" => {
+            Ok(outbox_brokers::RedisPublisher::new(tls.redis_client(to)?)?.stream(destination).format(format).boxed())
+        }
+        #[cfg(feature = "redis")]
+        "redis" => Ok(outbox_brokers::RedisPublisher::new(redis::Client::open(to)?)?
+            .stream(destination)
+            .format(format)
+            .boxed()),
+        #[cfg(feature = "rabbitmq")]
+        "amqp" | "amqps" => {
+            use outbox_brokers::RabbitConnector;
+
+            // The connector would report an invalid URL as an outage.
+            let _ = to.parse::<lapin::uri::AMQPUri>().map_err(|error| format!("invalid RabbitMQ URL: {error}"))?;
+            let connector =
+                if scheme == "amqps" { RabbitConnector::with_tls(to, &tls)? } else { RabbitConnector::new(to) };
+            Ok(outbox_brokers::RabbitPublisher::new(connector).exchange(destination).format(format).boxed())
+        }
+        #[cfg(not(feature = "kafka-tls"))]
+        "kafkas" => Err("kafkas:// requires the Cargo feature `kafka-tls`".into()),
+        #[cfg(feature = "kafka-tls")]
+        "kafkas" => {
+            let config = kafka_config(to, tls.kafka_config()?)?;
+            Ok(outbox_brokers::KafkaPublisher::new(config)?.topic(destination).format(format).boxed())
+        }
+        #[cfg(feature = "kafka")]
+        "kafka" => {
+            let config = kafka_config(to, rdkafka::ClientConfig::new())?;
+            Ok(outbox_brokers::KafkaPublisher::new(config)?.topic(destination).format(format).boxed())
+        }
+        #[cfg(feature = "http")]
+        "http" | "https" => {
+            use outbox_brokers::HttpPublisher;
+
+            let mut http = if scheme == "https" { HttpPublisher::with_tls(to, &tls)? } else { HttpPublisher::new(to)? };
+            if let Some(secret) = &args.webhook_secret {
+                // The decoder's error quotes a part of the secret.
+                http = http.signed(secret).map_err(|_| "--webhook-secret is not valid base64")?;
+            }
+            Ok(http.format(format).boxed())
+        }
+        _ => Err(unknown_broker(to, registered)),
+    }
+}
+
+fn unknown_broker(to: &str, registered: &[(String, BoxPublisher)]) -> BoxError {
+    let names: Vec<_> = registered.iter().map(|(name, _)| name.as_str()).chain(SCHEMES.iter().copied()).collect();
+    let names = if names.is_empty() {
+        "none (rebuild with the Cargo feature for your broker)".into()
+    } else {
+        names.join(", ")
+    };
+    // Show only the scheme, name or host. The path and query of a webhook can contain secrets too.
+    let name = to.split_once("://").map_or(to, |(scheme, _)| scheme);
+    let name = name.rsplit('@').next().and_then(|host| host.split(['/', '?']).next()).unwrap_or_default();
+    format!("unknown broker `{name}`; available: {names}").into()
+}
+
+fn cloud_events(args: &BrokerArgs) -> CloudEvents {
+    let mut format = CloudEvents::default();
+    if let Some(source) = &args.source {
+        format = format.source(source.as_str());
+    }
+    if args.structured { format.structured() } else { format }
+}
+
+fn tls_config(args: &BrokerArgs) -> TlsConfig {
+    let mut tls = TlsConfig::default();
+    if let Some(ca) = &args.tls_ca {
+        tls = tls.ca_file(ca);
+    }
+    if let (Some(certificate), Some(key)) = (&args.tls_cert, &args.tls_key) {
+        tls = tls.client_certificate(certificate, key);
+    }
+    tls
+}
+
+/// Applies `kafka[s]://[user:password@]host:port[,host:port][?mechanism=NAME]`. URL parsers reject the list of hosts.
+#[cfg(feature = "kafka")]
+fn kafka_config(url: &str, mut config: rdkafka::ClientConfig) -> Result<rdkafka::ClientConfig, BoxError> {
+    const INVALID: &str = "invalid Kafka URL; expected `host:port` or `user:password@host:port[?mechanism=NAME]`";
+    let (scheme, mut servers) = url.split_once("://").ok_or(INVALID)?;
+    if let Some((credentials, rest)) = servers.rsplit_once('@') {
+        let (user, password) = credentials.split_once(':').ok_or(INVALID)?;
+        let (hosts, mechanism) = rest.split_once("?mechanism=").unwrap_or((rest, "SCRAM-SHA-512"));
+        servers = hosts;
+        config.set("security.protocol", if scheme == "kafkas" { "sasl_ssl" } else { "sasl_plaintext" });
+        config.set("sasl.mechanism", mechanism);
+        for (name, value) in [("sasl.username", user), ("sasl.password", password)] {
+            config.set(name, percent_encoding::percent_decode_str(value).decode_utf8()?);
+        }
+    }
+    let servers = servers.trim_end_matches('/');
+    if servers.is_empty() || servers.contains(['/', '?']) {
+        return Err(INVALID.into());
+    }
+    config.set("bootstrap.servers", servers);
+    Ok(config)
+}
+
+const TLS_SCHEMES: &[&str] = &["amqps", "https", "kafkas", "rediss", "tls"];
+
+const SCHEMES: &[&str] = &[
+    #[cfg(feature = "nats")]
+    "nats://",
+    #[cfg(feature = "redis")]
+    "redis://",
+    #[cfg(feature = "rabbitmq")]
+    "amqp://",
+    #[cfg(feature = "kafka")]
+    "kafka://",
+    #[cfg(feature = "http")]
+    "https://",
+];
+
+#[cfg(test)]
+#[cfg(feature = "kafka")]
+mod tests {
+    use super::kafka_config;
+
+    #[test]
+    fn kafka_url_selects_servers_and_credentials() {
+        let names = ["bootstrap.servers", "security.protocol", "sasl.mechanism", "sasl.username", "sasl.password"];
+        for (url, expected) in [
+            ("kafka://a:1,b:2/", Some(["a:1,b:2", "", "", "", ""])),
+            ("kafkas://shop:p%40ss@a:1,b:2", Some(["a:1,b:2", "sasl_ssl", "SCRAM-SHA-512", "shop", "p@ss"])),
+            ("kafka://shop:pass@a:1/?mechanism=PLAIN", Some(["a:1", "sasl_plaintext", "PLAIN", "shop", "pass"])),
+            ("kafka://shop@a:1", None),
+            ("kafka://a:1/topic", None),
+            ("kafka://a:1?acks=0", None),
+        ] {
+            let config = kafka_config(url, rdkafka::ClientConfig::new()).ok();
+            let actual = config.as_ref().map(|config| names.map(|name| config.get(name).unwrap_or_default()));
+            assert_eq!(actual, expected, "{url}");
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! `outbox cleanup`.
+
+use indicatif::ProgressBar;
+use sea_orm::DatabaseConnection;
+use serde_json::json;
+
+use super::{
+    args::CleanupArgs,
+    error::{CliError, error_chain},
+    output::{Output, plural},
+    prompt::confirm,
+};
+use outbox_runtime::admin::Cleanup;
+
+pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<Output, CliError> {
+    let CleanupArgs { older_than, yes, .. } = *args;
+    let cleanup = match Cleanup::older_than(older_than) {
+        cleanup if args.stop_archiving => cleanup.stop_archiving(),
+        cleanup if args.without_archive => cleanup.without_archive(),
+        cleanup => cleanup,
+    };
+    let total = cleanup.count(db).await?;
+    if args.mode.dry_run {
+        let text = format!("{} would be deleted.", plural(total, "published event", "published events"));
+        return Ok(Output::new(text, json!({ "deleted": total, "dry_run": true })));
+    }
+    let events = plural(total, "published event", "published events");
+    let age = humantime::format_duration(older_than);
+    confirm(&format!("Delete {events} that were recorded more than {age} ago?"), yes)?;
+    // The bar is only drawn if standard error is a terminal.
+    let bar = ProgressBar::new(total);
+    let progress_bar = bar.clone();
+    let result = cleanup.on_progress(move |report| progress_bar.set_position(report.deleted)).run(db).await;
+    let deleted = bar.position();
+    bar.finish_and_clear();
+    let report = result.map_err(|error| match deleted {
+        0 => CliError::from(error),
+        _ => {
+            format!("{}\n{} deleted before the error", error_chain(&error), plural(deleted, "event was", "events were"))
+                .into()
+        }
+    })?;
+    let text = format!(
+        "{} deleted, {} kept (unpublished or published too recently).",
+        plural(report.deleted, "event", "events"),
+        report.kept
+    );
+    Ok(Output::new(text, json!({ "deleted": report.deleted, "kept": report.kept, "dry_run": false })))
+}

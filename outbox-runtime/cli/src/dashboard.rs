@@ -1,0 +1,34 @@
+//! `outbox dashboard`.
+
+use std::io::Write;
+
+use sea_orm::DatabaseConnection;
+
+use super::{args::DashboardArgs, error::CliError, monitoring};
+use outbox_dashboard::{Access, Dashboard};
+
+pub(super) async fn run(
+    db: &DatabaseConnection,
+    args: &DashboardArgs,
+    json: bool,
+    out: &mut (dyn Write + Send),
+) -> Result<(), CliError> {
+    monitoring::log_to_stderr(tracing::Level::INFO);
+    let actor = args.actor.as_deref().unwrap_or("local user");
+    if actor.trim().is_empty() {
+        return Err(CliError::Usage("--actor must not be blank".into()));
+    }
+    let access = if args.allow_repairs { Access::repair(actor) } else { Access::read(actor) };
+    let access = if args.allow_reveal { access.with_reveal() } else { access };
+    let bound = Dashboard::new(db.clone(), move |_| access.clone()).bind_local(args.port).await;
+    let server =
+        bound.map_err(|error| format!("failed to listen on port {}: {error}; pass another --port", args.port))?;
+    if json {
+        writeln!(out, "{}", serde_json::json!({ "url": server.url() }))?;
+    } else {
+        let mode = if args.allow_repairs { "with repairs" } else { "read-only" };
+        writeln!(out, "Dashboard ({mode}): {}\nAnyone on this machine who has the URL can use it.", server.url())?;
+    }
+    out.flush()?;
+    Ok(server.run().await?)
+}

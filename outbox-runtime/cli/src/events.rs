@@ -1,0 +1,150 @@
+//! `outbox events`.
+
+use std::fmt::Write as _;
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+
+use super::{
+    args::{DisplayArgs, EventsCommand, UnpublishedState},
+    error::CliError,
+    locked_schema::visible_payload,
+    names,
+    output::{Output, format_elapsed, format_time, table, truncate, with_fields},
+};
+use outbox_runtime::{
+    ArchivedEvent, OrderingKey,
+    admin::{
+        events::{self, EventFilter, EventState, LoggedEvent},
+        repair::Target,
+    },
+};
+
+pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
+    match command {
+        EventsCommand::List { aggregate_type, aggregate_id, event_type, unpublished, state, page } => {
+            let state = state.map(|state| match state {
+                UnpublishedState::Pending => EventState::Pending,
+                UnpublishedState::Waiting => EventState::Waiting,
+                UnpublishedState::Retrying => EventState::Retrying,
+                UnpublishedState::Scheduled => EventState::Scheduled,
+                UnpublishedState::Quarantined => EventState::Quarantined,
+            });
+            let filter = EventFilter {
+                aggregate_type: aggregate_type.as_deref(),
+                aggregate_id: aggregate_id.as_deref(),
+                event_type: event_type.as_deref(),
+                only_unpublished: *unpublished,
+                state: state.as_ref(),
+                after: page.after,
+                ..EventFilter::default()
+            };
+            let found = events::list(db, &filter, page.limit).await?;
+            if found.is_empty() {
+                names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;
+            }
+            Ok(list(&found, page.limit))
+        }
+        EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
+            Some((event, stored)) => show(&event, &stored, display),
+            None => Err(format!(
+                "event {event_id} is not in the log; it was never committed, or was deleted after publication"
+            )
+            .into()),
+        },
+    }
+}
+
+fn list(events: &[LoggedEvent], limit: u32) -> Output {
+    let rows = events.iter().map(|event| {
+        vec![
+            event.event_id.to_string(),
+            format_elapsed(event.recorded_at),
+            event.event_type.clone(),
+            format!("{} {}", event.aggregate_type, event.aggregate_id),
+            event.aggregate_sequence.to_string(),
+            event.state.to_string(),
+            event.error.as_deref().map(|error| truncate(error, 60)).unwrap_or_default(),
+        ]
+    });
+    let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "SEQUENCE", "STATE", "ERROR"], rows);
+    match events.last() {
+        None => "No matching events.".clone_into(&mut text),
+        Some(last) if events.len() == limit as usize => {
+            let _ = write!(text, "\n\nNext page: --after {}", last.event_id);
+        }
+        Some(_) => {}
+    }
+    Output::new(text, events.iter().map(to_json).collect())
+}
+
+fn to_json(event: &LoggedEvent) -> Value {
+    json!({
+        "event_id": event.event_id,
+        "event_type": event.event_type,
+        "schema_version": event.schema_version,
+        "aggregate_type": event.aggregate_type,
+        "aggregate_id": event.aggregate_id,
+        "aggregate_sequence": event.aggregate_sequence,
+        "recorded_at": format_time(event.recorded_at),
+        "state": event.state.to_string(),
+        "attempts": event.attempts,
+        "error": event.error,
+        "relay": event.relay,
+    })
+}
+
+fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> Result<Output, CliError> {
+    let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
+    let mut text = String::new();
+    let mut line = |name: &str, value: &dyn std::fmt::Display| {
+        let _ = writeln!(text, "{name:<12}{value}");
+    };
+    line("event", &event.event_id);
+    line("type", &format_args!("{} version {}", event.event_type, event.schema_version));
+    line(
+        "aggregate",
+        &format_args!("{} {}, sequence {}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence),
+    );
+    let key = OrderingKey { producer_id: &stored.producer_id, name: &stored.sequence_name, id: &stored.sequence_id };
+    line("key", &key);
+    line("emitted", &format_time(stored.occurred_at));
+    line("recorded", &format_args!("{} ({} ago)", format_time(event.recorded_at), format_elapsed(event.recorded_at)));
+    line("state", &event.state);
+    if event.state == EventState::Published {
+        if let Some(at) = stored.published_at {
+            line("published", &format_time(at));
+        }
+    } else if event.state != EventState::Delegated {
+        line("attempts", &event.attempts);
+        line("relay", &event.relay.as_deref().unwrap_or("none (no live relay owns its lane)"));
+    }
+    if let Some(error) = &event.error {
+        line("error", error);
+    }
+    let repair = stored.repair.as_ref().map(|repair| -> Result<Value, CliError> {
+        let repaired_at = format_time(repair.repaired_at);
+        line("repaired", &format_args!("{} by {}, {repaired_at}: {}", repair.kind, repair.actor, repair.reason));
+        let version = repair.schema_version.and_then(|version| u16::try_from(version).ok()).unwrap_or(0);
+        let payload = repair.payload.as_ref().filter(|_| repair.kind == "replace");
+        let payload =
+            payload.map(|payload| visible_payload(&event.event_type, version, payload, display)).transpose()?;
+        Ok(json!({
+            "kind": repair.kind,
+            "actor": repair.actor,
+            "reason": repair.reason,
+            "repaired_at": repaired_at,
+            "payload": payload,
+        }))
+    });
+    let repair = repair.transpose()?;
+    line("headers", &stored.headers);
+    let _ = write!(text, "payload\n{payload:#}");
+    let details = [
+        ("ordering_key", key.to_string().into()),
+        ("headers", stored.headers.clone()),
+        ("payload", payload),
+        ("repair", repair.into()),
+    ];
+    Ok(Output::new(text, with_fields(to_json(event), details)))
+}

@@ -1,0 +1,58 @@
+//! The `outbox` command line.
+//!
+//! The standalone binary works with any database that has the tables. When [embedded](Cli) in your application, the
+//! commands can also validate replacement payloads and show the fields that are not redacted without `--schemas`, and
+//! relay or replay to your own publishers.
+//!
+//! ```no_run
+//! use outbox_cli::{Cli, clap::Parser as _};
+//!
+//! #[tokio::main]
+//! async fn main() -> std::process::ExitCode {
+//!     outbox_cli::run(Cli::parse()).await
+//! }
+//! ```
+//!
+//! # Feature flags
+//!
+//! | Feature | Enables |
+//! | --- | --- |
+//! | `postgres`, `mysql`, `sqlite` | That database. At least one is required |
+//! | `cdc` | `relay --cdc` |
+//! | `kafka`, `kafka-tls`, `nats`, `rabbitmq`, `redis`, `redis-tls`, `http` | That broker's URLs in `--to` |
+//! | `dashboard` | The `dashboard` command |
+//! | `schema-lock` | `schema check`, `add`, `show` and `diff` |
+
+#[cfg(not(any(feature = "sqlite", feature = "postgres", feature = "mysql")))]
+compile_error!("outbox-cli requires a database; enable its `sqlite`, `postgres` or `mysql` feature");
+
+mod args;
+mod asyncapi;
+mod broker;
+mod cleanup;
+#[cfg(feature = "dashboard")]
+mod dashboard;
+mod debezium;
+mod doctor;
+mod error;
+mod events;
+mod locked_schema;
+mod migrate;
+mod monitoring;
+mod names;
+mod output;
+mod producer;
+mod prompt;
+mod quarantine;
+mod relay;
+mod replay;
+mod run;
+mod saga;
+#[cfg(feature = "schema-lock")]
+mod schema;
+mod status;
+mod top;
+
+pub use args::Cli;
+pub use clap;
+pub use run::{run, run_to};

@@ -1,0 +1,143 @@
+//! Validates and redacts payloads with schema lock files, for programs that do not link the event types.
+//!
+//! The files are read directly because `SchemaLock` requires the `schema-lock` feature.
+
+use std::{collections::BTreeMap, fs, path::Path};
+
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+use serde_json::{Map, Number, Value};
+
+use super::{args::DisplayArgs, error::CliError};
+use outbox_runtime::{EventDescriptor, redacted};
+
+const REDACTED: &str = "[redacted]";
+
+/// One version in a lock file.
+#[derive(Deserialize)]
+pub(super) struct LockedSchema {
+    #[serde(default)]
+    pub(super) examples: Vec<Value>,
+    #[serde(rename = "x-generated-example")]
+    pub(super) generated: Option<Value>,
+    /// Descriptions by the JSON Pointer of their subschema.
+    #[serde(default, rename = "x-descriptions")]
+    pub(super) descriptions: BTreeMap<String, String>,
+    /// `None` if the sensitive fields are unknown.
+    #[serde(rename = "x-redact")]
+    pub(super) redaction: Option<Vec<RedactionRule>>,
+    // Only the lock test uses these keywords. They are listed to keep them out of `keywords`.
+    #[serde(default, rename = "x-samples")]
+    _samples: IgnoredAny,
+    #[serde(default, rename = "x-accepted-changes")]
+    _accepted: IgnoredAny,
+    #[serde(flatten)]
+    pub(super) keywords: Map<String, Value>,
+}
+
+/// The stored form of a [`Redaction`](outbox_runtime::Redaction).
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum RedactionRule {
+    Fields(Vec<String>),
+    AllExcept(Vec<String>),
+}
+
+/// Returns the payload to print. Masks the fields that either the linked event type or the lock file marks as
+/// sensitive, and all values if neither has rules for this version.
+pub(super) fn visible_payload(
+    event_type: &str,
+    version: u16,
+    payload: &Value,
+    display: &DisplayArgs,
+) -> Result<Value, CliError> {
+    if display.reveal {
+        return Ok(payload.clone());
+    }
+    let rules = match &display.schemas {
+        Some(directory) if event_types(directory)?.iter().any(|locked| locked == event_type) => {
+            read(directory, event_type)?.remove(&version).and_then(|locked| locked.redaction)
+        }
+        _ => None,
+    };
+    Ok(match rules {
+        Some(rules) if EventDescriptor::find(event_type).is_none() => redact(&rules, payload.clone()),
+        rules => redact(&rules.unwrap_or_default(), redacted(event_type, version, payload)),
+    })
+}
+
+fn redact(rules: &[RedactionRule], payload: Value) -> Value {
+    if rules.is_empty() {
+        return payload;
+    }
+    let Value::Object(fields) = payload else { return REDACTED.into() };
+    let mask = |(name, value): (String, Value)| -> (String, Value) {
+        if rules.iter().any(|rule| matches!(rule, RedactionRule::Fields(names) if names.contains(&name))) {
+            (name, REDACTED.into())
+        } else if rules.iter().any(|rule| matches!(rule, RedactionRule::AllExcept(names) if !names.contains(&name))) {
+            // The keys of a flattened map are data too.
+            (REDACTED.into(), REDACTED.into())
+        } else {
+            (name, value)
+        }
+    };
+    fields.into_iter().map(mask).collect()
+}
+
+/// Checks `payload` against the latest version of `event_type` that is locked in `directory`, and returns that version.
+pub(super) fn validate(directory: &Path, event_type: &str, payload: &Value) -> Result<u16, CliError> {
+    let mut versions = read(directory, event_type).map_err(|error| {
+        format!(
+            "{error}; if this is another producer's name for the event, omit --schemas and use a program that links \
+             the event type (see \"Embedding the command line\" in the guide)"
+        )
+    })?;
+    let Some((version, locked)) = versions.pop_last() else {
+        return Err(format!("the lock file of `{event_type}` contains no versions").into());
+    };
+    let schema = Value::Object(locked.keywords);
+    // schemars gives these integers a format but no upper bound.
+    let validator = jsonschema::options()
+        .with_number_format("int32", fits::<i32>)
+        .with_number_format("uint32", fits::<u32>)
+        .with_number_format("int64", fits::<i64>)
+        .with_number_format("uint64", fits::<u64>)
+        .should_validate_formats(true)
+        .build(&schema)
+        .map_err(|error| format!("invalid locked schema for `{event_type}` version {version}: {error}"))?;
+    // Mask all values, because an invalid payload may have a sensitive value in any field.
+    let problems: Vec<String> = validator
+        .iter_errors(payload)
+        .map(|error| format!("  payload{}: {}", error.instance_path(), error.masked()))
+        .collect();
+    if problems.is_empty() {
+        return Ok(version);
+    }
+    Err(format!("replacement does not match `{event_type}` version {version}:\n{}", problems.join("\n")).into())
+}
+
+/// Returns the event types that have a lock file, in sorted order.
+pub(super) fn event_types(directory: &Path) -> Result<Vec<String>, String> {
+    let failed = |error: std::io::Error| format!("failed to list the lock files in {}: {error}", directory.display());
+    let mut types = Vec::new();
+    for entry in fs::read_dir(directory).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        types.extend(name.to_str().and_then(|name| name.strip_suffix(".json")).map(str::to_owned));
+    }
+    types.sort_unstable();
+    Ok(types)
+}
+
+pub(super) fn read(directory: &Path, event_type: &str) -> Result<BTreeMap<u16, LockedSchema>, String> {
+    let path = directory.join(format!("{event_type}.json"));
+    // The type of a parked event comes from the broker, and must not select a file elsewhere.
+    if event_type.contains(std::path::is_separator) {
+        return Err(format!("cannot find a lock file for `{event_type}`: the event type contains a path separator"));
+    }
+    let file = path.display();
+    let text = fs::read_to_string(&path).map_err(|error| format!("failed to read lock file {file}: {error}"))?;
+    serde_json::from_str(&text).map_err(|error| format!("invalid lock file {file}: {error}"))
+}
+
+fn fits<T: TryFrom<i128>>(number: &Number) -> bool {
+    number.as_i128().is_some_and(|value| T::try_from(value).is_ok())
+}

@@ -1,0 +1,45 @@
+//! `outbox migrate`.
+
+use sea_orm::{DatabaseConnection, DbBackend};
+use serde_json::json;
+
+use super::{
+    args::{Part, SqlDialect},
+    error::CliError,
+    output::{Output, plural},
+};
+use outbox_runtime::{MAX_LANES, MigrateOptions, admin::Schema};
+
+pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run: bool) -> Result<Output, CliError> {
+    let options = options(part, lanes)?;
+    let schemas = if dry_run { options.pending(db).await? } else { options.run(db).await? };
+    let names: Vec<_> = schemas.into_iter().map(Schema::name).collect();
+    let count = plural(names.len() as u64, "migration", "migrations");
+    let text = match (names.is_empty(), dry_run) {
+        (true, _) => "The schema is up to date.".to_owned(),
+        (false, true) => format!("Would apply {count}: {}", names.join(", ")),
+        (false, false) => format!("Applied {count}: {}", names.join(", ")),
+    };
+    Ok(Output::new(text, json!({ "migrations": names, "dry_run": dry_run })))
+}
+
+pub(super) fn sql(part: Part, lanes: u16, dialect: SqlDialect) -> Result<Output, CliError> {
+    let sql = options(part, lanes)?.sql(match dialect {
+        SqlDialect::Postgres => DbBackend::Postgres,
+        SqlDialect::Mysql => DbBackend::MySql,
+        SqlDialect::Sqlite => DbBackend::Sqlite,
+    })?;
+    Ok(Output::new(sql.trim_end(), json!({ "sql": sql })))
+}
+
+fn options(part: Part, lanes: u16) -> Result<MigrateOptions, CliError> {
+    if !(1..=MAX_LANES).contains(&lanes) {
+        return Err(CliError::Usage(format!("--lanes must be between 1 and {MAX_LANES}, got {lanes}")));
+    }
+    let options = MigrateOptions::default().lanes(lanes);
+    Ok(match part {
+        Part::Outbox => options.outbox_only(),
+        Part::Inbox => options.inbox_only(),
+        Part::Both => options,
+    })
+}

@@ -1,0 +1,48 @@
+//! Rejects misspelled consumers and aggregate types, which would otherwise silently match no events.
+
+use std::collections::BTreeSet;
+
+use sea_orm::DatabaseConnection;
+
+use super::error::CliError;
+use outbox_runtime::admin::{self, Schema, events::EventFilter, repair::Target};
+
+pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<(), CliError> {
+    check("consumer", name, &admin::consumers(db).await?)
+}
+
+pub(super) async fn check_aggregate_type(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    name: Option<&str>,
+) -> Result<(), CliError> {
+    let Some(name) = name else { return Ok(()) };
+    let known = if target == Target::Outbox {
+        let known = admin::aggregate_types(db, Schema::Outbox).await?;
+        // The new name of a renamed aggregate appears only in its events.
+        let filter = EventFilter { aggregate_type: Some(name), ..EventFilter::default() };
+        if !known.contains(name) && !admin::events::list(db, &filter, 1).await?.is_empty() {
+            return Ok(());
+        }
+        known
+    } else {
+        let mut known = admin::aggregate_types(db, Schema::Inbox).await?;
+        // Also accept a type that has not reached any consumer yet.
+        if !known.contains(name) && admin::installed_schemas(db).await?.contains(&Schema::Outbox) {
+            known.extend(admin::aggregate_types(db, Schema::Outbox).await?);
+        }
+        known
+    };
+    check("aggregate type", name, &known)
+}
+
+fn check(kind: &str, name: &str, known: &BTreeSet<String>) -> Result<(), CliError> {
+    if known.contains(name) {
+        return Ok(());
+    }
+    Err(format!("unknown {kind} `{name}`; known {kind}s: {}", format_list(known)).into())
+}
+
+pub(super) fn format_list(names: &BTreeSet<String>) -> String {
+    if names.is_empty() { "none".to_owned() } else { names.iter().map(String::as_str).collect::<Vec<_>>().join(", ") }
+}

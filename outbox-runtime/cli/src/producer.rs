@@ -1,0 +1,18 @@
+//! `outbox producer-id`.
+
+use sea_orm::DatabaseConnection;
+use serde_json::json;
+
+use super::{error::CliError, output::Output};
+use outbox_runtime::admin::{self, ProducerIdError};
+
+pub(super) async fn run(db: &DatabaseConnection, new_id: Option<&str>) -> Result<Output, CliError> {
+    if let Some(id) = new_id {
+        admin::set_producer_id(db, id).await.map_err(|error| match error {
+            ProducerIdError::Invalid(_) => CliError::Usage(error.to_string()),
+            error => CliError::from(error),
+        })?;
+    }
+    let id = admin::producer_id(db).await?;
+    Ok(Output::new(id.as_str(), json!({ "producer_id": id })))
+}

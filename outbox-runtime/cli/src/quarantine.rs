@@ -1,0 +1,299 @@
+//! `outbox quarantine`.
+
+use std::{fmt::Write as _, io, path::Path};
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{
+    args::{DisplayArgs, PageArgs, QuarantineCommand, RepairArgs},
+    error::CliError,
+    locked_schema, names,
+    output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
+    prompt::confirm,
+};
+use outbox_runtime::admin::{
+    self,
+    repair::{self, Action, Audit, Change, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+};
+
+pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
+    let target = command.target();
+    if let Target::Consumer(consumer) = target {
+        names::check_consumer(db, consumer).await?;
+    }
+    match command {
+        QuarantineCommand::List { page, .. } => list(db, target, *page).await,
+        QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
+        QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
+            retry(db, target, *id, Audit { actor, reason }, mode.dry_run).await
+        }
+        QuarantineCommand::Retry { all: true, aggregate_type, event_type, actor, reason, mode, .. } => {
+            let filter = RepairFilter { aggregate_type: aggregate_type.as_deref(), event_type: event_type.as_deref() };
+            retry_all(db, target, &filter, Audit { actor, reason }, mode.dry_run).await
+        }
+        QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
+        QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {
+            replace(db, target, *event_id, payload, schemas.as_deref(), args).await
+        }
+        QuarantineCommand::Skip { event_id, args, .. } => skip(db, target, *event_id, args).await,
+        QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
+    }
+}
+
+async fn list(db: &DatabaseConnection, target: Target<'_>, page: PageArgs) -> Result<Output, CliError> {
+    let events = repair::list(db, target, page.after, page.limit).await?;
+    let Some(last) = events.last() else {
+        let text = match target {
+            Target::Outbox => "No quarantined events in the outbox.".to_owned(),
+            Target::Consumer(consumer) => format!("Consumer `{consumer}` has no events awaiting repair."),
+        };
+        let hint = consumer_hint(db, target).await?;
+        return Ok(Output::new(format!("{text}{hint}"), json!([])));
+    };
+    let rows = events.iter().map(|event| {
+        vec![
+            event.event_id.to_string(),
+            format_elapsed(event.since),
+            event.event_type.clone(),
+            format!("{} {}", event.aggregate_type, event.aggregate_id),
+            event.attempts.to_string(),
+            event.reason.to_string(),
+            truncate(&explain(event).unwrap_or_default(), 60),
+        ]
+    });
+    let mut text = table(&["EVENT", "AGE", "TYPE", "AGGREGATE", "ATTEMPTS", "REASON", "ERROR"], rows);
+    if events.len() == page.limit as usize {
+        let _ = write!(text, "\n\nNext page: --after {}", last.event_id);
+    }
+    Ok(Output::new(text, events.iter().map(to_json).collect()))
+}
+
+async fn show(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    display: &DisplayArgs,
+) -> Result<Output, CliError> {
+    let event = find(db, target, event_id).await?;
+    let payload = locked_schema::visible_payload(&event.event_type, event.schema_version, &event.payload, display)?;
+    let headers = json!(event.headers);
+    let headers_line = if headers.is_null() { String::new() } else { format!("headers     {headers}\n") };
+    let text = format!(
+        "event       {event_id}\n\
+         type        {} version {}\n\
+         aggregate   {} {}, sequence {}\n\
+         reason      {}\n\
+         attempts    {}\n\
+         since       {} ({} ago)\n\
+         error       {}\n\
+         {headers_line}payload\n{payload:#}",
+        event.event_type,
+        event.schema_version,
+        event.aggregate_type,
+        event.aggregate_id,
+        event.aggregate_sequence,
+        event.reason,
+        event.attempts,
+        format_time(event.since),
+        format_elapsed(event.since),
+        explain(&event).as_deref().unwrap_or("none"),
+    );
+    Ok(Output::new(text, with_fields(to_json(&event), [("headers", headers), ("payload", payload)])))
+}
+
+async fn retry(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    audit: Audit<'_>,
+    dry_run: bool,
+) -> Result<Output, CliError> {
+    let event = find(db, target, event_id).await?;
+    if event.reason == Reason::Gap {
+        let cause = explain(&event).unwrap_or_default();
+        let remedy = "resend with `outbox replay`, or run `outbox quarantine accept-gap`";
+        return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
+    }
+    if dry_run {
+        repair::check(db, target, event_id, Action::Retry).await?;
+    } else {
+        repair::apply(db, target, event_id, event.revision, Change::Retry, audit).await?;
+    }
+    Ok(report(&event, "retry", "scheduled for retry", dry_run))
+}
+
+async fn retry_all(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    filter: &RepairFilter<'_>,
+    audit: Audit<'_>,
+    dry_run: bool,
+) -> Result<Output, CliError> {
+    names::check_aggregate_type(db, target, filter.aggregate_type).await?;
+    let (count, verb) = if dry_run {
+        (repair::count_quarantined(db, target, filter).await?, "would")
+    } else {
+        (repair::retry_all(db, target, filter, audit).await?, "will")
+    };
+    let text = format!("{} {verb} be retried.", plural(count, "event", "events"));
+    Ok(Output::new(text, json!({ "events": count, "dry_run": dry_run })))
+}
+
+async fn replace(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    file: &Path,
+    schemas: Option<&Path>,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let event = find(db, target, event_id).await?;
+    repair::check(db, target, event_id, Action::Replace).await?;
+    let payload = read_payload(file)?;
+    // Reject an invalid payload before prompting, and in a dry run.
+    let version = match schemas {
+        Some(directory) => locked_schema::validate(directory, &event.event_type, &payload)?,
+        None => repair::validate_payload(&event.event_type, &payload).map_err(|error| match error {
+            RepairError::UnknownType(event_type) => CliError::Usage(format!(
+                "cannot validate the replacement: event type `{event_type}` is not linked into this program; pass \
+                 --schemas DIR to validate it against the locked schemas"
+            )),
+            error => CliError::from(error),
+        })?,
+    };
+    // Consumers would upcast an edited copy of the newer payload again. For a consumer that is not upgraded yet,
+    // replacing an event with an older version is a valid repair.
+    if version < event.schema_version && event.reason != Reason::NewerVersion {
+        return Err(format!(
+            "cannot replace event {event_id} of version {} with a version {version} payload; use the schemas of the \
+             deployed release",
+            event.schema_version
+        )
+        .into());
+    }
+    let replacement = Replacement::new(&event.event_type, version, &payload)?;
+    if !args.mode.dry_run {
+        confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
+        repair::apply(db, target, event_id, event.revision, Change::Replace(replacement), args.audit()).await?;
+    }
+    Ok(report(&event, "replace", "replaced", args.mode.dry_run))
+}
+
+async fn skip(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let event = find(db, target, event_id).await?;
+    repair::check(db, target, event_id, Action::Skip).await?;
+    if !args.mode.dry_run {
+        confirm(&format!("Skip {}? Its payload will not be processed.", describe(&event)), args.yes)?;
+        repair::apply(db, target, event_id, event.revision, Change::Skip, args.audit()).await?;
+    }
+    Ok(report(&event, "skip", "skipped", args.mode.dry_run))
+}
+
+async fn accept_gap(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let target = Target::Consumer(consumer);
+    let event = find(db, target, event_id).await?;
+    if args.mode.dry_run {
+        repair::check(db, target, event_id, Action::AcceptGap).await?;
+    } else {
+        let cause = explain(&event).unwrap_or_else(|| "no event is missing".to_owned());
+        confirm(&format!("Accept the gap before {} ({cause})?", describe(&event)), args.yes)?;
+        repair::apply(db, target, event_id, event.revision, Change::AcceptGap, args.audit()).await?;
+    }
+    Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
+}
+
+async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<StuckEvent, CliError> {
+    if let Some(event) = repair::find(db, target, event_id).await? {
+        return Ok(event);
+    }
+    let advice = match target {
+        Target::Outbox => "is not quarantined or being retried; check its state with `outbox events show`",
+        Target::Consumer(_) => "is not awaiting repair; it may have been applied or be blocked by an earlier event",
+    };
+    let hint = consumer_hint(db, target).await?;
+    Err(format!("event {event_id} {advice}{hint}").into())
+}
+
+/// Lists the other consumers with parked events, in case `--consumer` is missing or names the wrong one.
+async fn consumer_hint(db: &DatabaseConnection, target: Target<'_>) -> Result<String, CliError> {
+    let mut consumers: Vec<_> = admin::status(db).await?.parked.into_iter().map(|parked| parked.consumer).collect();
+    consumers.dedup();
+    consumers.retain(|consumer| Target::Consumer(consumer.as_str()) != target);
+    if consumers.is_empty() {
+        return Ok(String::new());
+    }
+    Ok(format!("\nTo see a consumer's parked events, pass --consumer with one of: {}", consumers.join(", ")))
+}
+
+fn read_payload(file: &Path) -> Result<Value, CliError> {
+    let text = if file == Path::new("-") {
+        io::read_to_string(io::stdin())?
+    } else {
+        std::fs::read_to_string(file).map_err(|error| format!("failed to read {}: {error}", file.display()))?
+    };
+    serde_json::from_str(&text).map_err(|error| CliError::from(format!("invalid JSON in {}: {error}", file.display())))
+}
+
+fn report(event: &StuckEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
+    let verb = if dry_run { "would be" } else { "was" };
+    let text = format!("Event {} {verb} {outcome}.", describe(event));
+    Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
+}
+
+fn describe(event: &StuckEvent) -> String {
+    let StuckEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
+    format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {aggregate_type} {aggregate_id})")
+}
+
+/// Returns the event's last error, or else a description of the condition that it is waiting for.
+fn explain(event: &StuckEvent) -> Option<String> {
+    event.error.clone().or_else(|| match event.reason {
+        Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => {
+            Some(format!("{}; if the consumer needs no history, set `Consumer::join_mid_stream`", describe_gap(event)))
+        }
+        Reason::Gap => Some(describe_gap(event)),
+        Reason::NewerVersion => Some("will be applied automatically once the consumer is upgraded".to_owned()),
+        Reason::SequenceConflict => Some(format!("sequence {} was already processed", event.aggregate_sequence)),
+        _ => None,
+    })
+}
+
+fn describe_gap(event: &StuckEvent) -> String {
+    let (first, last) = (event.last_applied_sequence.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1);
+    match last - first {
+        0 => format!("sequence {first} of its aggregate is missing"),
+        1.. => format!("sequences {first} to {last} of its aggregate are missing"),
+        // The gap has closed, but the consumer has not retried the event yet.
+        _ => "the gap has closed and the event will be applied shortly".to_owned(),
+    }
+}
+
+fn to_json(event: &StuckEvent) -> Value {
+    json!({
+        "event_id": event.event_id,
+        "event_type": event.event_type,
+        "schema_version": event.schema_version,
+        "aggregate_type": event.aggregate_type,
+        "aggregate_id": event.aggregate_id,
+        "aggregate_sequence": event.aggregate_sequence,
+        "reason": event.reason.to_string(),
+        "attempts": event.attempts,
+        "error": explain(event),
+        "since": format_time(event.since),
+    })
+}

@@ -1,0 +1,197 @@
+//! `outbox replay`.
+
+use std::{fmt::Write as _, io::Write, time::Duration};
+
+use chrono::{TimeDelta, Utc};
+use indicatif::ProgressBar;
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+use uuid::Uuid;
+
+use super::{
+    args::ReplayArgs,
+    broker::{self, Connect},
+    error::{CliError, EXIT_FAILURE, error_chain},
+    names,
+    output::{Output, plural},
+    prompt::confirm,
+};
+use outbox_runtime::{
+    BoxPublisher,
+    admin::repair::Target,
+    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
+};
+
+/// The delay after which a replay that has sent nothing prints a warning.
+const STALL_WARNING_DELAY: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(
+    db: &DatabaseConnection,
+    args: &ReplayArgs,
+    publishers: &[(String, BoxPublisher)],
+    is_json: bool,
+    err: &mut (dyn Write + Send),
+) -> Result<Output, CliError> {
+    names::check_aggregate_type(db, Target::Outbox, args.aggregate_type.as_deref()).await?;
+    let publisher = broker::publisher(&args.broker, publishers, Connect::Immediately).await?;
+    let selection = build_selection(args);
+    let total = if args.resume.is_none() { selection.count(db).await? } else { 0 };
+    // An event type that matches nothing even without the other filters is probably misspelled.
+    let mut unmatched = None;
+    if let Some(name) = &args.event_type
+        && total == 0
+        && Selection::all().event_type(name).count(db).await? == 0
+    {
+        unmatched = Some(name);
+    }
+    if args.mode.dry_run {
+        let mut text = format!("{} would be replayed.", plural(total, "event", "events"));
+        if let Some(name) = unmatched {
+            let _ = write!(text, " The log has no events of type `{name}`.");
+        }
+        return Ok(Output::new(text, json!({ "events": total, "dry_run": true })));
+    }
+    if let Some(name) = unmatched {
+        return Err(format!("the log has no events of type `{name}`; see `outbox events list`").into());
+    }
+    let question = match args.resume {
+        None => format!("Replay {} to all subscribers of the destination?", plural(total, "event", "events")),
+        Some(id) => format!("Resume replay {id}?"),
+    };
+    confirm(&question, args.yes)?;
+    let mut replay = match args.resume {
+        None => Replay::to_publisher(db.clone(), selection, publisher),
+        Some(id) => Replay::resume(db.clone(), id, publisher),
+    };
+    if args.accept_gaps {
+        replay = replay.gaps(Gaps::Accept);
+    }
+    if args.continue_on_error {
+        replay = replay.on_undecodable(OnBadEvent::Continue).on_rejected(OnBadEvent::Continue);
+    }
+    if let Some(rate) = args.rate {
+        replay = replay.rate(rate);
+    }
+    // A process that is killed cannot report the ID later. Write errors are ignored because the reader may have closed
+    // the pipe.
+    let id = replay.id();
+    let _ = if is_json {
+        writeln!(err, "{}", json!({ "replay_id": id }))
+    } else {
+        writeln!(err, "Starting replay. If it is interrupted, continue with --resume {id}")
+    };
+    let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
+    let (stop_handle, progress_bar) = (replay.stop_handle(), bar.clone());
+    let (error_sender, mut errors) = tokio::sync::mpsc::unbounded_channel::<String>();
+    let replay = replay.on_progress(move |progress| {
+        progress_bar.set_position(progress.sent);
+        if let Some(error) = &progress.publisher_error {
+            let _ = error_sender.send(error.clone());
+        }
+    });
+    let mut running = std::pin::pin!(replay.run());
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
+    let mut stall_checked = false;
+    let outcome = loop {
+        tokio::select! {
+            outcome = &mut running => break outcome,
+            Some(error) = errors.recv() => {
+                stall_checked = true;
+                let _ = bar.suspend(|| writeln!(err, "warning: {error}. Still retrying; press Ctrl-C to stop."));
+            }
+            // Wait for in-flight events, so that the replay can resume after them.
+            _ = &mut interrupted => {
+                stop_handle.stop();
+                break running.await;
+            }
+            () = &mut stall_timer, if !stall_checked => {
+                stall_checked = true;
+                if bar.position() == 0 {
+                    let warning = "warning: no events sent yet; the broker is unavailable, or a relay has not \
+                        published the first event. Still retrying; press Ctrl-C to stop.";
+                    let _ = writeln!(err, "{warning}");
+                }
+            }
+        }
+    };
+    bar.finish_and_clear();
+    outcome.map(|outcome| report(id, &outcome)).map_err(|error| CliError::from(describe_error(id, &error)))
+}
+
+fn describe_error(id: Uuid, error: &ReplayError) -> String {
+    let remedy = match error {
+        ReplayError::HistoryGap { .. } => {
+            "to replay the remaining events, run the command again with --accept-gaps".to_owned()
+        }
+        ReplayError::Undecodable { .. } | ReplayError::Rejected { .. } => {
+            format!("fix the cause or add --continue-on-error, then continue with --resume {id}")
+        }
+        ReplayError::NotFound(_) | ReplayError::AlreadyCompleted(_) => "omit --resume to start a new replay".to_owned(),
+        _ => format!("continue with --resume {id}"),
+    };
+    format!("{}\n{remedy}", error_chain(error))
+}
+
+fn report(id: Uuid, outcome: &Outcome) -> Output {
+    let sent = plural(outcome.sent, "event", "events");
+    let mut text = if outcome.was_stopped {
+        format!("Stopped after {sent}. Continue with --resume {id}")
+    } else {
+        format!("{sent} replayed, {} undecodable, {} rejected.", outcome.undecodable, outcome.rejected)
+    };
+    for event in &outcome.bad_events {
+        let _ = write!(text, "\n{event}: {}", event.problem.replace('\n', " "));
+    }
+    let omitted = (outcome.undecodable + outcome.rejected).saturating_sub(outcome.bad_events.len() as u64);
+    if omitted > 0 {
+        let _ = write!(text, "\n{omitted} more not shown (from an earlier run, or beyond the first 1,000).");
+    }
+    for (aggregate_type, aggregate_id, from) in &outcome.held {
+        let _ = write!(text, "\n{aggregate_type} {aggregate_id} is held; sequence {from} and later were not sent.");
+    }
+    let held: Vec<_> = outcome
+        .held
+        .iter()
+        .map(|(ty, id, from)| json!({ "aggregate_type": ty, "aggregate_id": id, "from_sequence": from }))
+        .collect();
+    let json = json!({
+        "replay_id": id,
+        "events": outcome.sent,
+        "undecodable": outcome.undecodable,
+        "rejected": outcome.rejected,
+        "bad_events": outcome.bad_events.iter().map(event_to_json).collect::<Vec<_>>(),
+        "held": held,
+        "dry_run": false,
+        "completed": !outcome.was_stopped,
+    });
+    Output { exit_code: if outcome.was_stopped { EXIT_FAILURE } else { 0 }, ..Output::new(text, json) }
+}
+
+fn event_to_json(event: &ReportedEvent) -> Value {
+    json!({
+        "event_id": event.event_id,
+        "event_type": event.event_type,
+        "schema_version": event.schema_version,
+        "aggregate_type": event.aggregate_type,
+        "aggregate_id": event.aggregate_id,
+        "aggregate_sequence": event.aggregate_sequence,
+        "path": event.path,
+        "problem": event.problem,
+    })
+}
+
+fn build_selection(args: &ReplayArgs) -> Selection {
+    let mut selection = args.aggregate_type.as_ref().map_or_else(Selection::all, Selection::of);
+    if let Some(id) = &args.aggregate_id {
+        selection = selection.aggregate(id);
+    }
+    if let Some(event_type) = &args.event_type {
+        selection = selection.event_type(event_type);
+    }
+    match (args.from, args.until) {
+        (Some(from), until) => selection.recorded(from, until.unwrap_or_else(|| Utc::now() + TimeDelta::days(36_500))),
+        (None, Some(until)) => selection.recorded_before(until),
+        (None, None) => selection,
+    }
+}

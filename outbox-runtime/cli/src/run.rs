@@ -1,0 +1,219 @@
+//! Command dispatch and printing.
+
+use std::{
+    io::{self, Write},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::CommandFactory as _;
+use sea_orm::{ConnectOptions, Database, DatabaseConnection};
+
+use super::{
+    args::{Cli, Command, DatabaseCommand, SchemaCommand},
+    asyncapi, cleanup, debezium, doctor,
+    error::{CliError, EXIT_FAILURE, EXIT_NOT_CONFIRMED, EXIT_USAGE, error_chain},
+    events, migrate, names,
+    output::{Output, sanitize},
+    producer, quarantine, relay, replay, saga, status, top,
+};
+use outbox_runtime::{
+    StoreError,
+    admin::{self, Schema, repair::Target},
+};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Closing the pool can otherwise block on a statement that the command has abandoned.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs the command, printing results to standard output and errors to standard error.
+///
+/// | Exit code | Meaning |
+/// | --- | --- |
+/// | 0 | Success |
+/// | 1 | The command failed |
+/// | 2 | Invalid arguments |
+/// | 3 | `doctor` or `schema check` found a problem |
+/// | 4 | Not confirmed; nothing was changed |
+pub async fn run(cli: Cli) -> ExitCode {
+    run_to(cli, &mut io::stdout(), &mut io::stderr()).await
+}
+
+/// Runs the command like [`run`], but writes results to `out` and errors to `err`.
+///
+/// Prompts and progress still use the terminal, and `relay` still logs to standard error.
+///
+/// ```
+/// use outbox_cli::{Cli, clap::Parser as _};
+///
+/// # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+/// let cli = Cli::parse_from(["outbox", "status", "--database-url", "sqlite::memory:"]);
+/// let (mut out, mut err) = (Vec::new(), Vec::new());
+/// outbox_cli::run_to(cli, &mut out, &mut err).await;
+/// assert!(String::from_utf8_lossy(&err).contains("outbox migrate"));
+/// # });
+/// # Ok::<(), std::io::Error>(())
+/// ```
+pub async fn run_to(cli: Cli, out: &mut (dyn Write + Send), err: &mut (dyn Write + Send)) -> ExitCode {
+    // Write errors are ignored because the reader may have closed the pipe.
+    match execute(&cli, out, err).await {
+        Ok(None) => ExitCode::SUCCESS,
+        Ok(Some(output)) => {
+            let text = if cli.json { format!("{:#}", output.json) } else { sanitize(&output.text) };
+            let _ = writeln!(out, "{text}");
+            ExitCode::from(output.exit_code)
+        }
+        Err(error) => {
+            let (exit_code, message) = match error {
+                CliError::Usage(message) => (EXIT_USAGE, message),
+                CliError::NotConfirmed(message) => (EXIT_NOT_CONFIRMED, message),
+                CliError::Failed(error) => (EXIT_FAILURE, error_chain(&*error)),
+            };
+            let message = redact_urls(&cli, sanitize(&message));
+            let _ = if cli.json {
+                writeln!(err, "{}", serde_json::json!({ "error": message }))
+            } else {
+                writeln!(err, "error: {message}")
+            };
+            ExitCode::from(exit_code)
+        }
+    }
+}
+
+/// Removes the database and broker URLs from an error message. Drivers quote them, including any password.
+fn redact_urls(cli: &Cli, message: String) -> String {
+    let broker_url = match &cli.command {
+        Command::Database(DatabaseCommand::Relay(args)) => Some(args.broker.to.as_str()),
+        Command::Database(DatabaseCommand::Replay(args)) => Some(args.broker.to.as_str()),
+        _ => None,
+    };
+    cli.database_url()
+        .into_iter()
+        .chain(broker_url.filter(|url| url.contains("://")))
+        .fold(message, |message, url| message.replace(url, "<redacted URL>"))
+}
+
+/// Runs the command. Returns `None` if it has written its own output.
+async fn execute(
+    cli: &Cli,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> Result<Option<Output>, CliError> {
+    match &cli.command {
+        Command::Database(DatabaseCommand::Migrate { part, lanes, sql: Some(dialect), .. }) => {
+            migrate::sql(*part, *lanes, *dialect).map(Some)
+        }
+        Command::Database(command) => {
+            let db = connect(cli.database_url()).await?;
+            let result = execute_on(&db, cli, command, out, err).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, db.close()).await;
+            result
+        }
+        #[cfg(feature = "schema-lock")]
+        Command::Schema(SchemaCommand::Lock(command)) => super::schema::run(command).map(Some),
+        Command::Schema(SchemaCommand::Asyncapi(args)) => asyncapi::run(args).map(Some),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(*shell, &mut Cli::command(), "outbox", &mut script);
+            out.write_all(&script)?;
+            Ok(None)
+        }
+        Command::Man { directory } => {
+            std::fs::create_dir_all(directory)?;
+            clap_mangen::generate_to(Cli::command(), directory)?;
+            Ok(None)
+        }
+    }
+}
+
+async fn execute_on(
+    db: &DatabaseConnection,
+    cli: &Cli,
+    command: &DatabaseCommand,
+    out: &mut (dyn Write + Send),
+    err: &mut (dyn Write + Send),
+) -> Result<Option<Output>, CliError> {
+    for schema in required_schemas(db, command).await? {
+        check_schema(db, command, schema).await?;
+    }
+    Ok(Some(match command {
+        DatabaseCommand::Migrate { part, lanes, mode, .. } => migrate::run(db, *part, *lanes, mode.dry_run).await?,
+        DatabaseCommand::ProducerId { set } => producer::run(db, set.as_deref()).await?,
+        DatabaseCommand::Relay(args) => {
+            Box::pin(relay::run(db, args, &cli.publishers)).await?;
+            return Ok(None);
+        }
+        DatabaseCommand::Debezium(command) => debezium::run(db, command).await?,
+        DatabaseCommand::Status => status::run(db).await?,
+        DatabaseCommand::Top { interval, count } => {
+            top::run(db, *interval, *count, cli.json, out).await?;
+            return Ok(None);
+        }
+        DatabaseCommand::Events(command) => events::run(db, command).await?,
+        DatabaseCommand::Quarantine(command) => quarantine::run(db, command).await?,
+        DatabaseCommand::Saga(command) => saga::run(db, command).await?,
+        DatabaseCommand::Replay(args) => replay::run(db, args, &cli.publishers, cli.json, err).await?,
+        DatabaseCommand::Cleanup(args) => cleanup::run(db, args).await?,
+        #[cfg(feature = "dashboard")]
+        DatabaseCommand::Dashboard(args) => {
+            super::dashboard::run(db, args, cli.json, out).await?;
+            return Ok(None);
+        }
+        DatabaseCommand::Doctor => doctor::run(db).await?,
+    }))
+}
+
+/// Returns the schemas whose version must match before `command` can run.
+async fn required_schemas(db: &DatabaseConnection, command: &DatabaseCommand) -> Result<Vec<Schema>, StoreError> {
+    use DatabaseCommand::{
+        Cleanup, Debezium, Doctor, Events, Migrate, ProducerId, Quarantine, Relay, Replay, Saga, Status, Top,
+    };
+
+    Ok(match command {
+        Quarantine(command) if command.target() != Target::Outbox => vec![Schema::Inbox],
+        Saga(_) => vec![Schema::Inbox],
+        Quarantine(_) | Events(_) | Relay(_) | Debezium(_) | Replay(_) | Cleanup { .. } | ProducerId { .. } => {
+            vec![Schema::Outbox]
+        }
+        Status | Top { .. } => admin::installed_schemas(db).await?,
+        #[cfg(feature = "dashboard")]
+        DatabaseCommand::Dashboard(_) => admin::installed_schemas(db).await?,
+        // These commands handle a mismatch themselves.
+        Migrate { .. } | Doctor => Vec::new(),
+    })
+}
+
+/// Checks the version of `schema`. If the database has only the other schema, the error suggests different arguments.
+async fn check_schema(db: &DatabaseConnection, command: &DatabaseCommand, schema: Schema) -> Result<(), CliError> {
+    let Err(error) = admin::check_schema(db, schema).await else { return Ok(()) };
+    // The error is not conclusive, because MySQL reports a missing table to restricted roles as a missing privilege.
+    let installed = admin::installed_schemas(db).await.unwrap_or_default();
+    let message = match (schema, installed.as_slice()) {
+        (Schema::Outbox, [Schema::Inbox]) if matches!(command, DatabaseCommand::Quarantine(_)) => {
+            let known = names::format_list(&admin::consumers(db).await?);
+            format!("found only inbox tables in this database; pass --consumer NAME; known consumers: {known}")
+        }
+        (Schema::Outbox, [Schema::Inbox]) => {
+            "found only inbox tables in this database; connect to the producer's database".to_owned()
+        }
+        (Schema::Inbox, [Schema::Outbox]) => {
+            "found only outbox tables in this database; this command requires the consumer's database".to_owned()
+        }
+        _ => return Err(error.into()),
+    };
+    Err(CliError::Usage(message))
+}
+
+async fn connect(url: Option<&str>) -> Result<DatabaseConnection, CliError> {
+    let Some(url) = url else {
+        return Err(CliError::Usage("no database specified; pass --database-url or set DATABASE_URL".into()));
+    };
+    // SeaORM only recognizes the MySQL scheme.
+    let url = url.strip_prefix("mariadb://").map_or_else(|| url.to_owned(), |rest| format!("mysql://{rest}"));
+    let mut options = ConnectOptions::new(url.clone());
+    options.max_connections(4).sqlx_logging(false).connect_timeout(CONNECT_TIMEOUT).acquire_timeout(CONNECT_TIMEOUT);
+    Database::connect(options).await.map_err(|error| {
+        let cause = error_chain(&error).replace(&url, "<redacted URL>");
+        format!("failed to connect to the database: {cause}").into()
+    })
+}

@@ -1,0 +1,144 @@
+//! `outbox saga`.
+
+use std::fmt::Write as _;
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+
+use super::{
+    args::{DisplayArgs, InstanceArgs, RepairArgs, SagaCommand, SagaPhase},
+    error::CliError,
+    locked_schema,
+    output::{Output, format_elapsed, format_time, table, truncate, with_fields},
+    prompt::confirm,
+};
+use outbox_runtime::{
+    admin::sagas::{self, SagaFilter, SagaInstance},
+    saga::{Phase, Repair},
+};
+
+pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Result<Output, CliError> {
+    match command {
+        SagaCommand::List { name, phase, stuck, limit, after } => {
+            let after = after.as_deref().map(|after| after.split_once('/').unwrap_or((after, "")));
+            list(db, &SagaFilter { name: name.as_deref(), phase: phase.map(to_phase), stuck: *stuck, after }, *limit)
+                .await
+        }
+        SagaCommand::Show { instance, display } => show(&find(db, instance).await?, display),
+        SagaCommand::Retry { instance, args } => repair(db, &find(db, instance).await?, Repair::Retry, args).await,
+        SagaCommand::Abort { instance, args } => repair(db, &find(db, instance).await?, Repair::Abort, args).await,
+        SagaCommand::Resolve { instance, step, args } => {
+            let instance = find(db, instance).await?;
+            let current = instance.progress.step();
+            if current != step {
+                return Err(format!("cannot resolve step `{step}`: the saga is at step `{current}`").into());
+            }
+            repair(db, &instance, Repair::Resolve, args).await
+        }
+    }
+}
+
+fn to_phase(phase: SagaPhase) -> Phase {
+    match phase {
+        SagaPhase::Running => Phase::Running,
+        SagaPhase::Compensating => Phase::Compensating,
+        SagaPhase::Completed => Phase::Completed,
+        SagaPhase::Compensated => Phase::Compensated,
+    }
+}
+
+async fn find(db: &DatabaseConnection, InstanceArgs { name, key }: &InstanceArgs) -> Result<SagaInstance, CliError> {
+    let found = sagas::find(db, name, key).await?;
+    found.ok_or_else(|| format!("saga `{name}` has no instance with key `{key}`; see `outbox saga list`").into())
+}
+
+async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> Result<Output, CliError> {
+    let instances = sagas::list(db, filter, limit).await?;
+    let Some(last) = instances.last() else {
+        // A misspelt name must not look like a saga without problems.
+        if let Some(name) = filter.name
+            && sagas::list(db, &SagaFilter { name: filter.name, ..SagaFilter::default() }, 1).await?.is_empty()
+        {
+            return Ok(Output::new(format!("Saga `{name}` has no instances. Check its name."), json!([])));
+        }
+        return Ok(Output::new("No matching sagas.", json!([])));
+    };
+    let rows = instances.iter().map(|SagaInstance { name, key, progress, started_at, .. }| {
+        let (phase, step) = (progress.phase().to_string(), progress.step().to_owned());
+        let stuck = truncate(progress.stuck_reason().unwrap_or_default(), 60);
+        vec![name.clone(), key.clone(), format_elapsed(*started_at), phase, step, stuck]
+    });
+    let mut text = table(&["SAGA", "KEY", "AGE", "PHASE", "STEP", "STUCK"], rows);
+    if instances.len() == limit as usize {
+        let _ = write!(text, "\n\nNext page: --after {}/{}", last.name, last.key);
+    }
+    Ok(Output::new(text, instances.iter().map(to_json).collect()))
+}
+
+fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliError> {
+    let SagaInstance { name, key, progress, .. } = instance;
+    let state = progress
+        .state()
+        .map(|state| locked_schema::visible_payload(&state.event_type, state.version, &state.payload, display));
+    let state = state.transpose()?;
+    let fields = [
+        ("saga", Some(format!("{name} {key}"))),
+        ("phase", Some(progress.phase().to_string())),
+        ("step", Some(progress.step().to_owned())),
+        ("cause", progress.cause().map(ToString::to_string)),
+        ("stuck", progress.stuck_reason().map(str::to_owned)),
+        ("requested", progress.requested_repair().map(|repair| repair.to_string())),
+        ("deadline", instance.deadline.map(format_time)),
+        ("headers", Some(json!(instance.headers).to_string())),
+        ("state", state.as_ref().map(ToString::to_string)),
+    ];
+    let mut text = String::new();
+    for (label, value) in fields {
+        if let Some(value) = value {
+            let _ = writeln!(text, "{label:<11}{value}");
+        }
+    }
+    let rows = progress.history().iter().map(|entry| {
+        vec![format_time(entry.at), entry.phase.to_string(), entry.step.clone(), entry.change.to_string()]
+    });
+    let _ = write!(text, "\n{}", table(&["TIME", "PHASE", "STEP", "CHANGE"], rows));
+    let details =
+        [("headers", json!(instance.headers)), ("state", json!(state)), ("history", json!(progress.history()))];
+    Ok(Output::new(text, with_fields(to_json(instance), details)))
+}
+
+async fn repair(
+    db: &DatabaseConnection,
+    instance: &SagaInstance,
+    repair: Repair,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    sagas::check(instance, repair, args.audit())?;
+    let SagaInstance { name, key, progress, .. } = instance;
+    let subject =
+        format!("{repair} saga `{name}` with key `{key}`, {} at step `{}`", progress.phase(), progress.step());
+    let dry_run = args.mode.dry_run;
+    let text = if dry_run {
+        format!("Would {subject}.")
+    } else {
+        confirm(&format!("Really {subject}?"), args.yes)?;
+        sagas::repair(db, instance, repair, args.audit()).await?;
+        format!("A consumer will {subject}. Check the result with `outbox saga show`.")
+    };
+    Ok(Output::new(text, json!({ "saga": name, "key": key, "repair": repair, "dry_run": dry_run })))
+}
+
+fn to_json(instance: &SagaInstance) -> Value {
+    let progress = &instance.progress;
+    json!({
+        "saga": instance.name,
+        "key": instance.key,
+        "phase": progress.phase(),
+        "step": progress.step(),
+        "cause": progress.cause(),
+        "stuck_reason": progress.stuck_reason(),
+        "requested_repair": progress.requested_repair(),
+        "started_at": instance.started_at,
+        "deadline": instance.deadline,
+    })
+}

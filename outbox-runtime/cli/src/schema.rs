@@ -1,0 +1,88 @@
+//! The `outbox schema` commands that require the `schema-lock` feature.
+
+use serde_json::{Value, json};
+
+use super::{
+    args::LockCommand,
+    error::{CliError, EXIT_PROBLEMS_FOUND},
+    output::{Output, plural, table},
+};
+use outbox_runtime::schema::{SchemaLock, diff};
+
+pub(super) fn run(command: &LockCommand) -> Result<Output, CliError> {
+    match command {
+        LockCommand::Check { files, against } => {
+            let mut lock = SchemaLock::new(&files.schemas);
+            if let Some(revision) = against {
+                lock = lock.against(revision);
+            }
+            Ok(check(&lock))
+        }
+        LockCommand::Add { files } => Ok(check(&SchemaLock::new(&files.schemas).add_missing(true))),
+        LockCommand::Show { files, event_type: None } => {
+            let types = SchemaLock::new(&files.schemas).event_types()?;
+            let text = if types.is_empty() {
+                format!("No locked schemas in {}.", files.schemas.display())
+            } else {
+                types.join("\n")
+            };
+            Ok(Output::new(text, json!(types)))
+        }
+        LockCommand::Show { files, event_type: Some(event_type) } => {
+            let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
+            if schemas.is_empty() {
+                return Err(format!("`{event_type}` is not locked; list locked types with `outbox schema show`").into());
+            }
+            let json: Value = schemas.iter().map(|(version, schema)| (version.to_string(), schema.clone())).collect();
+            Ok(Output::new(format!("{json:#}"), json))
+        }
+        LockCommand::Diff { files, event_type, old, new } => {
+            let schemas = SchemaLock::new(&files.schemas).schemas(event_type)?;
+            let version = |number| {
+                schemas.get(number).ok_or_else(|| {
+                    let known: Vec<_> = schemas.keys().map(ToString::to_string).collect();
+                    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+                    CliError::from(format!("`{event_type}` has no locked version {number}; locked versions: {known}"))
+                })
+            };
+            let lines = diff(version(old)?, version(new)?);
+            let text = if lines.is_empty() { "No differences.".to_owned() } else { lines.join("\n") };
+            Ok(Output::new(text, json!(lines)))
+        }
+    }
+}
+
+fn check(lock: &SchemaLock) -> Output {
+    match lock.check() {
+        Ok(report) => {
+            let mut text = format!(
+                "{} the lock files.",
+                plural(report.event_types as u64, "event type matches", "event types match")
+            );
+            let rows = report.added.iter().map(|added| vec![added.event_type.clone(), added.version.to_string()]);
+            if !report.added.is_empty() {
+                text = format!("{text}\n\n{}", table(&["ADDED", "VERSION"], rows));
+            }
+            if !report.outdated.is_empty() {
+                let types = report.outdated.join(", ");
+                text = format!("{text}\n\nRun `outbox schema add` to update descriptions and redaction rules: {types}");
+            }
+            let added: Vec<_> = report
+                .added
+                .iter()
+                .map(|added| json!({ "event_type": added.event_type, "version": added.version }))
+                .collect();
+            let json = json!({
+                "event_types": report.event_types,
+                "added": added,
+                "outdated": report.outdated,
+                "problems": [],
+            });
+            Output::new(text, json)
+        }
+        Err(error) => {
+            let problems: Vec<_> = error.problems.iter().map(ToString::to_string).collect();
+            Output { exit_code: EXIT_PROBLEMS_FOUND, ..Output::new(error.to_string(), json!({ "problems": problems })) }
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! `outbox status`.
+
+use std::fmt::Write as _;
+
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, json};
+
+use super::{
+    error::CliError,
+    output::{Output, format_age, plural, table},
+};
+use outbox_runtime::admin::{self, Status};
+
+/// The number of lanes listed with their backlog, largest first.
+const MAX_LISTED_LANES: usize = 5;
+const MAX_LISTED_UNCLAIMED: usize = 20;
+
+pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
+    let status = admin::status(db).await?;
+    Ok(Output::new(to_text(&status), to_json(&status)))
+}
+
+pub(super) fn to_text(status: &Status) -> String {
+    let mut text = String::new();
+    if !status.lanes.is_empty() {
+        text = outbox_text(status);
+    }
+    if !status.slots.is_empty() {
+        let mebibytes = |bytes: u64| format!("{} MiB", bytes >> 20);
+        let rows = status.slots.iter().map(|slot| {
+            let headroom = slot.headroom_bytes.map_or_else(|| "-".to_owned(), mebibytes);
+            vec![
+                slot.name.clone(),
+                slot.state.to_string(),
+                mebibytes(slot.lag_bytes),
+                mebibytes(slot.retained_bytes),
+                headroom,
+            ]
+        });
+        let _ = write!(text, "\n\n{}", table(&["SLOT", "STATE", "LAG", "RETAINED", "HEADROOM"], rows));
+    }
+    if !status.parked.is_empty() {
+        let rows = status.parked.iter().map(|parked| {
+            let is_rebuilding = status.rebuilds.iter().any(|rebuild| rebuild.consumer == parked.consumer);
+            let blocker = if is_rebuilding { "blocked by rebuild" } else { "blocked by earlier event" };
+            let reason = parked.reason.as_ref().map_or_else(|| blocker.to_owned(), ToString::to_string);
+            vec![parked.consumer.clone(), reason, parked.events.to_string(), format_age(parked.oldest)]
+        });
+        let _ = write!(text, "\n\n{}", table(&["CONSUMER", "PARKED", "EVENTS", "OLDEST"], rows));
+    }
+    for rebuild in &status.rebuilds {
+        let warning =
+            if rebuild.is_running == Some(false) { ", but is no longer running; see `outbox doctor`" } else { "" };
+        let (consumer, replay, age) = (&rebuild.consumer, rebuild.replay_id, format_age(rebuild.age));
+        let _ = write!(text, "\n\nRebuild {replay} of consumer `{consumer}` started {age} ago{warning}.");
+    }
+    if !status.sagas.is_empty() {
+        let rows =
+            status.sagas.iter().map(|saga| vec![saga.name.clone(), saga.stuck.to_string(), saga.overdue.to_string()]);
+        let _ = write!(text, "\n\n{}", table(&["SAGA", "STUCK", "OVERDUE"], rows));
+    }
+    if text.is_empty() {
+        // The database has only the inbox tables.
+        text.push_str("No parked events.");
+    }
+    text.trim_start().to_owned()
+}
+
+fn outbox_text(status: &Status) -> String {
+    let backlog = &status.backlog;
+    let about = if backlog.is_estimated { "about " } else { "" };
+    let oldest = backlog.oldest.map_or_else(String::new, |oldest| format!(", oldest {}", format_age(oldest)));
+    // A rejected event can be days old, so also show the delay of the other events.
+    let ready = backlog.oldest_ready.filter(|ready| Some(*ready) < backlog.oldest);
+    let ready = ready.map_or_else(String::new, |ready| format!(", oldest ready {}", format_age(ready)));
+    let mut text = format!("pending    {about}{}{oldest}{ready}\n", plural(backlog.pending, "event", "events"));
+    let more = if status.recorded_last_minute >= Status::RECENT_LIMIT { "more than " } else { "" };
+    let stored = plural(status.recorded_last_minute, "event", "events");
+    if let Some(slot) = &status.debezium_slot {
+        let publisher = format!("publisher  Debezium, through slot `{slot}`; only the slot's lag shows its progress");
+        if backlog.pending == 0 {
+            return format!("{publisher}\nrecorded   {more}{stored} in the last minute");
+        }
+        let _ = writeln!(text, "{publisher}");
+    }
+    let _ =
+        writeln!(text, "recorded   {more}{stored} in the last minute, {} still pending", status.pending_last_minute);
+    let retrying = backlog.retrying();
+    let _ = writeln!(
+        text,
+        "held       {}: {} quarantined, {retrying} retrying, {} scheduled",
+        plural(backlog.held, "aggregate", "aggregates"),
+        backlog.quarantined,
+        backlog.scheduled
+    );
+    let _ = writeln!(text, "lanes      {}, {}", status.lanes.len(), describe_unclaimed(status));
+    let _ = writeln!(text, "producer   {}", status.producer_id.as_deref().unwrap_or_default());
+    if status.relays.is_empty() {
+        text.push_str("\nNo relay is running, so events are not being published.");
+    } else {
+        let rows = status.relays.iter().map(|relay| {
+            let state = relay
+                .heartbeat_overdue
+                .map_or_else(|| "live".to_owned(), |overdue| format!("expired {} ago", format_age(overdue)));
+            vec![relay.relay.clone(), state, relay.lanes.to_string(), format_age(relay.age)]
+        });
+        let _ = write!(text, "\n{}", table(&["RELAY", "STATE", "LANES", "AGE"], rows));
+    }
+    if let Some(lanes) = &backlog.lanes {
+        let mut lanes: Vec<_> = lanes.iter().collect();
+        lanes.sort_by(|a, b| b.1.cmp(a.1));
+        let rows = lanes.iter().take(MAX_LISTED_LANES).map(|(lane, events)| {
+            let owner = status.lanes.iter().find(|owner| owner.lane == **lane).and_then(|owner| owner.relay.clone());
+            vec![lane.to_string(), events.to_string(), owner.unwrap_or_else(|| "none".to_owned())]
+        });
+        if !lanes.is_empty() {
+            let _ = write!(text, "\n\n{}", table(&["LANE", "PENDING", "RELAY"], rows));
+        }
+    }
+    text
+}
+
+/// Counts the unclaimed lanes, and lists them unless all lanes are unclaimed.
+fn describe_unclaimed(status: &Status) -> String {
+    let unclaimed: Vec<_> =
+        status.lanes.iter().filter(|lane| lane.relay.is_none()).map(|lane| lane.lane.to_string()).collect();
+    let mut text = format!("{} without a relay", unclaimed.len());
+    if !unclaimed.is_empty() && unclaimed.len() < status.lanes.len() {
+        let more = if unclaimed.len() > MAX_LISTED_UNCLAIMED { ", …" } else { "" };
+        let _ = write!(text, ": {}{more}", unclaimed.get(..MAX_LISTED_UNCLAIMED).unwrap_or(&unclaimed).join(", "));
+    }
+    text
+}
+
+pub(super) fn to_json(status: &Status) -> Value {
+    let backlog = &status.backlog;
+    let seconds = |age: std::time::Duration| age.as_secs_f64();
+    let oldest_by_type: serde_json::Map<String, Value> =
+        backlog.oldest_by_type.iter().map(|(name, age)| (name.clone(), seconds(*age).into())).collect();
+    json!({
+        "producer_id": status.producer_id,
+        "debezium_slot": status.debezium_slot,
+        "slots": status.slots.iter().map(|slot| json!({
+            "slot": slot.name, "state": slot.state.to_string(), "lag_bytes": slot.lag_bytes,
+            "retained_bytes": slot.retained_bytes, "headroom_bytes": slot.headroom_bytes,
+        })).collect::<Vec<_>>(),
+        "pending": backlog.pending,
+        "pending_is_estimated": backlog.is_estimated,
+        "oldest_seconds": backlog.oldest.map(seconds),
+        "oldest_ready_age_seconds": backlog.oldest_ready.map(seconds),
+        "oldest_seconds_by_aggregate_type": oldest_by_type,
+        "held_aggregates": backlog.held,
+        "scheduled_aggregates": backlog.scheduled,
+        "quarantined_aggregates": backlog.quarantined,
+        "recorded_last_minute": status.recorded_last_minute,
+        "pending_last_minute": status.pending_last_minute,
+        "relays": status.relays.iter().map(|relay| json!({
+            "relay": relay.relay, "live": relay.is_live, "lanes": relay.lanes, "age_seconds": seconds(relay.age),
+            "heartbeat_overdue_seconds": relay.heartbeat_overdue.map(seconds),
+        })).collect::<Vec<_>>(),
+        "lanes": status.lanes.iter().map(|lane| json!({
+            "lane": lane.lane,
+            "relay": lane.relay,
+            "pending": backlog.lanes.as_ref().map(|lanes| lanes.get(&lane.lane).copied().unwrap_or(0)),
+        })).collect::<Vec<_>>(),
+        "parked": status.parked.iter().map(|parked| json!({
+            "consumer": parked.consumer,
+            "reason": parked.reason.as_ref().map(ToString::to_string),
+            "events": parked.events,
+            "oldest_seconds": seconds(parked.oldest),
+        })).collect::<Vec<_>>(),
+        "rebuilds": status.rebuilds.iter().map(|rebuild| json!({
+            "consumer": rebuild.consumer,
+            "replay_id": rebuild.replay_id,
+            "age_seconds": seconds(rebuild.age),
+            "running": rebuild.is_running,
+        })).collect::<Vec<_>>(),
+        "sagas": status.sagas.iter().map(|saga| json!({
+            "saga": saga.name, "stuck": saga.stuck, "overdue": saga.overdue,
+        })).collect::<Vec<_>>(),
+    })
+}

@@ -1,0 +1,58 @@
+//! The audit log of repairs.
+
+use axum::{Extension, extract::Query};
+use maud::{Markup, html};
+use serde::Deserialize;
+use uuid::Uuid;
+
+use super::{
+    html::{PAGE_SIZE, badge, empty, event_url, short_id, table, time, url},
+    page::{Context, PageResult},
+    payload::library_message,
+};
+use outbox_runtime::admin::{self, AuditSubject};
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Cursor {
+    before: Option<Uuid>,
+}
+
+pub(super) async fn show(
+    Extension(context): Extension<Context>,
+    Query(Cursor { before }): Query<Cursor>,
+) -> PageResult {
+    let entries = admin::audit_log(&context.db, before, PAGE_SIZE).await?;
+    let rows = html! {
+        @for entry in &entries {
+            tr {
+                td { (time(entry.repaired_at)) }
+                td { (entry.actor) }
+                td { (badge("note", entry.kind.replace('_', " "))) }
+                td { (subject(&entry.subject)) }
+                td { (library_message(&context, &entry.reason)) }
+            }
+        }
+    };
+    let body = html! {
+        @if entries.is_empty() { (empty("No repairs yet", "Repairs from the dashboard, the command line and the API appear here.")) }
+        @else { (table(&["Time", "Actor", "Action", "Subject", "Reason"], &rows)) }
+        @if let Some(last) = entries.last().filter(|_| entries.len() == PAGE_SIZE as usize) {
+            p { a.button href={ "audit?before=" (last.id) } { "Next page" } }
+        }
+    };
+    Ok(context.page("audit", "Audit log", &body))
+}
+
+fn subject(subject: &AuditSubject) -> Markup {
+    let side = |consumer: &Option<String>| html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the relay" } };
+    match subject {
+        AuditSubject::Event { consumer, event_id } => {
+            html! { a href=(event_url(*event_id)) { (short_id(*event_id)) } (side(consumer)) }
+        }
+        AuditSubject::Quarantined { consumer } => html! { "Quarantined events" (side(consumer)) },
+        AuditSubject::Saga { name, key } => {
+            html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
+        }
+        _ => html! {},
+    }
+}

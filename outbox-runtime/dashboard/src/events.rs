@@ -1,0 +1,260 @@
+//! Searching the log, and the page of one event.
+
+use axum::{
+    Extension,
+    extract::Query,
+    response::{IntoResponse as _, Redirect},
+};
+use chrono::{DateTime, NaiveDateTime, Utc};
+use maud::{Markup, html};
+use serde::Deserialize;
+use uuid::Uuid;
+
+use super::{
+    html::{PAGE_SIZE, dead_letter_url, empty, event_url, short_id, state_badge, table, time, url},
+    page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
+};
+use outbox_runtime::{
+    ArchivedEvent, RawEvent,
+    admin::{
+        self, Schema,
+        events::{self, EventFilter, EventState, LoggedEvent},
+        repair::{self, Target},
+    },
+};
+
+/// The number of events that a timeline shows on each side of the current one.
+const TIMELINE_CONTEXT: u32 = 10;
+const UNPUBLISHED: &str = "unpublished";
+const STATES: [EventState; 7] = [
+    EventState::Pending,
+    EventState::Waiting,
+    EventState::Retrying,
+    EventState::Scheduled,
+    EventState::Quarantined,
+    EventState::Published,
+    EventState::Delegated,
+];
+
+/// The search form. Empty fields match everything.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Search {
+    id: String,
+    aggregate_type: String,
+    aggregate_id: String,
+    event_type: String,
+    state: String,
+    from: String,
+    until: String,
+    after: Option<Uuid>,
+}
+
+impl Search {
+    /// Returns the name, label and value of each text field.
+    fn text_fields(&self) -> [(&str, &str, &str); 4] {
+        [
+            ("id", "Event ID", &self.id),
+            ("aggregate_type", "Aggregate type", &self.aggregate_type),
+            ("aggregate_id", "Aggregate ID", &self.aggregate_id),
+            ("event_type", "Event type", &self.event_type),
+        ]
+    }
+
+    fn next_url(&self, after: Uuid) -> String {
+        let after = after.to_string();
+        let others = [("state", &*self.state), ("from", &self.from), ("until", &self.until), ("after", &after)];
+        url("events", &[self.text_fields().map(|(name, _, value)| (name, value)), others].concat())
+    }
+
+    fn form(&self) -> Markup {
+        html! {
+            form.filters action="events" role="search" {
+                @for (name, label, value) in self.text_fields() { label { (label) input name=(name) value=(value); } }
+                label {
+                    "State"
+                    select name="state" {
+                        option value="" { "any" }
+                        @for state in std::iter::once(UNPUBLISHED.to_owned()).chain(STATES.map(|state| state.to_string())) {
+                            option selected[state == self.state] { (state) }
+                        }
+                    }
+                }
+                label { "From (UTC)" input type="datetime-local" name="from" value=(self.from); }
+                label { "Until (UTC)" input type="datetime-local" name="until" value=(self.until); }
+                button { "Search" }
+            }
+        }
+    }
+}
+
+fn parse_time(text: &str) -> Result<Option<DateTime<Utc>>, PageError> {
+    let parsed = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"]
+        .iter()
+        .find_map(|format| NaiveDateTime::parse_from_str(text, format).ok());
+    match parsed {
+        None if !text.is_empty() => {
+            Err(PageError::Invalid(format!("{text:?} is not a time such as 2026-01-31T12:00.")))
+        }
+        parsed => Ok(parsed.map(|time| time.and_utc())),
+    }
+}
+
+pub(super) async fn search(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
+    if !search.id.trim().is_empty() {
+        let id =
+            search.id.trim().parse().map_err(|_| PageError::Invalid(format!("{:?} is not an event ID.", search.id)))?;
+        return Ok(Redirect::to(&event_url(id)).into_response());
+    }
+    if !context.has(Schema::Outbox).await? {
+        let body =
+            empty("This database has no outbox", "Events that its consumers have parked are under Dead letters.");
+        return Ok(context.page("events", "Events", &body));
+    }
+    let filter = EventFilter {
+        aggregate_type: Some(search.aggregate_type.trim()).filter(|text| !text.is_empty()),
+        aggregate_id: Some(&*search.aggregate_id).filter(|text| !text.is_empty()),
+        event_type: Some(search.event_type.trim()).filter(|text| !text.is_empty()),
+        only_unpublished: search.state == UNPUBLISHED,
+        state: STATES.iter().find(|state| state.to_string() == search.state),
+        from: parse_time(&search.from)?,
+        until: parse_time(&search.until)?,
+        after: search.after,
+    };
+    let page = events::search(&context.db, &filter, PAGE_SIZE).await?;
+    let is_partial = page.next.is_some() && page.events.len() < PAGE_SIZE as usize;
+    let rows = html! {
+        @for event in &page.events {
+            @let aggregate = [("aggregate_type", &*event.aggregate_type), ("aggregate_id", &event.aggregate_id)];
+            tr {
+                td { a href=(event_url(event.event_id)) { (short_id(event.event_id)) } }
+                td { (state_badge(&event.state)) }
+                td { (event.event_type) span.muted { " v" (event.schema_version) } }
+                td { a href=(url("events", &aggregate)) { (event.aggregate_type) " " (event.aggregate_id) } }
+                td { (event.aggregate_sequence) }
+                td { (time(event.recorded_at)) }
+            }
+        }
+    };
+    let body = html! {
+        (search.form())
+        @if !page.events.is_empty() { (table(&["Event", "State", "Type", "Aggregate", "Sequence", "Recorded"], &rows)) }
+        @else if is_partial { (empty("No match so far", "Continue the search, or narrow it to an aggregate or a time.")) }
+        @else { (empty("No matching events", "Published events are only listed until cleanup deletes them.")) }
+        @if let Some(next) = page.next {
+            p {
+                a.button href=(search.next_url(next)) { (if is_partial { "Continue searching" } else { "Next page" }) }
+                @if is_partial { span.muted { " Each step examines 5,000 events." } }
+            }
+        }
+    };
+    Ok(context.page("events", "Events", &body))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Selection {
+    id: Uuid,
+    #[serde(default)]
+    reveal: bool,
+}
+
+pub(super) async fn show(
+    Extension(context): Extension<Context>,
+    Query(Selection { id, reveal }): Query<Selection>,
+) -> PageResult {
+    let (db, visibility) = (&context.db, Visibility::new(&context, reveal, id)?);
+    let (mut parked_by, mut dead_letters) = (Vec::new(), Vec::new());
+    if context.has(Schema::Inbox).await? {
+        for consumer in admin::consumers(db).await? {
+            let target = Target::Consumer(&consumer);
+            let own = repair::find(db, target, id).await?;
+            parked_by.extend(own.as_ref().map(|stuck| (consumer.clone(), stuck.reason.clone())));
+            // The event may instead wait for an earlier one.
+            let candidates =
+                if let Some(own) = own { vec![own] } else { repair::list(db, target, None, PAGE_SIZE).await? };
+            dead_letters.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
+        }
+    }
+    let found = if context.has(Schema::Outbox).await? { events::find(db, id).await? } else { None };
+    let Some((event, stored)) = found else {
+        let missing =
+            || format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
+        let (consumer, _) = parked_by.first().ok_or_else(|| PageError::NotFound(missing()))?;
+        return Ok(Redirect::to(&dead_letter_url(consumer, id)).into_response());
+    };
+    let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
+    let body = html! {
+        @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
+            p.notice.problem { "The relay could not publish this event. " a href=(dead_letter_url("", id)) { "Repair it" } }
+        }
+        @for (consumer, reason) in &parked_by {
+            p.notice.problem {
+                "Consumer " code { (consumer) } " has parked this event (" (reason) "). "
+                a href=(dead_letter_url(consumer, id)) { "Repair it" }
+            }
+        }
+        dl {
+            dt { "ID" } dd { code { (id) } }
+            dt { "State" } dd { (state_badge(&event.state)) }
+            dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
+            dt { "Recorded" } dd { (time(event.recorded_at)) }
+            @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::stored_error(&context, error)) } }
+            @if let Some(repair) = &stored.repair {
+                dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
+            }
+            @for (name, value) in stored.headers.as_object().into_iter().flatten() {
+                dt { (name) } dd { code { (value.as_str().unwrap_or_default()) } }
+            }
+        }
+        h2 { "Payload" (visibility.link(&context, &event_url(id))) }
+        (payload::panels("Stored", &raw_event(&stored, stored.schema_version, &stored.payload), visibility))
+        @if let Some(repair) = stored.repair.as_ref().filter(|repair| repair.kind == "replace") {
+            @let replacement = repair.payload.clone().unwrap_or_default();
+            (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
+        }
+        h2 { "Timeline" }
+        (timeline_list(&timeline, id, &dead_letters))
+    };
+    Ok(context.page("events", &event.event_type, &body))
+}
+
+fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> RawEvent {
+    let mut event = RawEvent::new(&stored.event_type, u16::try_from(version).unwrap_or(0), payload.clone());
+    let context = &mut event.context;
+    (context.event_id, context.occurred_at) = (stored.event_id, stored.occurred_at);
+    (context.aggregate_type, context.aggregate_id) = (stored.aggregate_type.clone(), stored.aggregate_id.clone());
+    (context.producer_id, context.aggregate_sequence) = (stored.producer_id.clone(), stored.aggregate_sequence);
+    context.headers = serde_json::from_value(stored.headers.clone()).unwrap_or_default();
+    event
+}
+
+/// `dead_letters` lists consumers with events that they cannot apply.
+fn timeline_list(events: &[LoggedEvent], current: Uuid, dead_letters: &[(String, Uuid)]) -> Markup {
+    let is_held = |event: &&LoggedEvent| {
+        matches!(event.state, EventState::Retrying | EventState::Scheduled | EventState::Quarantined)
+    };
+    let blocker = events.iter().find(is_held);
+    let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
+    let parked: Vec<_> = dead_letters.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();
+    html! {
+        ol.timeline {
+            @for event in events {
+                li aria-current=[(event.event_id == current).then_some("true")] {
+                    a href=(event_url(event.event_id)) { "#" (event.aggregate_sequence) " " (event.event_type) }
+                    (state_badge(&event.state))
+                    @if let Some(blocker) = blocker.filter(|blocker| blocker.aggregate_sequence < event.aggregate_sequence) {
+                        span { "blocked by " a href=(event_url(blocker.event_id)) { "#" (blocker.aggregate_sequence) } }
+                    }
+                    @for (consumer, head) in parked.iter().filter(|(_, head)| head.aggregate_sequence <= event.aggregate_sequence) {
+                        a.badge.problem href=(dead_letter_url(consumer, head.event_id)) {
+                            @if head.event_id == event.event_id { "stuck" } @else { "blocked by #" (head.aggregate_sequence) }
+                            " in " (consumer)
+                        }
+                    }
+                    span.muted { (time(event.recorded_at)) }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Markup and formatting that several pages share. `maud` escapes all interpolated text.
+
+use std::{fmt::Display, time::Duration};
+
+use chrono::{DateTime, SecondsFormat, Utc};
+use maud::{Markup, html};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use uuid::Uuid;
+
+use outbox_runtime::admin::{events::EventState, repair::Target};
+
+/// The number of rows on a page.
+pub(super) const PAGE_SIZE: u32 = 50;
+
+/// Returns a relative URL, omitting the parameters that are empty.
+pub(super) fn url(path: &str, parameters: &[(&str, &str)]) -> String {
+    let encode = |(name, value): &(&str, &str)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC));
+    let query: Vec<_> = parameters.iter().filter(|(_, value)| !value.is_empty()).map(encode).collect();
+    if query.is_empty() { path.to_owned() } else { format!("{path}?{}", query.join("&")) }
+}
+
+/// Converts the `consumer` parameter, which is empty for the relay.
+pub(super) fn target(consumer: &str) -> Target<'_> {
+    if consumer.is_empty() { Target::Outbox } else { Target::Consumer(consumer) }
+}
+
+pub(super) fn dead_letter_url(consumer: &str, event_id: Uuid) -> String {
+    url("dead-letter", &[("consumer", consumer), ("id", &event_id.to_string())])
+}
+
+pub(super) fn event_url(event_id: Uuid) -> String {
+    format!("event?id={event_id}")
+}
+
+/// Returns the random end of an ID. Its start is a timestamp, which neighbouring events share.
+pub(super) fn short_id(event_id: Uuid) -> Markup {
+    html! { code title=(event_id) { "…" (format!("{:08x}", event_id.as_u128() & 0xffff_ffff)) } }
+}
+
+pub(super) fn table(headings: &[&str], rows: &Markup) -> Markup {
+    html! {
+        div.scroll tabindex="0" {
+            table { thead { tr { @for heading in headings { th scope="col" { (heading) } } } } tbody { (rows) } }
+        }
+    }
+}
+
+pub(super) fn empty(title: &str, advice: &str) -> Markup {
+    html! { div.empty { p { strong { (title) } } p.muted { (advice) } } }
+}
+
+/// `tone` is `good`, `note`, `warning` or `problem`.
+pub(super) fn badge(tone: &str, text: impl Display) -> Markup {
+    html! { span.badge.(tone) { (text) } }
+}
+
+pub(super) fn state_badge(state: &EventState) -> Markup {
+    let tone = match state {
+        EventState::Published => "good",
+        EventState::Quarantined => "problem",
+        EventState::Retrying | EventState::Waiting => "warning",
+        _ => "note",
+    };
+    badge(tone, state)
+}
+
+pub(super) fn time(time: DateTime<Utc>) -> Markup {
+    let exact = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+    html! { time datetime=(exact) title=(exact) { (time.format("%Y-%m-%d %H:%M:%S")) " UTC" } }
+}
+
+pub(super) fn duration(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} d", seconds / 86_400),
+    }
+}
+
+/// Formats a count with thousands separators.
+pub(super) fn number(count: u64) -> String {
+    if count < 1_000 { count.to_string() } else { format!("{},{:03}", number(count / 1_000), count % 1_000) }
+}
+
+/// Renders a message from the library, in which backticks mark code.
+pub(super) fn message(text: &str) -> Markup {
+    html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 0 { (part) } @else { code { (part) } } } }
+}
+
+/// Renders the fields that end every repair form. The checkbox only appears if there is a `confirmation`.
+pub(super) fn submit(label: &str, reason: &str, confirmation: Option<&str>) -> Markup {
+    html! {
+        label { "Reason" input name="reason" value=(reason) required placeholder="Recorded in the audit log"; }
+        @if let Some(confirmation) = confirmation {
+            label.check { input type="checkbox" name="confirm" value="true" required; (confirmation) }
+        }
+        button.danger[confirmation.is_some()] { (label) }
+    }
+}

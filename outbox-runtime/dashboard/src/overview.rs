@@ -1,0 +1,254 @@
+//! The overview: problems first, then the backlog, throughput, relays, consumers and slots.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Extension,
+    extract::{Query, State},
+};
+use maud::{Markup, html};
+use serde::Deserialize;
+use tokio::{sync::Mutex, time::Instant};
+
+use super::{
+    html::{badge, duration, empty, message, number, table, url},
+    page::{Context, PageResult},
+    payload::library_message,
+};
+use outbox_runtime::{
+    StoreError,
+    admin::{self, Finding, Schema, Severity, SlotState, Status, Throughput, repair::Target},
+};
+
+const REFRESH_SECONDS: u8 = 5;
+/// Open tabs share a snapshot for this long.
+const CACHE_TTL: Duration = Duration::from_secs(2);
+/// Each chart costs one query.
+const MAX_CONSUMER_CHARTS: usize = 11;
+const CHART_BARS: u64 = 60;
+
+#[derive(Debug, Default)]
+pub(super) struct Cache(Mutex<Option<(Instant, Arc<Snapshot>)>>);
+
+#[derive(Debug)]
+struct Snapshot {
+    status: Status,
+    findings: Vec<Finding>,
+    consumers: Vec<String>,
+    charts: Vec<(String, Throughput)>,
+}
+
+impl Snapshot {
+    async fn take(context: &Context) -> Result<Self, StoreError> {
+        let db = &context.db;
+        let (status, mut findings) = (admin::status(db).await?, admin::examine_quickly(db).await?);
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        let mut charts = Vec::new();
+        if status.producer_id.is_some() {
+            charts.push(("Recorded in the outbox".to_owned(), admin::throughput(db, Target::Outbox).await?));
+        }
+        let mut consumers = Vec::new();
+        if context.has(Schema::Inbox).await? {
+            consumers.extend(admin::consumers(db).await?);
+        }
+        for name in consumers.iter().take(MAX_CONSUMER_CHARTS) {
+            charts.push((format!("Processed by {name}"), admin::throughput(db, Target::Consumer(name)).await?));
+        }
+        Ok(Self { status, findings, consumers, charts })
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Parameters {
+    #[serde(default)]
+    paused: bool,
+}
+
+pub(super) async fn show(
+    Extension(context): Extension<Context>,
+    State(cache): State<Arc<Cache>>,
+    Query(Parameters { paused }): Query<Parameters>,
+) -> PageResult {
+    let mut cached = cache.0.lock().await;
+    let snapshot = if let Some((_, snapshot)) = cached.as_ref().filter(|(taken_at, _)| taken_at.elapsed() < CACHE_TTL) {
+        Arc::clone(snapshot)
+    } else {
+        let snapshot = Arc::new(Box::pin(Snapshot::take(&context)).await?);
+        Arc::clone(&cached.insert((Instant::now(), snapshot)).1)
+    };
+    drop(cached);
+    let Snapshot { status, findings, consumers, charts } = &*snapshot;
+    let (issues, others): (Vec<_>, Vec<_>) = findings.iter().partition(|finding| finding.severity >= Severity::Warning);
+    let body = html! {
+        p.muted {
+            @if let Some(id) = &status.producer_id { "Producer " code { (id) } " · " }
+            @if paused { a href="overview" { "Resume refreshing" } }
+            @else { "Refreshes every " (REFRESH_SECONDS) " seconds · " a href="overview?paused=true" { "Pause" } }
+        }
+        @if issues.is_empty() { p.notice.good { strong { "Healthy." } " No problems were found." } }
+        @for finding in issues { (issue(&context, finding)) }
+        (summary(status))
+        h2 { "Throughput" }
+        div.charts { @for (title, throughput) in charts { (chart(title, throughput)) } }
+        @if status.producer_id.is_some() { h2 #relays { "Relays" } (relays(status)) }
+        @if !consumers.is_empty() { h2 #consumers { "Consumers" } (consumer_table(status, consumers)) }
+        @if !status.slots.is_empty() { h2 #slots { "Replication slots" } (slots(status)) }
+        h2 #checks { "Other checks" }
+        (table(&["Result", "Check", "Details"], &html! {
+            @for finding in others {
+                tr {
+                    td { (if finding.severity == Severity::Good { badge("good", "passed") } else { badge("note", "note") }) }
+                    td { (finding.subject) }
+                    td { (library_message(&context, &finding.found)) @if !finding.remedy.is_empty() { p.muted { (message(&finding.remedy)) } } }
+                }
+            }
+        }))
+        p.muted { code { "outbox doctor" } " also checks privileges and reads the whole log." }
+    };
+    Ok(context.refreshing_page("overview", "Overview", (!paused).then_some(REFRESH_SECONDS), &body))
+}
+
+fn issue(context: &Context, finding: &Finding) -> Markup {
+    let (tone, label) =
+        if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
+    let link = match finding.subject {
+        "quarantine" | "consumers" => Some(("dead-letters", "Open the dead letters")),
+        "broker" => Some(("events?state=unpublished", "Show unpublished events")),
+        "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
+        "relays" => Some(("#relays", "Show the relays")),
+        "slots" => Some(("#slots", "Show the slots")),
+        _ => None,
+    };
+    html! {
+        div.notice.(tone) {
+            p { strong { (label) ": " } (library_message(context, &finding.found)) }
+            p {
+                @if let Some((href, text)) = link { a href=(href) { (text) } " · " }
+                span.muted { (message(&finding.remedy)) }
+            }
+        }
+    }
+}
+
+fn summary(status: &Status) -> Markup {
+    let tile = |label: &str, value: String, href: &str, is_problem: bool| {
+        html! { a.tile.problem[is_problem] href=(href) { span.muted { (label) } strong { (value) } } }
+    };
+    let count = |label, count: u64, href| tile(label, number(count), href, count > 0);
+    let backlog = &status.backlog;
+    let pending = format!("{}{}", if backlog.is_estimated { "≈ " } else { "" }, number(backlog.pending));
+    html! {
+        div.tiles {
+            @if status.producer_id.is_some() {
+                (tile("Pending events", pending, "events?state=unpublished", false))
+                (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
+                (tile("Retrying", number(backlog.retrying()), "events?state=retrying", false))
+                (count("Quarantined", backlog.quarantined, "dead-letters"))
+            }
+            (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "dead-letters"))
+            (count("Stuck sagas", status.sagas.iter().map(|saga| saga.stuck).sum(), "sagas?phase=stuck"))
+        }
+    }
+}
+
+fn chart(title: &str, Throughput { window, by_age, .. }: &Throughput) -> Markup {
+    let step = window.as_secs().div_ceil(CHART_BARS).max(1);
+    let bars = window.as_secs().div_ceil(step).max(1);
+    let count = |bar: u64| by_age.range(bar * step..(bar + 1) * step).map(|(_, events)| events).sum::<u64>();
+    let peak = (0..bars).map(count).max().unwrap_or(0);
+    let total = format!("{} events", number(by_age.values().sum()));
+    html! {
+        figure.chart {
+            figcaption { (title) span.muted { (total) } }
+            svg viewBox={ "0 0 " (bars * 10) " 100" } preserveAspectRatio="none" role="img" aria-label=(total) {
+                @for (bar, events) in (0..bars).map(|bar| (bar, count(bar))).filter(|(_, events)| *events > 0) {
+                    @let height = (events * 100).div_ceil(peak);
+                    rect x=((bars - 1 - bar) * 10 + 1) y=(100 - height) width="8" height=(height) {
+                        title { (number(events)) " events" }
+                    }
+                }
+            }
+            div.axis.muted {
+                span { (duration(*window)) " ago" }
+                span { "peak " (number(peak)) " per " (duration(Duration::from_secs(step))) }
+                span { "now" }
+            }
+        }
+    }
+}
+
+fn relays(status: &Status) -> Markup {
+    if status.relays.is_empty() {
+        return match &status.debezium_slot {
+            Some(_) => empty("Debezium publishes this outbox", "Its replication slot shows its progress."),
+            None => empty("No relay is running", "Events wait in the outbox until a relay starts."),
+        };
+    }
+    // The stylesheet has six colours.
+    let colour = |relay: &str| {
+        status.relays.iter().position(|known| known.relay == relay).map(|index| format!("c{}", index % 6))
+    };
+    html! {
+        div.lanes role="img" aria-label="Lanes by relay" {
+            @for lane in &status.lanes {
+                @let owner = lane.relay.as_deref();
+                span.lane.(owner.and_then(colour).unwrap_or_default()) title={ "Lane " (lane.lane) ": " (owner.unwrap_or("unclaimed")) } {}
+            }
+        }
+        (table(&["Relay", "State", "Lanes", "Started"], &html! {
+            @for relay in &status.relays {
+                tr {
+                    td { span.lane.(colour(&relay.relay).unwrap_or_default()) {} " " code { (relay.relay) } }
+                    td {
+                        @if !relay.is_live { (badge("warning", "expired")) }
+                        @else if relay.is_standby { (badge("warning", "standby")) }
+                        @else if relay.error.is_some() { (badge("problem", "failing")) }
+                        @else { (badge("good", "live")) }
+                    }
+                    td { (relay.lanes) " of " (status.lanes.len()) }
+                    td { (duration(relay.age)) " ago" }
+                }
+            }
+        }))
+    }
+}
+
+fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
+    let rows = html! {
+        @for name in consumers {
+            @let parked: Vec<_> = status.parked.iter().filter(|parked| parked.consumer == *name).collect();
+            tr {
+                td { a href=(url("dead-letters", &[("consumer", name)])) { (name) } }
+                td {
+                    @if status.rebuilds.iter().any(|rebuild| rebuild.consumer == *name) { (badge("note", "rebuilding")) " " }
+                    @if parked.is_empty() { (badge("good", "none")) }
+                    @for group in &parked {
+                        @match &group.reason {
+                            Some(reason) => (badge("problem", format_args!("{} {reason}", number(group.events)))),
+                            None => (badge("warning", format_args!("{} blocked", number(group.events)))),
+                        }
+                        " "
+                    }
+                }
+                td { (parked.iter().map(|group| group.oldest).max().map_or("–".into(), duration)) }
+            }
+        }
+    };
+    table(&["Consumer", "Parked events", "Oldest"], &rows)
+}
+
+fn slots(status: &Status) -> Markup {
+    let size = |bytes: u64| format!("{} MiB", number(bytes >> 20));
+    let rows = html! {
+        @for slot in &status.slots {
+            tr {
+                td { code { (slot.name) } }
+                td { (badge(if slot.state == SlotState::Active { "good" } else { "problem" }, slot.state)) }
+                td { (size(slot.lag_bytes)) }
+                td { (size(slot.retained_bytes)) }
+                td { (slot.headroom_bytes.map_or("–".into(), size)) }
+            }
+        }
+    };
+    table(&["Slot", "State", "Lag", "Retained", "Headroom"], &rows)
+}

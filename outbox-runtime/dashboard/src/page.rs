@@ -1,0 +1,188 @@
+//! The layout of pages, and the responses for errors.
+
+use std::error::Error;
+
+use axum::{
+    http::StatusCode,
+    response::{Html, IntoResponse, Response},
+};
+use maud::{DOCTYPE, Markup, html};
+use sea_orm::DatabaseConnection;
+
+use super::access::Access;
+use outbox_runtime::{
+    StoreError,
+    admin::{
+        self, Schema,
+        repair::{Audit, RepairError},
+        sagas::SagaError,
+    },
+};
+
+const SECTIONS: [(&str, &str); 6] = [
+    ("overview", "Overview"),
+    ("events", "Events"),
+    ("dead-letters", "Dead letters"),
+    ("sagas", "Sagas"),
+    ("catalogue", "Catalogue"),
+    ("audit", "Audit log"),
+];
+
+const MAX_ERROR_CHARS: usize = 2_000;
+
+pub(super) type PageResult = Result<Response, PageError>;
+
+/// The request extension that every handler receives.
+#[derive(Clone, Debug)]
+pub(super) struct Context {
+    pub(super) db: DatabaseConnection,
+    pub(super) access: Access,
+}
+
+impl Context {
+    /// Renders a page. `section` is the path of its entry in the navigation.
+    pub(super) fn page(&self, section: &str, title: &str, content: &Markup) -> Response {
+        self.refreshing_page(section, title, None, content)
+    }
+
+    /// Renders a page that reloads itself after `seconds`, if given.
+    pub(super) fn refreshing_page(
+        &self,
+        section: &str,
+        title: &str,
+        seconds: Option<u8>,
+        content: &Markup,
+    ) -> Response {
+        layout(Some(&self.access), section, title, seconds, content).into_response()
+    }
+
+    pub(super) async fn has(&self, schema: Schema) -> Result<bool, StoreError> {
+        Ok(admin::installed_schemas(&self.db).await?.contains(&schema))
+    }
+
+    /// Returns the audit entry for a form, or the problem with the form.
+    pub(super) fn audit<'a>(&'a self, reason: &'a str, is_confirmed: bool) -> Result<Audit<'a>, String> {
+        let audit = Audit { actor: self.access.user().unwrap_or_default(), reason: reason.trim() };
+        if audit.validate().is_err() {
+            Err("Enter a reason for the audit log.".into())
+        } else if is_confirmed {
+            Ok(audit)
+        } else {
+            Err("Select the checkbox to confirm this repair.".into())
+        }
+    }
+}
+
+fn layout(access: Option<&Access>, section: &str, title: &str, refresh: Option<u8>, content: &Markup) -> Html<String> {
+    let markup = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width, initial-scale=1";
+                @if let Some(seconds) = refresh { meta http-equiv="refresh" content=(seconds); }
+                title { (title) " · outbox" }
+                link rel="stylesheet" href="style.css";
+            }
+            body {
+                a.skip href="#content" { "Skip to content" }
+                header {
+                    a.brand href="overview" { "outbox" }
+                    nav aria-label="Sections" {
+                        @for (path, label) in SECTIONS {
+                            a href=(path) aria-current=[(path == section).then_some("page")] { (label) }
+                        }
+                    }
+                    @if let Some(access) = access {
+                        span.user {
+                            (access.user().unwrap_or_default())
+                            @if !access.may_repair() { " · read-only" }
+                        }
+                    }
+                }
+                main #content { h1 { (title) } (content) }
+            }
+        }
+    };
+    Html(markup.into_string())
+}
+
+#[derive(Debug)]
+pub(super) enum PageError {
+    Forbidden(&'static str),
+    NotFound(String),
+    /// The form was based on an outdated page.
+    Conflict(String),
+    Invalid(String),
+    Unavailable(String),
+}
+
+impl PageError {
+    fn unavailable(error: &(dyn Error + 'static)) -> Self {
+        // The causes can quote stored data, so only the log has them.
+        tracing::warn!(error = chain(error), "dashboard request failed");
+        Self::Unavailable(error.to_string())
+    }
+}
+
+/// Formats an error followed by its causes.
+pub(super) fn chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+        // Some errors already include their cause.
+        if !text.ends_with(&cause) {
+            text.push_str(": ");
+            text.push_str(&cause);
+        }
+    }
+    text.chars().take(MAX_ERROR_CHARS).collect()
+}
+
+impl From<StoreError> for PageError {
+    fn from(error: StoreError) -> Self {
+        Self::unavailable(&error)
+    }
+}
+
+impl From<RepairError> for PageError {
+    fn from(error: RepairError) -> Self {
+        match error {
+            RepairError::Store(error) => error.into(),
+            RepairError::Changed(_)
+            | RepairError::NotHeld(_)
+            | RepairError::NotParked { .. }
+            | RepairError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<SagaError> for PageError {
+    fn from(error: SagaError) -> Self {
+        match error {
+            SagaError::Store(error) => error.into(),
+            SagaError::Changed { .. } => Self::Conflict(error.to_string()),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl IntoResponse for PageError {
+    fn into_response(self) -> Response {
+        let (status, title, message, advice) = match &self {
+            Self::Forbidden(message) => (StatusCode::FORBIDDEN, "Not allowed", *message, "Nothing was changed."),
+            Self::NotFound(message) => (StatusCode::NOT_FOUND, "Not found", &**message, ""),
+            Self::Conflict(message) => {
+                let advice = "This request changed nothing. The audit log shows whether the repair was already made.";
+                (StatusCode::CONFLICT, "The page was out of date", &**message, advice)
+            }
+            Self::Invalid(message) => (StatusCode::UNPROCESSABLE_ENTITY, "Invalid request", &**message, ""),
+            Self::Unavailable(message) => {
+                let advice = "The server's log has the details. If you submitted a repair, check the audit log.";
+                (StatusCode::SERVICE_UNAVAILABLE, "The database is unavailable", &**message, advice)
+            }
+        };
+        let content = html! { p.notice.problem role="alert" { (message) } p.muted { (advice) } };
+        (status, layout(None, "", title, None, &content)).into_response()
+    }
+}

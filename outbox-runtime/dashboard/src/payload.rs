@@ -1,0 +1,124 @@
+//! Shows payloads without disclosing redacted fields.
+
+use maud::{Markup, html};
+use serde_json::Value;
+
+use super::{
+    html::message,
+    page::{Context, PageError, chain},
+};
+use outbox_runtime::{DecodeError, EventDescriptor, RawEvent, admin::catalogue, redacted};
+
+/// Longer payloads are cut off, except in the editor.
+const MAX_DISPLAYED_CHARS: usize = 100_000;
+
+/// Whether a page shows redacted fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Visibility {
+    Redacted,
+    Revealed,
+}
+
+impl Visibility {
+    /// Checks and logs a request to reveal the payload of `subject`.
+    pub(super) fn new(context: &Context, reveal: bool, subject: impl std::fmt::Display) -> Result<Self, PageError> {
+        if !reveal {
+            return Ok(Self::Redacted);
+        }
+        if !context.access.may_reveal() {
+            return Err(PageError::Forbidden("You do not have permission to reveal payloads."));
+        }
+        tracing::info!(user = context.access.user(), subject = subject.to_string(), "payload revealed");
+        Ok(Self::Revealed)
+    }
+
+    /// Renders the link that reveals the payloads on the page at `url`, if the user may follow it.
+    pub(super) fn link(self, context: &Context, url: &str) -> Markup {
+        html! {
+            @if self == Self::Revealed {
+                a href=(url) { "Hide redacted fields" }
+            } @else if context.access.may_reveal() {
+                a href={ (url) "&reveal=true" } { "Reveal redacted fields" }
+            }
+        }
+    }
+}
+
+/// Renders a payload, next to its upcast form if this program knows a newer version.
+pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> Markup {
+    let is_revealed = visibility == Visibility::Revealed;
+    let upcast = catalogue::upcast(event);
+    // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
+    let has_redacted_fields = !redacted(&event.event_type, event.version, &Value::Null).is_null();
+    let rules = if upcast.is_err() && has_redacted_fields { "" } else { &event.event_type };
+    let stored = if is_revealed { event.payload.clone() } else { redacted(rules, event.version, &event.payload) };
+    let latest = EventDescriptor::find(&event.event_type).map(|descriptor| descriptor.latest_version);
+    html! {
+        div.columns {
+            figure {
+                figcaption { (title) ", version " (event.version) }
+                (json(&stored))
+                @if latest.is_none() && stored != event.payload {
+                    p.muted { "This program does not know the event type, so all values are redacted." }
+                }
+            }
+            @match upcast {
+                Ok(Some(upcast)) if upcast.version != event.version => figure {
+                    figcaption { "Upcast to version " (upcast.version) }
+                    (json(&if is_revealed { upcast.payload } else { redact_upcast(&upcast, &stored, &event.payload) }))
+                },
+                Ok(_) => {},
+                Err(error) => p.notice.warning { (message(&describe(&error, visibility))) },
+            }
+        }
+    }
+}
+
+/// An upcaster can move a redacted value into any field. If the stored payload has one, only the fields that are the
+/// same in its `visible` form are safe to show.
+fn redact_upcast(upcast: &RawEvent, visible: &Value, stored: &Value) -> Value {
+    let mut payload = redacted(&upcast.event_type, upcast.version, &upcast.payload);
+    if visible != stored {
+        let Value::Object(fields) = &mut payload else { return "[redacted]".into() };
+        for (_, value) in fields.iter_mut().filter(|(name, value)| visible.get(name) != Some(value)) {
+            *value = "[redacted]".into();
+        }
+    }
+    payload
+}
+
+/// The library redacts its own errors, but an upcaster's error may quote anything.
+pub(super) fn describe(error: &DecodeError, visibility: Visibility) -> String {
+    let is_safe = visibility == Visibility::Revealed || matches!(error, DecodeError::Payload { .. });
+    if is_safe { chain(error) } else { error.to_string() }
+}
+
+/// Renders the stored error of a handler or publisher, which may quote redacted fields.
+pub(super) fn stored_error(context: &Context, error: &str) -> Markup {
+    html! {
+        @if context.access.may_reveal() { samp { (error) } }
+        @else { span.muted { "The error message requires the reveal permission." } }
+    }
+}
+
+/// Renders a library message. Any error that it quotes is rendered as a [`stored_error`].
+pub(super) fn library_message(context: &Context, text: &str) -> Markup {
+    const PRECEDE_AN_ERROR: [&str; 7] = [
+        "skipped automatically:",
+        "cannot publish:",
+        "lanes to others:",
+        "cannot be read:",
+        "not checked:",
+        "cannot process the deadline:",
+        "panicked",
+    ];
+    let end = PRECEDE_AN_ERROR.iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
+    let (own, quoted) = end.and_then(|end| text.split_at_checked(end)).unwrap_or((text, ""));
+    html! { (message(own)) @if !quoted.is_empty() { " " (stored_error(context, quoted.trim_start_matches([':', ' ']))) } }
+}
+
+pub(super) fn json(value: &Value) -> Markup {
+    let text = format!("{value:#}");
+    let shown = text.char_indices().nth(MAX_DISPLAYED_CHARS).and_then(|(end, _)| text.get(..end));
+    html! { pre tabindex="0" { (shown.unwrap_or(&text)) @if shown.is_some() { "…" } } }
+}

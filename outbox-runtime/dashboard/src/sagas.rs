@@ -1,0 +1,212 @@
+//! Listing and repairing saga instances.
+
+use axum::{
+    Extension, Form,
+    extract::Query,
+    response::{IntoResponse as _, Redirect},
+};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use super::{
+    html::{PAGE_SIZE, badge, empty, submit, table, time, url},
+    page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
+};
+use outbox_runtime::{
+    admin::{
+        Schema,
+        sagas::{self, SagaError, SagaFilter, SagaInstance},
+    },
+    saga::{Phase, Progress, Repair},
+};
+
+const STUCK: &str = "stuck";
+const PHASES: [Phase; 4] = [Phase::Running, Phase::Compensating, Phase::Completed, Phase::Compensated];
+/// Each repair with its title, its effect and the confirmation that it requires.
+const REPAIRS: [(Repair, &str, &str, Option<&str>); 3] = [
+    (Repair::Retry, "Retry", "Sends the current command or compensation again.", None),
+    (
+        Repair::Resolve,
+        "Resolve",
+        "Continues as if the current step had succeeded.",
+        Some("I have done this step by hand"),
+    ),
+    (Repair::Abort, "Abort", "Compensates the current step and all earlier ones.", Some("Undo this saga")),
+];
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Search {
+    name: String,
+    key: String,
+    phase: String,
+    after_name: String,
+    after_key: String,
+}
+
+fn saga_url(name: &str, key: &str) -> String {
+    url("saga", &[("name", name), ("key", key)])
+}
+
+fn phase_badge(progress: &Progress) -> Markup {
+    let tone = match progress.phase() {
+        Phase::Completed => "good",
+        Phase::Compensating => "warning",
+        _ => "note",
+    };
+    html! { (badge(tone, progress.phase())) @if progress.stuck_reason().is_some() { " " (badge("problem", STUCK)) } }
+}
+
+pub(super) async fn list(Extension(context): Extension<Context>, Query(search): Query<Search>) -> PageResult {
+    if !search.key.is_empty() {
+        return Ok(Redirect::to(&saga_url(search.name.trim(), &search.key)).into_response());
+    }
+    let filter = SagaFilter {
+        name: Some(search.name.trim()).filter(|name| !name.is_empty()),
+        phase: PHASES.into_iter().find(|phase| phase.to_string() == search.phase),
+        stuck: search.phase == STUCK,
+        after: Some((&search.after_name, &search.after_key)),
+    };
+    let instances = if context.has(Schema::Inbox).await? {
+        sagas::list(&context.db, &filter, PAGE_SIZE).await?
+    } else {
+        Vec::new()
+    };
+    let rows = html! {
+        @for SagaInstance { name, key, progress, started_at, .. } in &instances {
+            tr {
+                td { (name) }
+                td { a href=(saga_url(name, key)) { (key) } }
+                td { (phase_badge(progress)) }
+                td { (progress.step()) }
+                td { (time(*started_at)) }
+            }
+        }
+    };
+    let body = html! {
+        form.filters action="sagas" role="search" {
+            label { "Saga" input name="name" value=(search.name); }
+            label { "Key (requires the saga)" input name="key"; }
+            label {
+                "Phase"
+                select name="phase" {
+                    option value="" { "any" }
+                    @for phase in std::iter::once(STUCK.to_owned()).chain(PHASES.map(|phase| phase.to_string())) {
+                        option selected[phase == search.phase] { (phase) }
+                    }
+                }
+            }
+            button { "Search" }
+        }
+        @if instances.is_empty() { (empty("No matching sagas", "Instances appear here when a consumer of this database runs a saga.")) }
+        @else { (table(&["Saga", "Key", "Phase", "Step", "Started"], &rows)) }
+        @if let Some(last) = instances.last().filter(|_| instances.len() == PAGE_SIZE as usize) {
+            @let next = [("name", &*search.name), ("phase", &search.phase), ("after_name", &last.name), ("after_key", &last.key)];
+            p { a.button href=(url("sagas", &next)) { "Next page" } }
+        }
+    };
+    Ok(context.page("sagas", "Sagas", &body))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Selection {
+    name: String,
+    key: String,
+    reveal: bool,
+}
+
+async fn find(context: &Context, name: &str, key: &str) -> Result<SagaInstance, PageError> {
+    let found = if context.has(Schema::Inbox).await? && !key.is_empty() {
+        sagas::find(&context.db, name, key).await?
+    } else {
+        None
+    };
+    found.ok_or_else(|| PageError::NotFound(format!("Saga {name:?} has no instance with the key {key:?}.")))
+}
+
+/// Identifies the state of an instance, even among instances that have reused its key.
+fn version(instance: &SagaInstance) -> String {
+    format!("{}.{}", instance.started_at.timestamp_micros(), instance.revision)
+}
+
+pub(super) async fn show(Extension(context): Extension<Context>, Query(selection): Query<Selection>) -> PageResult {
+    let Selection { name, key, reveal } = &selection;
+    let visibility = Visibility::new(&context, *reveal, format_args!("{name}/{key}"))?;
+    let instance = find(&context, name, key).await?;
+    let progress = &instance.progress;
+    let text = |text: &str| payload::library_message(&context, text);
+    let repairs: Vec<_> = REPAIRS.iter().filter(|(repair, ..)| progress.repair_obstacle(*repair).is_none()).collect();
+    let body = html! {
+        @if let Some(repair) = progress.requested_repair() {
+            p.notice.good role="status" {
+                "A consumer will " (repair) " this saga shortly. " a href=(saga_url(name, key)) { "Refresh" }
+            }
+        }
+        @if let Some(reason) = progress.stuck_reason() { p.notice.problem { strong { "Stuck: " } (text(reason)) } }
+        ol.steps aria-label="Steps" {
+            @for step in progress.steps() {
+                li aria-current=[(step == progress.step() && !progress.phase().is_finished()).then_some("step")] { (step) }
+            }
+        }
+        dl {
+            dt { "Phase" } dd { (phase_badge(progress)) }
+            @if let Some(cause) = progress.cause() { dt { "Cause" } dd { (text(&cause.to_string())) } }
+            dt { "Started" } dd { (time(instance.started_at)) }
+            @if let Some(deadline) = instance.deadline { dt { "Deadline" } dd { (time(deadline)) } }
+            dt { "Commands" }
+            dd { a href=(url("events", &[("aggregate_type", name), ("aggregate_id", key)])) { "Show the events" } }
+        }
+        h2 { "History" }
+        (table(&["Time", "Phase", "Step", "Change"], &html! {
+            @for entry in progress.history() {
+                tr { td { (time(entry.at)) } td { (entry.phase) } td { (entry.step) } td { (text(&entry.change.to_string())) } }
+            }
+        }))
+        @if let Some(state) = progress.state() {
+            h2 { "State" (visibility.link(&context, &saga_url(name, key))) }
+            (payload::panels("Stored", &state, visibility))
+        }
+        @if context.access.may_repair() && !repairs.is_empty() {
+            h2 { "Repair" }
+            div.columns {
+                @for (repair, title, effect, confirmation) in repairs {
+                    form.card id=(repair) method="post" action=(saga_url(name, key)) {
+                        h3 { (title) }
+                        p.muted { (effect) }
+                        input type="hidden" name="version" value=(version(&instance));
+                        input type="hidden" name="repair" value=(repair);
+                        (submit(title, "", *confirmation))
+                    }
+                }
+            }
+        }
+    };
+    Ok(context.page("sagas", &format!("{name} {key}"), &body))
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct RepairForm {
+    version: String,
+    repair: Repair,
+    #[serde(default)]
+    reason: String,
+    #[serde(default)]
+    confirm: bool,
+}
+
+pub(super) async fn repair(
+    Extension(context): Extension<Context>,
+    Query(Selection { name, key, .. }): Query<Selection>,
+    Form(form): Form<RepairForm>,
+) -> PageResult {
+    let audit =
+        context.audit(&form.reason, form.confirm || form.repair == Repair::Retry).map_err(PageError::Invalid)?;
+    let instance = find(&context, &name, &key).await?;
+    if version(&instance) != form.version {
+        return Err(SagaError::Changed { name, key }.into());
+    }
+    sagas::repair(&context.db, &instance, form.repair, audit).await?;
+    Ok(Redirect::to(&saga_url(&name, &key)).into_response())
+}

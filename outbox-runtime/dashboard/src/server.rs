@@ -1,0 +1,173 @@
+//! Routing, and the checks and limits that apply to every request.
+
+use std::{io, net::Ipv4Addr, sync::Arc};
+
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::{OriginalUri, Request, State},
+    http::{HeaderValue, StatusCode, header, request::Parts},
+    middleware::{self, Next},
+    response::{IntoResponse as _, Redirect, Response},
+    routing::{get, post},
+};
+use sea_orm::DatabaseConnection;
+use tokio::{net::TcpListener, sync::Semaphore, time::timeout};
+use tower_http::csrf::CsrfLayer;
+use uuid::Uuid;
+
+use super::{
+    access::Access,
+    audit, catalogue,
+    database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
+    dead_letters, events, overview,
+    page::{Context, PageError},
+    sagas,
+};
+
+/// The default limit of axum's extractors.
+const MAX_BODY_BYTES: usize = 2 << 20;
+const SECURITY_HEADERS: [(header::HeaderName, &str); 4] = [
+    (header::CACHE_CONTROL, "no-store"),
+    (
+        header::CONTENT_SECURITY_POLICY,
+        "default-src 'none'; style-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    ),
+    (header::REFERRER_POLICY, "same-origin"),
+    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+];
+
+/// A web dashboard for the outbox and inbox tables of one database. See the [crate documentation](crate).
+///
+/// It handles two requests at a time, and responds with status 503 if one takes more than 10 seconds. On PostgreSQL
+/// without a pooler, it opens up to two connections of its own, whose statements have the same timeout. A repair that
+/// has started finishes even if the browser disconnects.
+#[derive(Clone, derive_more::Debug)]
+pub struct Dashboard {
+    database: Arc<Database>,
+    #[debug(skip)]
+    authorize: Arc<dyn Fn(&Parts) -> Access + Send + Sync>,
+    permits: Arc<Semaphore>,
+}
+
+impl Dashboard {
+    /// Creates a dashboard that calls `authorize` for every request.
+    ///
+    /// The dashboard does not authenticate users. Do that in a middleware, and read its result in `authorize`. Forms are
+    /// protected against cross-site requests by the `Sec-Fetch-Site` and `Origin` headers.
+    pub fn new(db: DatabaseConnection, authorize: impl Fn(&Parts) -> Access + Send + Sync + 'static) -> Self {
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS as usize));
+        Self { database: Arc::new(Database::new(db)), authorize: Arc::new(authorize), permits }
+    }
+
+    /// Returns an axum 0.8 router. Its links are relative, so it works under any prefix and behind a reverse proxy.
+    pub fn router<S: Clone + Send + Sync + 'static>(self) -> Router<S> {
+        let stylesheet = ([(header::CONTENT_TYPE, "text/css; charset=utf-8")], include_str!("style.css"));
+        Router::new()
+            .route("/overview", get(overview::show).with_state(Arc::default()))
+            .route("/events", get(events::search))
+            .route("/event", get(events::show))
+            .route("/dead-letters", get(dead_letters::list).post(dead_letters::retry_group))
+            .route("/dead-letter", get(dead_letters::show))
+            .route("/repair", post(dead_letters::repair))
+            .route("/sagas", get(sagas::list))
+            .route("/saga", get(sagas::show).post(sagas::repair))
+            .route("/catalogue", get(catalogue::show))
+            .route("/audit", get(audit::show))
+            .route_layer(middleware::from_fn_with_state(self.clone(), limit))
+            .route("/", get(index))
+            .route("/style.css", get(stylesheet))
+            .route_layer(CsrfLayer::new())
+            .route_layer(middleware::from_fn_with_state(self, authorize))
+    }
+
+    /// Binds a server to `port` on 127.0.0.1, or to a free port if that is 0.
+    ///
+    /// The server's URL contains a random secret, and all other URLs respond with status 403. This keeps out other users
+    /// of the machine, and web pages that reach it through DNS rebinding.
+    ///
+    /// # Errors
+    /// Returns an error if the port is unavailable.
+    pub async fn bind_local(self, port: u16) -> io::Result<LocalServer> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+        let prefix = format!("/{}", Uuid::new_v4().simple());
+        let url = format!("http://{}{prefix}", listener.local_addr()?);
+        let router = Router::new().nest(&prefix, self.router()).fallback(StatusCode::FORBIDDEN);
+        Ok(LocalServer { listener, router, url })
+    }
+}
+
+/// A dashboard that is bound to a local port. Created by [`Dashboard::bind_local`].
+#[derive(derive_more::Debug)]
+#[must_use = "the server handles no requests until you call `run`"]
+pub struct LocalServer {
+    listener: TcpListener,
+    #[debug(skip)]
+    router: Router,
+    #[debug(skip)]
+    url: String,
+}
+
+impl LocalServer {
+    /// Returns the URL of the dashboard. Treat it like a password.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Accepts connections until the future is dropped.
+    ///
+    /// # Errors
+    /// Returns the error of [`axum::serve()`], which currently retries all errors.
+    pub async fn run(self) -> io::Result<()> {
+        axum::serve(self.listener, self.router).await
+    }
+}
+
+/// Redirects to a URL from which relative links work, whether or not the prefix ends with a slash.
+async fn index(OriginalUri(uri): OriginalUri) -> Redirect {
+    match uri.path().rsplit('/').next().unwrap_or_default() {
+        "" => Redirect::to("overview"),
+        last => Redirect::to(&format!("./{last}/overview")),
+    }
+}
+
+async fn authorize(State(dashboard): State<Dashboard>, request: Request, next: Next) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let access = (dashboard.authorize)(&parts);
+    let is_safe = parts.method.is_safe();
+    let mut response = if access.user().is_none() {
+        (StatusCode::FORBIDDEN, "You do not have access to this dashboard.").into_response()
+    } else if !is_safe && !access.may_repair() {
+        PageError::Forbidden("You have read-only access.").into_response()
+    } else {
+        parts.extensions.insert(Context { db: dashboard.database.connection(), access });
+        next.run(Request::from_parts(parts, body)).await
+    };
+    if is_safe && response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        response.headers_mut().insert(header::REFRESH, HeaderValue::from_static("15"));
+    }
+    response.headers_mut().extend(SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    response
+}
+
+/// Limits concurrency and time. The handler runs in its own task, so that a disconnect cannot cancel it halfway.
+async fn limit(State(dashboard): State<Dashboard>, request: Request, next: Next) -> Result<Response, PageError> {
+    // Read the body first, so that a slow client holds no permit.
+    let (parts, body) = request.into_parts();
+    let Ok(body) = to_bytes(body, MAX_BODY_BYTES).await else {
+        return Ok(StatusCode::PAYLOAD_TOO_LARGE.into_response());
+    };
+    // PostgreSQL rejects U+0000 in parameters, which would look like an outage.
+    if parts.uri.query().is_some_and(|query| query.contains("%00")) || body.windows(3).any(|bytes| bytes == b"%00") {
+        return Err(PageError::Invalid("The request contains the character U+0000.".into()));
+    }
+    let handled = timeout(TIMEOUT, async {
+        let permit = dashboard.permits.acquire_owned().await;
+        let task = tokio::spawn(async move {
+            let _permit = permit;
+            next.run(Request::from_parts(parts, Body::from(body))).await
+        });
+        task.await.unwrap_or_else(|_| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+    });
+    handled.await.map_err(|_| PageError::Unavailable(format!("the request did not finish within {TIMEOUT:?}")))
+}
