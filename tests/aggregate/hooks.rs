@@ -11,7 +11,10 @@ use sea_orm::DbErr;
 use crate::{
     fixtures,
     fixtures::{
-        guarded::{ERRORS, Guarded, error_named, nested::Nested, plain::Plain, versioned::Versioned},
+        guarded::{
+            ERRORS, Guarded, error_named, nested::Nested, plain::Plain, versioned::Versioned,
+            versioned_nested::VersionedNested,
+        },
         tally::Tally,
     },
     support::{Failed, Kind, TestDb, each_database},
@@ -110,6 +113,12 @@ each_database! {
 each_database! {
     async fn hook_error_rolls_back_nested_root(db: TestDb) {
         assert_hook_errors_roll_back::<Nested>(db).await;
+    }
+}
+
+each_database! {
+    async fn hook_error_rolls_back_versioned_nested_root(db: TestDb) {
+        assert_hook_errors_roll_back::<VersionedNested>(db).await;
     }
 }
 
@@ -258,4 +267,5 @@ async fn auto_rollback_ignored_by_hook_stores_nothing() {
     assert_ignored_rollback_is_detected::<Plain>().await;
     assert_ignored_rollback_is_detected::<Versioned>().await;
     assert_ignored_rollback_is_detected::<Nested>().await;
+    assert_ignored_rollback_is_detected::<VersionedNested>().await;
 }

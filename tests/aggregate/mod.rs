@@ -2,6 +2,7 @@
 
 mod append;
 mod cancellation;
+mod children;
 mod concurrency;
 mod hooks;
 mod idempotency;

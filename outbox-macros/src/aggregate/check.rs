@@ -9,7 +9,7 @@ use syn::{
 
 use super::{
     entity::Target,
-    parse::{Args, ReadEntry},
+    parse::{self, Args, Nested, ReadEntry},
 };
 use crate::{
     diagnostics::Diagnostics,
@@ -21,6 +21,9 @@ use crate::{
 /// Type names that SeaORM uses in an entity module.
 const SEA_ORM_NAMES: [&str; 8] =
     ["Model", "ModelEx", "ActiveModel", "ActiveModelEx", "Entity", "Column", "PrimaryKey", "Relation"];
+
+const NESTED_ON_COMPACT: &str = "`nested` requires `#[sea_orm::model]`, because SeaORM cannot save the children of a \
+                                 compact entity; convert the entity to the dense format, or remove `nested`";
 
 /// A validated aggregate. Invalid parts are omitted or replaced by defaults.
 #[derive(Debug)]
@@ -38,17 +41,17 @@ pub(super) struct Aggregate {
     pub(super) events: Vec<Path>,
     /// The event enum. `None` if there are no events or an event has the enum's name.
     pub(super) set: Option<EventSet>,
-    pub(super) row: RowKind,
+    pub(super) version: Option<Version>,
+    pub(super) nested: Option<Nested>,
     pub(super) skips_hooks: bool,
     pub(super) krate: TokenStream,
 }
 
-/// Determines the root's row type and how the row is saved.
+/// The version column, as a field of the model and as a variant of `Column`.
 #[derive(Debug)]
-pub(super) enum RowKind {
-    Plain,
-    Versioned { field: Ident, column: Ident },
-    Nested,
+pub(super) struct Version {
+    pub(super) field: Ident,
+    pub(super) column: Ident,
 }
 
 /// Validates the arguments. Returns `None` if the root's name or its entity is unknown.
@@ -63,14 +66,17 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
             let module = if is_rootless { check_rootless(&args, errors) } else { entity_module(&mut args, errors) };
             (&item.vis, attributes, module, Some(item.ident.clone()))
         }
-        Target::Model(vis) => {
+        Target::Model { vis, is_dense } => {
+            if let Some(nested) = args.nested.take_if(|_| !*is_dense) {
+                errors.push_at(nested.span, NESTED_ON_COMPACT);
+            }
             check_model_keys(&args, errors);
             let is_root_valid = check_root(args.root.as_ref(), errors);
             (vis, Vec::new(), Some(TokenStream::new()), args.root.take().filter(|_| is_root_valid))
         }
     };
     check_names(&args, errors);
-    let row = row_kind(&args, errors);
+    let version = args.version.as_ref().and_then(|field| check_version(field, errors));
     let skips_hooks = skips_hooks(&args, errors);
     let krate = args.krate.map_or_else(|| quote!(::outbox_runtime), |path| path.to_token_stream());
     let (module, root) = (module?, root?);
@@ -103,9 +109,19 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         skips_hooks,
         events,
         set: builder.build(&krate),
-        row,
+        version,
+        nested: args.nested,
         krate,
     })
+}
+
+/// Rejects `nested` below `#[sea_orm::compact_model]`. The attribute on `Model` reports all other errors.
+pub(super) fn check_compact_model_ex(args: TokenStream, errors: &Diagnostics) {
+    let duplicates = Diagnostics::new();
+    if let Some(nested) = parse::args(args, &duplicates).nested {
+        errors.push_at(nested.span, NESTED_ON_COMPACT);
+    }
+    drop(duplicates.into_compile_errors());
 }
 
 /// Validates the struct that becomes the root, and returns the attributes to keep.
@@ -154,7 +170,7 @@ fn entity_module(args: &mut Args, errors: &Diagnostics) -> Option<TokenStream> {
 fn check_rootless(args: &Args, errors: &Diagnostics) -> Option<TokenStream> {
     require_name(args, errors);
     let key = args.key.as_ref()?;
-    if args.nested || args.version.is_some() {
+    if args.nested.is_some() || args.version.is_some() {
         errors
             .push_spanned(key, "`version` and `nested` require an entity; remove them, or replace `key` with `entity`");
     }
@@ -209,7 +225,7 @@ fn check_names(args: &Args, errors: &Diagnostics) {
 
 fn skips_hooks(args: &Args, errors: &Diagnostics) -> bool {
     let Some(span) = args.skip_hooks else { return false };
-    if args.nested {
+    if args.nested.is_some() {
         let message =
             "`skip_hooks` cannot be combined with `nested`, because SeaORM always runs the hooks of nested rows";
         errors.push_at(span, message);
@@ -219,24 +235,14 @@ fn skips_hooks(args: &Args, errors: &Diagnostics) -> bool {
     true
 }
 
-fn row_kind(args: &Args, errors: &Diagnostics) -> RowKind {
-    let kind = if args.nested { RowKind::Nested } else { RowKind::Plain };
-    let Some(field) = &args.version else { return kind };
-    if args.nested {
-        errors.push_spanned(
-            field,
-            "`version` cannot be combined with `nested`; remove `version`, since nested roots are loaded with a lock",
-        );
-        return kind;
-    }
+fn check_version(field: &Ident, errors: &Diagnostics) -> Option<Version> {
     // Derive the `Column` variant name the same way as SeaORM.
-    let column = syn::parse_str::<Ident>(&field.unraw().to_string().to_upper_camel_case());
-    if let Ok(mut column) = column {
-        column.set_span(field.span());
-        return RowKind::Versioned { field: field.clone(), column };
-    }
-    errors.push_spanned(field, format!("`{field}` is not a valid column name"));
-    kind
+    let Ok(mut column) = syn::parse_str::<Ident>(&field.unraw().to_string().to_upper_camel_case()) else {
+        errors.push_spanned(field, format!("`{field}` is not a valid column name"));
+        return None;
+    };
+    column.set_span(field.span());
+    Some(Version { field: field.clone(), column })
 }
 
 /// Builds the event enum from `events(…)` and `reads(…)`, rejecting duplicates.

@@ -1,6 +1,7 @@
 //! Checks that `#[aggregate]` is applied to a unit struct or a SeaORM entity. SeaORM validates the fields.
 
-use proc_macro2::{Ident, TokenStream};
+use proc_macro2::{Ident, TokenStream, TokenTree};
+use quote::ToTokens as _;
 use syn::{
     Attribute, Fields, ItemStruct, Meta, Path, Token, Visibility,
     ext::IdentExt as _,
@@ -23,7 +24,7 @@ pub(super) enum Target {
     /// A unit struct, which is replaced by the root.
     Root(Box<ItemStruct>),
     /// An entity's model, next to which the root is generated.
-    Model(Visibility),
+    Model { vis: Visibility, is_dense: bool },
 }
 
 /// Returns `None` for [`MODEL_EX`], to which an enclosing `#[sea_orm::model]` copies the attribute.
@@ -36,7 +37,7 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
     }
     let may_be_entity = may_be_entity(item.clone());
     let parser = |input: ParseStream<'_>| {
-        input.call(Attribute::parse_outer)?;
+        let attributes = input.call(Attribute::parse_outer)?;
         let vis = input.parse()?;
         let is_struct = input.peek(Token![struct]);
         let keyword = input.call(Ident::parse_any)?;
@@ -52,9 +53,30 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
                            or entity derive; if the derive is above `#[aggregate]`, move it below";
             return Err(syn::Error::new(ident.span(), message));
         }
-        Ok((ident == MODEL).then_some(Target::Model(vis)))
+        // An enclosing `#[sea_orm::model]` has already replaced itself with `#[sea_orm(model_ex)]`.
+        let is_dense = has_attribute(&attributes, &["model", "sea_orm_model", "model_ex"]);
+        Ok((ident == MODEL).then_some(Target::Model { vis, is_dense }))
     };
     parser.parse2(item)
+}
+
+/// Returns whether `item` is the [`MODEL_EX`] of an enclosing `#[sea_orm::compact_model]`, which marks only that copy.
+pub(super) fn is_compact_model_ex(item: TokenStream) -> bool {
+    syn::parse2::<ItemStruct>(item)
+        .is_ok_and(|item| item.ident == MODEL_EX && has_attribute(&item.attrs, &["compact_model"]))
+}
+
+/// Returns whether one of `names` occurs in the path or the arguments of an attribute.
+fn has_attribute(attributes: &[Attribute], names: &[&str]) -> bool {
+    attributes.iter().any(|attribute| has_ident(attribute.to_token_stream(), names))
+}
+
+fn has_ident(tokens: TokenStream, names: &[&str]) -> bool {
+    tokens.into_iter().any(|token| match token {
+        TokenTree::Ident(ident) => names.iter().any(|name| ident == name),
+        TokenTree::Group(group) => has_ident(group.stream(), names),
+        TokenTree::Punct(_) | TokenTree::Literal(_) => false,
+    })
 }
 
 /// Returns `false` if neither the struct nor its fields have a SeaORM attribute.
@@ -93,7 +115,7 @@ fn ends_with_any(path: &Path, names: &[&str]) -> bool {
 mod tests {
     #![allow(clippy::expect_used)]
 
-    use proc_macro2::{Delimiter, Group, TokenTree};
+    use proc_macro2::{Delimiter, Group};
     use quote::quote;
 
     use super::*;
@@ -132,6 +154,20 @@ mod tests {
             r#"#[cfg_attr(feature = "sea_orm", derive(Debug))] struct Model { id: i64 }"#,
         ] {
             assert!(!is_accepted(item), "{item}");
+        }
+    }
+
+    #[test]
+    fn recognizes_dense_entities() {
+        for (attribute, expected) in [
+            (quote!(#[sea_orm::model]), true),
+            (quote!(#[sea_orm(model_ex)]), true),
+            (quote!(#[cfg_attr(unix, sea_orm::model)]), true),
+            (quote!(#[sea_orm::compact_model]), false),
+            (quote!(#[sea_orm(table_name = "model")]), false),
+        ] {
+            let target = parse(quote!(#attribute struct Model { model: i64 })).expect("an entity");
+            assert_eq!(matches!(target, Some(Target::Model { is_dense: true, .. })), expected, "{attribute}");
         }
     }
 

@@ -2,7 +2,7 @@
 
 use proc_macro2::{Ident, Span, TokenStream};
 use syn::{
-    LitStr, Path, Type,
+    LitStr, Path, Token, Type,
     parse::{ParseStream, Parser as _},
 };
 
@@ -27,6 +27,7 @@ const KEYS: [&str; 12] = [
     "crate",
 ];
 const EVENTS_EXAMPLE: &str = "events(OrderPlaced, OrderPaid)";
+const NESTED_EXAMPLE: &str = "nested(lines, lines.discounts)";
 const READS_EXAMPLE: &str = "reads(OldEvent, split(OlderEvent, with = path))";
 
 /// The parsed arguments, before validation.
@@ -41,11 +42,19 @@ pub(super) struct Args {
     pub(super) version: Option<Ident>,
     pub(super) formerly: Option<LitStr>,
     pub(super) stream: Option<LitStr>,
-    pub(super) nested: bool,
+    pub(super) nested: Option<Nested>,
     pub(super) skip_hooks: Option<Span>,
     pub(super) krate: Option<Path>,
     /// All keys present, including those with invalid values.
     pub(super) seen_keys: Vec<&'static str>,
+}
+
+/// The argument `nested` or `nested(…)`.
+#[derive(Debug)]
+pub(super) struct Nested {
+    pub(super) span: Span,
+    /// The relation fields that `load` reads, each with an optional relation field of the child.
+    pub(super) children: Vec<(Ident, Option<Ident>)>,
 }
 
 /// An entry of `reads(…)`.
@@ -74,7 +83,14 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "version" => version.set(key, key.ident(input, "version = column")?, errors),
                 "formerly" => formerly.set(key, key.string(input, r#"formerly = "old_name""#)?, errors),
                 "stream" => stream.set(key, key.string(input, r#"stream = "ledger""#)?, errors),
-                "nested" => nested.set(key, key.flag(input)?, errors),
+                "nested" => {
+                    let children = if input.peek(syn::token::Paren) || input.peek(Token![=]) {
+                        key.list(input, NESTED_EXAMPLE, |list| child_list(list, errors))?
+                    } else {
+                        Vec::new()
+                    };
+                    nested.set(key, Nested { span: key.span, children }, errors);
+                }
                 "skip_hooks" => skip_hooks.set(key, key.flag(input).map(|()| key.span)?, errors),
                 _ => krate.set(key, key.path(input, "crate = path::to::outbox_runtime")?, errors),
             }
@@ -92,12 +108,27 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         version: version.into_inner(),
         formerly: formerly.into_inner(),
         stream: stream.into_inner(),
-        nested: nested.into_inner().is_some(),
+        nested: nested.into_inner(),
         skip_hooks: skip_hooks.into_inner(),
         krate: krate.into_inner(),
         // If the attribute failed to parse, do not also report its keys as missing.
         seen_keys: seen_keys.unwrap_or_else(|| KEYS.to_vec()),
     }
+}
+
+fn child_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<(Ident, Option<Ident>)>> {
+    let mut children = Vec::new();
+    keys::each_item(list, errors, |item| {
+        let child: Ident = item.parse()?;
+        let dot: Option<Token![.]> = item.parse()?;
+        let grandchild = if dot.is_some() { Some(item.parse::<Ident>()?) } else { None };
+        if item.peek(Token![.]) {
+            return Err(item.error(format!("SeaORM loads at most two levels of children, as in `{NESTED_EXAMPLE}`")));
+        }
+        children.push((child, grandchild));
+        Ok(())
+    })?;
+    Ok(children)
 }
 
 fn event_list(list: ParseStream<'_>, errors: &Diagnostics) -> syn::Result<Vec<Path>> {

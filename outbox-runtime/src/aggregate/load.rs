@@ -1,8 +1,10 @@
 //! Loads roots by primary key.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
+use async_trait::async_trait;
 use sea_orm::{
-    DbBackend, EntityTrait, PrimaryKeyTrait, QuerySelect as _, Select,
+    ConnectionTrait, DbBackend, DbErr, EntityTrait, ExecResult, PrimaryKeyTrait, QueryResult, QuerySelect as _, Select,
+    Statement,
     sea_query::{FromValueTuple as _, IntoValueTuple as _},
 };
 
@@ -16,15 +18,18 @@ use crate::{db::ConnectionRef, event::is_stream, store::outbox::append::lock_str
 
 type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
-async fn read<A: Aggregate, C: OutboxConnection>(db: &C, query: Select<A::Entity>) -> Result<Option<A>, LoadError> {
-    let found = match db.connection_kind() {
-        ConnectionKind::Pool(pool) => query.one(&ConnectionRef::pool(pool)).await,
-        ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) | ConnectionKind::Tx(_) => {
-            query.one(db).await
-        }
-    };
-    let found = found.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
-    Ok(found.map(A::from))
+/// Reads the row on `db`, then its children on `children`.
+///
+/// The order matters: the row's lock or version must be older than the children that it protects.
+async fn read<A, C, D>(query: Select<A::Entity>, db: &C, children: &D) -> Result<Option<A>, LoadError>
+where
+    A: Aggregate,
+    C: ConnectionTrait,
+    D: ConnectionTrait,
+{
+    let failed = |source: DbErr| LoadError::Db { aggregate: A::NAME, source };
+    let Some(model) = query.one(db).await.map_err(failed)? else { return Ok(None) };
+    A::__load(model, children).await.map_err(failed)
 }
 
 fn required<A: Aggregate>(found: Option<A>) -> Result<A, LoadError> {
@@ -49,7 +54,8 @@ where
     }
     lock_stream(tx, A::SEQUENCE_NAME).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
     // SQLite has no row locks. A `Tx` begins with `BEGIN IMMEDIATE`, which already excludes other writers.
-    let found = read(tx, A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id)).lock_exclusive()).await?;
+    let query = A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id)).lock_exclusive();
+    let found: Option<A> = read(query, tx, &LatestRows(tx)).await?;
     // PostgreSQL does not lock a missing row.
     if found.is_some() || is_stream(A::SEQUENCE_NAME) || tx.get_database_backend() != DbBackend::Postgres {
         locks::record(tx, A::SEQUENCE_NAME, &aggregate_id);
@@ -74,7 +80,16 @@ where
     C: OutboxConnection,
     K: Into<KeyOf<A>> + Send,
 {
-    read(db, A::Entity::find_by_id(id)).await
+    let query = A::Entity::find_by_id(id);
+    match db.connection_kind() {
+        ConnectionKind::Pool(pool) => {
+            let pool = ConnectionRef::pool(pool);
+            read(query, &pool, &pool).await
+        }
+        ConnectionKind::Transaction(_) | ConnectionKind::NotCancelSafe(_) | ConnectionKind::Tx(_) => {
+            read(query, db, db).await
+        }
+    }
 }
 
 /// Calls [`find`] and fails if the row does not exist.
@@ -85,4 +100,36 @@ where
     K: Into<KeyOf<A>> + Send,
 {
     required(find(db, id).await?)
+}
+
+/// A connection on which SeaORM's entity loader, which has no option for locks, reads the children of a locked row.
+///
+/// At MySQL's default isolation level, a locking read returns the latest row, but a plain read uses the transaction's
+/// snapshot. The root would otherwise get outdated children.
+struct LatestRows<'c, C>(&'c C);
+
+#[async_trait]
+impl<C: ConnectionTrait> ConnectionTrait for LatestRows<'_, C> {
+    fn get_database_backend(&self) -> DbBackend {
+        self.0.get_database_backend()
+    }
+    async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
+        self.0.execute_raw(statement).await
+    }
+    async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
+        self.0.execute_unprepared(sql).await
+    }
+    async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
+        self.0.query_one_raw(bypass_snapshot(statement)).await
+    }
+    async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
+        self.0.query_all_raw(bypass_snapshot(statement)).await
+    }
+}
+
+fn bypass_snapshot(mut select: Statement) -> Statement {
+    if select.db_backend == DbBackend::MySql {
+        select.sql.push_str(" LOCK IN SHARE MODE");
+    }
+    select
 }

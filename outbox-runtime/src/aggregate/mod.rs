@@ -30,9 +30,10 @@ pub(crate) mod generated {
     pub use super::{
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
+        root::LoadFuture,
         row::{
-            VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row, next_version,
-            write_row,
+            DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
+            next_version, require_dense_entity, write_row,
         },
         save::{delete, save},
     };

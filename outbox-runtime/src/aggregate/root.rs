@@ -1,9 +1,9 @@
 //! The aggregate root trait and the state that each root keeps between saves.
 
-use std::{fmt, future::Future};
+use std::{fmt, future::Future, pin::Pin};
 
 use chrono::{DateTime, Utc};
-use sea_orm::{ActiveModelTrait, EntityTrait, ModelTrait};
+use sea_orm::{ActiveModelTrait, ConnectionTrait, DbErr, EntityTrait, ModelTrait};
 use uuid::Uuid;
 
 use super::{
@@ -22,7 +22,7 @@ use crate::{
     note = "add `#[aggregate(entity = …, events(…))]` to a unit struct to make it a root"
 )]
 #[doc(alias("aggregate root", "AggregateRoot"))]
-pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
+pub trait Aggregate: From<Self::Model> + Sized + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
     /// The aggregate's original name, which identifies its sequences across renames, or `outbox.stream.<name>`.
@@ -37,11 +37,17 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
     type Model: ModelTrait<Entity = Self::Entity> + sea_orm::FromQueryResult + Send + Sync;
     /// The type that the root dereferences to: `ActiveModel`, or `ActiveModelEx` with `nested`.
     type Row: ActiveModelTrait<Entity = Self::Entity> + Send + Sync;
+    /// The model that `save` returns and `emit_with` receives: `Model`, or `ModelEx` with `nested`.
+    type SavedModel: ModelTrait<Entity = Self::Entity> + From<Self::Model> + Send + Sync;
 
     #[doc(hidden)]
-    fn __parts(&self) -> (&Self::Row, &RootState<Self::Model>);
+    fn __parts(&self) -> (&Self::Row, &RootState<Self::SavedModel>);
     #[doc(hidden)]
-    fn __parts_mut(&mut self) -> (&mut Self::Row, &mut RootState<Self::Model>);
+    fn __parts_mut(&mut self) -> (&mut Self::Row, &mut RootState<Self::SavedModel>);
+    #[doc(hidden)]
+    fn __load<C: ConnectionTrait>(model: Self::Model, _: &C) -> LoadFuture<'_, Self> {
+        Box::pin(std::future::ready(Ok(Some(Self::from(model)))))
+    }
     #[doc(hidden)]
     fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {
         Ok(None)
@@ -51,10 +57,13 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync {
         row: Self::Row,
         write: Write,
         tx: ConnectionRef<'_>,
-    ) -> impl Future<Output = Result<(Self::Row, Self::Model), WriteError>> + Send;
+    ) -> impl Future<Output = Result<(Self::Row, Self::SavedModel), WriteError>> + Send;
     #[doc(hidden)]
     fn __delete(row: Self::Row, tx: ConnectionRef<'_>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 }
+
+/// A future that reads the children of a row and returns the root.
+pub type LoadFuture<'a, A> = Pin<Box<dyn Future<Output = Result<Option<A>, DbErr>> + Send + 'a>>;
 
 /// The persistence state and unsaved events of a generated root.
 pub struct RootState<M> {

@@ -88,7 +88,7 @@ where
                 // Without a lock, MySQL would return the row from the transaction's snapshot, and another transaction
                 // could delete an unchanged row before the events are stored.
                 match update.exec_without_returning(&tx).await {
-                    Ok(_) => select_for_update::<R::Entity>(key, tx).await,
+                    Ok(_) => select_for_update::<R::Entity>(key, None, tx).await,
                     Err(error) => Err(error),
                 }
             };
@@ -150,6 +150,7 @@ pub(super) fn has_changes<R: ActiveModelTrait>(row: &R) -> bool {
 /// Reads the current row and locks it until the transaction ends.
 async fn select_for_update<E: EntityTrait>(
     key: Option<ValueTuple>,
+    version_check: VersionCheck,
     tx: ConnectionRef<'_>,
 ) -> Result<Option<E::Model>, DbErr> {
     let key = key.ok_or(DbErr::UpdateGetPrimaryKey)?;
@@ -157,19 +158,43 @@ async fn select_for_update<E: EntityTrait>(
     // Like `UPDATE`, `FOR NO KEY UPDATE` does not block inserts that reference the row. MySQL has no equivalent.
     let is_postgres = tx.get_database_backend() == DbBackend::Postgres;
     let kind = if is_postgres { LockType::NoKeyUpdate } else { LockType::Update };
-    E::find_by_id(key).lock(kind).one(&tx).await
+    let mut select = E::find_by_id(key).lock(kind);
+    if let Some(version_check) = version_check {
+        select = select.filter(version_check);
+    }
+    select.one(&tx).await
 }
 
-/// Locks the row of a `nested` root and checks that it exists.
+/// Locks the row of a `nested` root, and checks that it exists and has the expected version.
 ///
-/// SeaORM does not access the row if no column has changed, and its error for a missing row could also come from a
-/// child or a hook.
-pub async fn lock_row<R: ActiveModelTrait>(row: &R, tx: ConnectionRef<'_>) -> Result<(), WriteError> {
-    match select_for_update::<R::Entity>(row.get_primary_key_value(), tx).await? {
+/// SeaORM cannot add a condition to a nested write, and does not access the row if no column has changed. Its error for
+/// a missing row could also come from a child or a hook.
+pub async fn lock_row<R: ActiveModelTrait>(
+    row: &R,
+    version_check: VersionCheck,
+    tx: ConnectionRef<'_>,
+) -> Result<(), WriteError> {
+    let versioned = version_check.is_some();
+    match select_for_update::<R::Entity>(row.get_primary_key_value(), version_check, tx).await? {
         Some(_) => Ok(()),
-        None => Err(WriteError::NotFound { hook_ran_sql: false }),
+        None => Err(no_match_error(versioned, false)),
     }
 }
+
+/// The `RelatedEntity` enum of an entity in SeaORM's dense format.
+#[diagnostic::on_unimplemented(
+    message = "`nested` requires `#[sea_orm::model]`, because SeaORM cannot save the children of a compact entity",
+    label = "the entity is not in the dense format",
+    note = "regenerate the entity with `sea-orm-cli generate entity --entity-format dense`, or remove `nested`"
+)]
+pub trait DenseEntity {}
+
+#[diagnostic::do_not_recommend]
+impl<T: Copy> DenseEntity for T {}
+
+/// Fails to compile if `T` is the stand-in that `#[aggregate]` defines for a missing `RelatedEntity`.
+#[allow(clippy::extra_unused_type_parameters, reason = "the bound is the check")]
+pub const fn require_dense_entity<T: DenseEntity>() {}
 
 /// Returns the error for an update or delete that matched no row.
 pub(super) fn no_match_error(versioned: bool, hook_ran_sql: bool) -> WriteError {

@@ -47,7 +47,8 @@ pub struct StoredEvent {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Saved<M> {
-    /// The row as returned by the database, including generated keys and defaults.
+    /// The row as returned by the database, including generated keys and defaults. With `nested`, it includes the
+    /// children that the root holds.
     pub model: M,
     /// The encoded primary key, which is stored with each event.
     pub aggregate_id: String,
@@ -74,7 +75,7 @@ pub struct Deleted {
 
 /// Implements the generated `save` method.
 #[allow(clippy::missing_errors_doc, reason = "documented on the generated method")]
-pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::Model>, SaveError> {
+pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Saved<A::SavedModel>, SaveError> {
     let mut saved = save_all(std::slice::from_mut(root), db).await?;
     saved.pop().ok_or(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME })
 }
@@ -104,7 +105,7 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     roots: &mut [A],
     db: &C,
-) -> Result<Vec<Saved<A::Model>>, SaveError> {
+) -> Result<Vec<Saved<A::SavedModel>>, SaveError> {
     if roots.is_empty() {
         return Ok(Vec::new());
     }
@@ -208,7 +209,7 @@ async fn write_all<A: Aggregate>(
     roots: &[A],
     writes: &[Write],
     tx: ConnectionRef<'_>,
-) -> Result<Vec<(A::Row, Saved<A::Model>)>, SaveFailure> {
+) -> Result<Vec<(A::Row, Saved<A::SavedModel>)>, SaveFailure> {
     lock_stream(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
     if roots.len() > 1 {
@@ -227,7 +228,7 @@ async fn write_all<A: Aggregate>(
     }
     for (index, (root, write)) in in_key_order {
         let result = match inserted.next() {
-            Some(model) => Ok((direct::to_row::<A>(&model), model)),
+            Some(model) => Ok((direct::to_row::<A>(&model), A::SavedModel::from(model))),
             None => A::__write(root.__parts().0.clone(), *write, tx).await,
         };
         let (row, model) = result.map_err(|error| SaveFailure::from_write::<A>(error, !written.is_empty()))?;
@@ -254,7 +255,7 @@ async fn write_in_one_statement<A: Aggregate>(
     root: &A,
     write: Write,
     tx: ConnectionRef<'_>,
-) -> Result<(A::Row, Saved<A::Model>), SaveFailure> {
+) -> Result<(A::Row, Saved<A::SavedModel>), SaveFailure> {
     let (row, state) = root.__parts();
     let failure = |error| SaveFailure::from_write::<A>(error, false);
     let key = row.get_primary_key_value().ok_or_else(|| failure(DbErr::UpdateGetPrimaryKey.into()))?;
@@ -269,7 +270,8 @@ async fn write_in_one_statement<A: Aggregate>(
         }));
     };
     let model = A::Model::from_query_result(&row, "").map_err(|error| SaveFailure::undecodable(A::NAME, error))?;
-    Ok((direct::to_row::<A>(&model), Saved { model, aggregate_id, events: stored_events(&new_events, sequences) }))
+    let row = direct::to_row::<A>(&model);
+    Ok((row, Saved { model: A::SavedModel::from(model), aggregate_id, events: stored_events(&new_events, sequences) }))
 }
 
 pub(super) fn build_events<M>(

@@ -11,7 +11,7 @@ pub struct LineAdded {
     pub sku: String,
 }
 
-#[aggregate(root = Cart, name = "cart", events(LineAdded), nested)]
+#[aggregate(root = Cart, name = "cart", events(LineAdded), version = revision, nested(lines))]
 #[sea_orm::model]
 #[derive(Clone, Debug, PartialEq, DeriveEntityModel)]
 #[sea_orm(table_name = "carts")]
@@ -19,6 +19,7 @@ pub struct Model {
     #[sea_orm(primary_key, auto_increment = false)]
     pub id: Uuid,
     pub owner: String,
+    pub revision: i32,
     #[sea_orm(has_many)]
     pub lines: HasMany<line::Entity>,
 }
@@ -42,6 +43,11 @@ pub async fn fill(db: &DatabaseConnection, loaded: ModelEx) -> Result<(), outbox
     cart.save(db).await?;
     cart.delete(db).await?;
     Ok(())
+}
+
+/// The future must be `Send`, so that callers can spawn it.
+pub fn count_lines(db: &DatabaseConnection, id: Uuid) -> impl Future<Output = Result<usize, DbErr>> + Send {
+    Box::pin(async move { Ok(Cart::load(db, id).await?.save(db).await?.lines.len()) })
 }
 
 pub mod line {

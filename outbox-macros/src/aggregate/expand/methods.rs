@@ -3,14 +3,11 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::{
-    super::check::{Aggregate, RowKind},
-    root,
-};
+use super::{super::check::Aggregate, root};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
-    let Aggregate { module, vis, root, krate, .. } = aggregate;
-    let row = root::row_type(aggregate);
+    let Aggregate { vis, root, krate, .. } = aggregate;
+    let (row, saved) = (root::row_type(aggregate), root::saved_type(aggregate));
     let load = load_methods(aggregate);
     quote! {
         #[automatically_derived]
@@ -44,7 +41,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             /// Queues an event that is built from the saved row, including generated keys and column defaults.
             #vis fn emit_with<__E: #krate::EventOf<Self>>(
                 &mut self,
-                build: impl ::core::ops::Fn(&#module Model) -> __E
+                build: impl ::core::ops::Fn(&#saved) -> __E
                 + ::core::marker::Send
                 + ::core::marker::Sync
                 + 'static,
@@ -66,7 +63,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Returns the unsaved events in the order they were emitted.
-            #vis fn pending(&self) -> &[#krate::PendingEvent<#module Model>] {
+            #vis fn pending(&self) -> &[#krate::PendingEvent<#saved>] {
                 self.__outbox_state.pending()
             }
 
@@ -89,7 +86,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis async fn save<__C: #krate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::Saved<#module Model>, #krate::SaveError> {
+            ) -> ::core::result::Result<#krate::Saved<#saved>, #krate::SaveError> {
                 #krate::__private::save(self, db).await
             }
 
@@ -117,11 +114,11 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
                 as #krate::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send
     };
-    match aggregate.row {
-        RowKind::Plain | RowKind::Nested => quote! {
-            /// Loads the row and locks it until the transaction ends.
+    if aggregate.version.is_none() {
+        quote! {
+            /// Locks the row until the transaction ends, and loads it with any children listed in `nested(…)`.
             ///
-            /// The lock blocks other calls to `load` for this row, but not plain reads. Related rows are not locked.
+            /// The lock blocks other calls to `load` for this row, but not plain reads.
             /// SQLite has no row locks, so `transact` serializes whole transactions instead.
             ///
             /// # Errors
@@ -146,9 +143,11 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ) -> ::core::result::Result<::core::option::Option<Self>, #krate::LoadError> {
                 #krate::__private::find_locked(tx, id).await
             }
-        },
-        RowKind::Versioned { .. } => quote! {
-            /// Loads the row without locking it. `save` detects concurrent changes through the version column.
+        }
+    } else {
+        quote! {
+            /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
+            /// changes through the version column.
             ///
             /// # Errors
             /// Returns `LoadError::NotFound` if the row does not exist.
@@ -172,6 +171,6 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ) -> ::core::result::Result<::core::option::Option<Self>, #krate::LoadError> {
                 #krate::__private::find(db, id).await
             }
-        },
+        }
     }
 }

@@ -2,6 +2,7 @@
 
 mod events;
 mod methods;
+mod nested;
 mod root;
 mod rootless;
 mod write;
@@ -19,5 +20,6 @@ pub(super) fn aggregate(aggregate: &Aggregate) -> TokenStream {
     }
     let root = root::expand(aggregate);
     let methods = methods::expand(aggregate);
-    quote!(#root #methods #events)
+    let format_check = nested::format_check(aggregate);
+    quote!(#root #methods #events #format_check)
 }

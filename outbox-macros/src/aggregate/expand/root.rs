@@ -3,19 +3,17 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::{
-    super::check::{Aggregate, RowKind},
-    write,
-};
+use super::{super::check::Aggregate, nested, write};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, attributes, vis, root, name, sequence_name, krate, .. } = aggregate;
-    let row = row_type(aggregate);
+    let (row, saved) = (row_type(aggregate), saved_type(aggregate));
     let doc = format!("The root of the `{name}` aggregate, which holds its row and unsaved events.");
     let is_documented = attributes.iter().any(|attribute| attribute.path().is_ident("doc"));
     let summary = (!is_documented).then(|| quote!(#[doc = #doc]));
     let from_impls = from_impls(aggregate);
     let write = write::expand(aggregate);
+    let load = nested::load(aggregate);
     let descriptor = descriptor(aggregate);
     quote! {
         #(#attributes)*
@@ -26,7 +24,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
         #vis struct #root {
             __outbox_row: #row,
-            __outbox_state: #krate::RootState<#module Model>,
+            __outbox_state: #krate::RootState<#saved>,
         }
 
         #[automatically_derived]
@@ -54,12 +52,14 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             type Entity = #module Entity;
             type Model = #module Model;
             type Row = #row;
-            fn __parts(&self) -> (&Self::Row, &#krate::RootState<Self::Model>) {
+            type SavedModel = #saved;
+            fn __parts(&self) -> (&Self::Row, &#krate::RootState<Self::SavedModel>) {
                 (&self.__outbox_row, &self.__outbox_state)
             }
-            fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::RootState<Self::Model>) {
+            fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::RootState<Self::SavedModel>) {
                 (&mut self.__outbox_row, &mut self.__outbox_state)
             }
+            #load
             #write
         }
 
@@ -82,10 +82,12 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
 
 pub(super) fn row_type(aggregate: &Aggregate) -> TokenStream {
     let module = &aggregate.module;
-    match aggregate.row {
-        RowKind::Plain | RowKind::Versioned { .. } => quote!(#module ActiveModel),
-        RowKind::Nested => quote!(#module ActiveModelEx),
-    }
+    nested::dense_type(aggregate, "ActiveModelEx").unwrap_or_else(|| quote!(#module ActiveModel))
+}
+
+pub(super) fn saved_type(aggregate: &Aggregate) -> TokenStream {
+    let module = &aggregate.module;
+    nested::dense_type(aggregate, "ModelEx").unwrap_or_else(|| quote!(#module Model))
 }
 
 fn from_impls(aggregate: &Aggregate) -> TokenStream {
@@ -100,15 +102,10 @@ fn from_impls(aggregate: &Aggregate) -> TokenStream {
             }
         }
     };
-    match aggregate.row {
-        RowKind::Plain | RowKind::Versioned { .. } => {
-            impl_from(quote!(#module Model), quote!(::core::convert::Into::into(model)))
-        }
-        RowKind::Nested => {
-            let active_model = quote!(<#module ActiveModel as ::core::convert::From<#module Model>>::from(model));
-            let from_model = impl_from(quote!(#module Model), quote!(::core::convert::Into::into(#active_model)));
-            let from_model_ex = impl_from(quote!(#module ModelEx), quote!(::core::convert::Into::into(model)));
-            quote!(#from_model #from_model_ex)
-        }
-    }
+    let from_saved = impl_from(saved_type(aggregate), quote!(::core::convert::Into::into(model)));
+    let from_childless = aggregate.nested.is_some().then(|| {
+        let active_model = quote!(<#module ActiveModel as ::core::convert::From<#module Model>>::from(model));
+        impl_from(quote!(#module Model), quote!(::core::convert::Into::into(#active_model)))
+    });
+    quote!(#from_childless #from_saved)
 }

@@ -1,29 +1,23 @@
 //! Generates `Aggregate::__write` and `Aggregate::__delete`.
 
-use proc_macro2::{Ident, Span, TokenStream};
+use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 
-use super::super::check::{Aggregate, RowKind};
+use super::super::check::{Aggregate, Version};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let krate = &aggregate.krate;
     let runs_hooks = !aggregate.skips_hooks;
-    let plain_write = quote! {
-        let mut row = row;
-        let version_check = Self::__advance_version(&mut row, write)?;
-        #krate::__private::write_row(row, write, version_check, #runs_hooks, tx).await
-    };
-    let (advance_version, (write, delete)) = match &aggregate.row {
-        RowKind::Plain => {
-            let delete =
-                quote!(#krate::__private::delete_row(row, ::core::option::Option::None, #runs_hooks, tx).await);
-            (None, (plain_write, delete))
-        }
-        RowKind::Versioned { field, column } => {
-            let (advance_version, delete) = versioned_items(aggregate, field, column);
-            (Some(advance_version), (plain_write, delete))
-        }
-        RowKind::Nested => (None, nested_bodies(aggregate)),
+    let (advance_version, current_version) =
+        aggregate.version.as_ref().map(|version| versioned_items(aggregate, version)).unzip();
+    let current_version = current_version.unwrap_or_else(|| quote!(::core::option::Option::None));
+    let (write, delete) = if aggregate.nested.is_some() {
+        nested_bodies(aggregate)
+    } else {
+        (
+            quote!(#krate::__private::write_row(row, write, version_check, #runs_hooks, tx).await),
+            quote!(#krate::__private::delete_row(row, version_check, #runs_hooks, tx).await),
+        )
     };
     let skips_hooks = aggregate.skips_hooks.then(|| {
         quote!(
@@ -37,21 +31,25 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             row: Self::Row,
             write: #krate::__private::Write,
             tx: #krate::__private::ConnectionRef<'_>,
-        ) -> ::core::result::Result<(Self::Row, Self::Model), #krate::__private::WriteError> {
+        ) -> ::core::result::Result<(Self::Row, Self::SavedModel), #krate::__private::WriteError> {
+            let mut row = row;
+            let version_check = Self::__advance_version(&mut row, write)?;
             #write
         }
         async fn __delete(
             row: Self::Row,
             tx: #krate::__private::ConnectionRef<'_>,
         ) -> ::core::result::Result<u64, #krate::__private::WriteError> {
+            let version_check = #current_version;
             #delete
         }
     }
 }
 
-/// Returns the method `__advance_version` and the body of `__delete`.
-fn versioned_items(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (TokenStream, TokenStream) {
+/// Returns the method `__advance_version`, and an expression for the version check of `__delete`.
+fn versioned_items(aggregate: &Aggregate, version: &Version) -> (TokenStream, TokenStream) {
     let Aggregate { module, krate, .. } = aggregate;
+    let Version { field, column } = version;
     // Use the span of the `version` argument, so that a non-integer column is reported there.
     let span = Span::call_site().located_at(field.span());
     let version_mut = quote_spanned!(span=> &mut row.#field);
@@ -67,32 +65,33 @@ fn versioned_items(aggregate: &Aggregate, field: &Ident, column: &Ident) -> (Tok
             ::core::result::Result::Ok(::core::option::Option::Some(#version_matches))
         }
     };
-    let runs_hooks = !aggregate.skips_hooks;
-    let delete = quote! {
+    let current_version = quote!({
         let expected = #krate::__private::current_version(#version_ref)?;
-        #krate::__private::delete_row(row, ::core::option::Option::Some(#version_matches), #runs_hooks, tx).await
-    };
-    (advance_version, delete)
+        ::core::option::Option::Some(#version_matches)
+    });
+    (advance_version, current_version)
 }
 
+/// Returns the bodies of `__write` and `__delete`, which lock the root's row before they access a child.
 fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
-    let Aggregate { module, krate, .. } = aggregate;
+    let krate = &aggregate.krate;
     let write = quote! {
         let hooks = #krate::__private::HookConnection::new(tx);
         let conn = &#krate::__private::NoSavepoints::new(&hooks);
-        let saved: #module ModelEx = match write {
+        let saved: Self::SavedModel = match write {
             #krate::__private::Write::Insert => row.insert(conn).await?,
             #krate::__private::Write::Update => {
-                #krate::__private::lock_row(&row, tx).await?;
+                #krate::__private::lock_row(&row, version_check, tx).await?;
                 // `update` fails on new child rows, whereas `save` inserts them.
                 ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };
         hooks.check_usable().await?;
-        let model: #module Model = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
-        ::core::result::Result::Ok((::core::convert::From::from(saved), model))
+        let row: Self::Row = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
+        ::core::result::Result::Ok((row, saved))
     };
     let delete = quote! {
+        #krate::__private::lock_row(&row, version_check, tx).await?;
         let hooks = #krate::__private::HookConnection::new(tx);
         let deleted = row.delete(&#krate::__private::NoSavepoints::new(&hooks)).await?.rows_affected;
         hooks.check_usable().await?;

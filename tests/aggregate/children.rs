@@ -1,0 +1,254 @@
+//! Loading, versioning and saving `nested` roots with their child rows.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use outbox_runtime::{LoadError, SaveError, prelude::*};
+use sea_orm::{EntityTrait as _, Set};
+use serde_json::json;
+
+use crate::{
+    fixtures::{
+        self,
+        cart::{self, Cart, CartId},
+        quote::{self, Quote, remark},
+    },
+    support::{Failed, Kind, TestDb, each_database},
+};
+
+/// Stores a quote with the items `pen` and `ink`, and returns its ID.
+async fn prepare(db: &TestDb) -> i32 {
+    quote::create_tables(db).await;
+    Quote::draft(&["pen", "ink"]).save(&db.conn).await.unwrap().id
+}
+
+async fn skus(db: &TestDb) -> Vec<String> {
+    db.texts("SELECT sku FROM quote_items ORDER BY id").await
+}
+
+/// Returns the hooks whose writes were committed since the last call, in alphabetical order.
+async fn take_hook_calls(db: &TestDb) -> Vec<String> {
+    let mut calls = db.texts("SELECT hook FROM hook_calls").await;
+    db.run("DELETE FROM hook_calls").await;
+    calls.sort();
+    calls
+}
+
+each_database! {
+    async fn events_and_result_contain_generated_child_ids(db: TestDb) {
+        quote::create_tables(&db).await;
+        let mut quote = Quote::draft(&["pen", "ink"]);
+        let inserted = quote.save(&db.conn).await.unwrap();
+        assert_eq!(inserted.items.iter().map(|item| item.id).collect::<Vec<_>>(), [1, 2]);
+        quote.add("paper");
+        let updated = quote.save(&db.conn).await.unwrap();
+        assert_eq!((updated.items[2].id, updated.items[2].quote_id), (3, inserted.id));
+        let payloads: Vec<_> = db.log().await.into_iter().map(|event| event.payload).collect();
+        assert_eq!(
+            payloads,
+            [json!({"revision": 1, "item_ids": [1, 2]}), json!({"revision": 2, "item_ids": [1, 2, 3]})]
+        );
+    }
+}
+
+each_database! {
+    async fn load_reads_own_children_and_grandchildren(db: TestDb) {
+        let id = prepare(&db).await;
+        let empty = Quote::draft(&[]).save(&db.conn).await.unwrap().id;
+        let mut quote = Quote::load(&db.conn, id).await.unwrap();
+        quote.items[1].remarks.push(remark::ActiveModel::builder().set_body("blue"));
+        assert_eq!(quote.save(&db.conn).await.unwrap().revision, 2);
+
+        let quote = Quote::load(&db.conn, id).await.unwrap();
+        assert_eq!(quote.items.as_slice().len(), 2);
+        assert!(quote.items[0].remarks.as_slice().is_empty());
+        assert_eq!(quote.items[1].remarks[0].body.as_ref().as_str(), "blue");
+        assert!(Quote::load(&db.conn, empty).await.unwrap().items.as_slice().is_empty());
+        assert!(matches!(Quote::load(&db.conn, 99).await, Err(LoadError::NotFound { .. })));
+    }
+}
+
+each_database! {
+    async fn change_to_only_a_child_makes_other_copies_stale(db: TestDb) {
+        let id = prepare(&db).await;
+        let mut winner = Quote::load(&db.conn, id).await.unwrap();
+        let stale = winner.clone();
+        winner.items[0].sku = Set("pencil".to_owned());
+        assert_eq!(winner.save(&db.conn).await.unwrap().revision, 2);
+        take_hook_calls(&db).await;
+
+        for change in ["add", "edit", "remove", "delete"] {
+            let mut quote = stale.clone();
+            match change {
+                "add" => quote.add("paper"),
+                "edit" => quote.items[0].sku = Set("brush".to_owned()),
+                "remove" => quote.remove("ink"),
+                _ => {}
+            }
+            let error = match change {
+                "delete" => quote.delete(&db.conn).await.unwrap_err(),
+                _ => quote.save(&db.conn).await.unwrap_err(),
+            };
+            assert!(matches!(error, SaveError::Conflict { .. }), "{change}: {error:?}");
+        }
+        assert_eq!(skus(&db).await, ["pencil", "ink"]);
+        assert_eq!((db.rows("outbox_events").await, db.rows("hook_calls").await), (1, 0));
+
+        winner.delete(&db.conn).await.unwrap();
+        assert_eq!((db.rows("quotes").await, db.rows("quote_items").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn only_one_concurrent_save_of_a_version_succeeds(db: TestDb) {
+        let id = prepare(&db).await;
+        let mut first = Quote::load(&db.conn, id).await.unwrap();
+        let mut second = first.clone();
+        first.add("paper");
+        second.add("glue");
+        let other = db.connect().await;
+        let outcomes = tokio::join!(Box::pin(first.save(&db.conn)), Box::pin(second.save(&other)));
+        assert!(
+            matches!(outcomes, (Ok(_), Err(SaveError::Conflict { .. })) | (Err(SaveError::Conflict { .. }), Ok(_))),
+            "{outcomes:?}"
+        );
+        assert_eq!((db.rows("quote_items").await, db.rows("outbox_events").await), (3, 2));
+    }
+}
+
+each_database! {
+    async fn removed_child_is_deleted_with_its_children(db: TestDb) {
+        let id = prepare(&db).await;
+        db.run("INSERT INTO quote_remarks (item_id, body) VALUES (1, 'red')").await;
+        let mut quote = Quote::load(&db.conn, id).await.unwrap();
+        quote.remove("pen");
+        assert_eq!(quote.save(&db.conn).await.unwrap().items.len(), 1);
+        assert_eq!(skus(&db).await, ["ink"]);
+        assert_eq!(db.rows("quote_remarks").await, 0);
+        assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": [2]}));
+
+        quote.remove("ink");
+        assert_eq!(quote.save(&db.conn).await.unwrap().revision, 3);
+        assert_eq!(db.rows("quote_items").await, 0);
+    }
+}
+
+each_database! {
+    async fn hooks_run_once_per_written_row(db: TestDb) {
+        const SAVE: [&str; 4] = ["item after_save", "item before_save", "quote after_save", "quote before_save"];
+        quote::create_tables(&db).await;
+        let mut quote = Quote::draft(&["pen"]);
+        quote.save(&db.conn).await.unwrap();
+        assert_eq!(take_hook_calls(&db).await, SAVE);
+        quote.add("ink");
+        quote.save(&db.conn).await.unwrap();
+        assert_eq!(take_hook_calls(&db).await, SAVE);
+        quote.remove("pen");
+        quote.save(&db.conn).await.unwrap();
+        assert_eq!(take_hook_calls(&db).await, ["item before_delete", "quote after_save", "quote before_save"]);
+        quote.delete(&db.conn).await.unwrap();
+        assert_eq!(take_hook_calls(&db).await, ["item before_delete", "quote before_delete"]);
+    }
+}
+
+each_database! {
+    async fn root_can_be_saved_again_after_a_child_fails(db: TestDb) {
+        let id = prepare(&db).await;
+        let mut quote = Quote::load(&db.conn, id).await.unwrap();
+        quote.items.push(quote::item::ActiveModel::builder().set_sku("paper"));
+        quote.add("pen");
+        let event_id = quote.pending()[0].event_id();
+        let outcome = quote.save(&db.conn).await;
+        assert!(matches!(outcome, Err(SaveError::Db { .. })), "the SKU is unique: {outcome:?}");
+        assert_eq!(skus(&db).await, ["pen", "ink"]);
+        assert_eq!(db.count("SELECT count(*) FROM quotes WHERE revision = 1").await, 1);
+        assert!(quote.items[2].id.is_not_set(), "the root must not keep an ID that was rolled back");
+
+        quote.items[3].sku = Set("glue".to_owned());
+        let saved = quote.save(&db.conn).await.unwrap();
+        assert_eq!((saved.events[0].event_id, saved.events[0].aggregate_sequence), (event_id, 2));
+        assert_eq!(skus(&db).await, ["pen", "ink", "paper", "glue"]);
+        let ids: Vec<i32> = saved.items.iter().map(|item| item.id).collect();
+        assert_eq!(db.log().await[1].payload, json!({"revision": 2, "item_ids": ids}));
+    }
+}
+
+each_database! {
+    async fn rollback_restores_children_and_spends_the_root(db: TestDb) {
+        let id = prepare(&db).await;
+        let escaped = std::sync::Mutex::new(None);
+        let outcome = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let mut quote = Quote::load(tx, id).await?;
+            quote.remove("pen");
+            quote.add("paper");
+            quote.save(tx).await?;
+            *escaped.lock().unwrap() = Some(quote);
+            Err(Failed::OnPurpose)
+        })
+        .await;
+        assert!(matches!(outcome, Err(Failed::OnPurpose)), "{outcome:?}");
+        let mut quote: Quote = escaped.into_inner().unwrap().unwrap();
+        assert!(matches!(quote.save(&db.conn).await, Err(SaveError::Spent { .. })));
+        assert_eq!(skus(&db).await, ["pen", "ink"]);
+        assert_eq!(db.rows("outbox_events").await, 1);
+    }
+}
+
+each_database! {
+    async fn transact_retries_a_conflict_without_duplicating_children(db: TestDb) {
+        let id = prepare(&db).await;
+        let attempts = AtomicU32::new(0);
+        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            let mut quote = Quote::load(tx, id).await?;
+            if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+                // SQLite has no concurrent writers, so the competing save runs in this transaction.
+                quote.clone().save(tx).await?;
+            }
+            quote.add("paper");
+            quote.save(tx).await?;
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(attempts.into_inner(), 2);
+        assert_eq!(skus(&db).await, ["pen", "ink", "paper"]);
+        assert_eq!(db.rows("outbox_events").await, 2);
+    }
+}
+
+each_database! {
+    async fn locking_loads_see_each_others_children(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        Cart::open("c", "ana").save(&db.conn).await.unwrap();
+        let add_line = async |tx: &Tx| -> Result<(), Failed> {
+            let mut cart = Cart::load(tx, CartId("c".into())).await?;
+            let position = cart.lines.as_slice().len();
+            cart.add(&position.to_string());
+            cart.save(tx).await?;
+            Ok(())
+        };
+        let writers = (0..4).map(|_| transact(&db.conn, TxPolicy::default(), add_line));
+        futures_util::future::try_join_all(writers).await.unwrap();
+        assert_eq!(db.texts("SELECT sku FROM cart_lines ORDER BY id").await, ["0", "1", "2", "3"]);
+    }
+}
+
+each_database! {
+    /// On MySQL, the first plain read fixes the snapshot that later plain reads use.
+    async fn locking_load_sees_children_committed_after_the_first_read(db: TestDb) {
+        if db.kind == Kind::Sqlite {
+            return;
+        }
+        fixtures::create_tables(&db).await;
+        Cart::open("c", "ana").save(&db.conn).await.unwrap();
+        let attempts = AtomicU32::new(0);
+        let lines = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<usize, Failed> {
+            cart::line::Entity::find().all(tx).await?;
+            if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+                db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;
+            }
+            Ok(Cart::load(tx, CartId("c".into())).await?.lines.as_slice().len())
+        })
+        .await;
+        assert_eq!(lines.unwrap(), 1);
+    }
+}
