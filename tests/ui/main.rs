@@ -20,6 +20,15 @@ fn compile_errors_match_snapshots() {
     trybuild::TestCases::new().compile_fail("fail/*.rs");
 }
 
+/// Following a suggestion to clone the row would drop the root's events.
+#[test]
+fn seaorm_methods_on_a_root_suggest_only_save() -> std::io::Result<()> {
+    let errors = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("fail/row_bypassed.stderr"))?;
+    assert_eq!(errors.matches("call `save(db)` on the root instead").count(), 7, "{errors}");
+    assert!(!errors.contains("clone") && !errors.contains("consider"), "{errors}");
+    Ok(())
+}
+
 /// A file in `pass/` is only compiled if `lib.rs` declares it as a module.
 #[test]
 fn every_passing_file_is_compiled() -> std::io::Result<()> {

@@ -11,6 +11,7 @@ mod load;
 mod locks;
 mod pending;
 mod root;
+mod root_row;
 mod row;
 mod save;
 mod save_transaction;
@@ -31,6 +32,7 @@ pub(crate) mod generated {
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
         root::LoadFuture,
+        root_row::{RootRow, WithoutEvents},
         row::{
             DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
             next_version, require_dense_entity, write_row,

@@ -31,6 +31,11 @@ impl Cart {
         Cart::new(ActiveModel::builder().set_id(id).set_owner(owner))
     }
 
+    /// SeaORM's method names remain available to the application.
+    pub fn update(&mut self, owner: &str) {
+        self.owner = sea_orm::Set(owner.to_owned());
+    }
+
     pub fn add(&mut self, sku: &str) {
         self.lines.push(line::ActiveModel::builder().set_sku(sku));
         self.emit(LineAdded { sku: sku.into() });

@@ -23,13 +23,13 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #[derive(::core::clone::Clone, ::core::fmt::Debug)]
         #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
         #vis struct #root {
-            __outbox_row: #row,
+            __outbox_row: #krate::__private::RootRow<#row>,
             __outbox_state: #krate::RootState<#saved>,
         }
 
         #[automatically_derived]
         impl ::core::ops::Deref for #root {
-            type Target = #row;
+            type Target = #krate::__private::RootRow<#row>;
             fn deref(&self) -> &Self::Target {
                 &self.__outbox_row
             }
@@ -54,10 +54,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             type Row = #row;
             type SavedModel = #saved;
             fn __parts(&self) -> (&Self::Row, &#krate::RootState<Self::SavedModel>) {
-                (&self.__outbox_row, &self.__outbox_state)
+                (&*self.__outbox_row, &self.__outbox_state)
             }
             fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::RootState<Self::SavedModel>) {
-                (&mut self.__outbox_row, &mut self.__outbox_state)
+                (&mut *self.__outbox_row, &mut self.__outbox_state)
             }
             #load
             #write
@@ -97,7 +97,10 @@ fn from_impls(aggregate: &Aggregate) -> TokenStream {
             #[automatically_derived]
             impl ::core::convert::From<#source> for #root {
                 fn from(model: #source) -> Self {
-                    Self { __outbox_row: #row, __outbox_state: #krate::RootState::loaded() }
+                    Self {
+                        __outbox_row: #krate::__private::RootRow::new(#row),
+                        __outbox_state: #krate::RootState::loaded(),
+                    }
                 }
             }
         }
