@@ -80,9 +80,9 @@ pub mod __private;
 pub use admin::migrations::{MigrateOptions, migrate};
 #[cfg(feature = "_database")]
 pub use aggregate::{
-    Aggregate, Append, Deleted, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE,
-    NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved, StoredEvent,
-    TxPolicy, save_all, transact, transact_once,
+    Aggregate, Append, Deleted, FromTxError, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
+    MAX_STORED_RESPONSE, NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved,
+    StoredEvent, TxPolicy, find_cause, save_all, transact, transact_once,
 };
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;

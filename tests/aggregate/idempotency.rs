@@ -35,13 +35,18 @@ async fn place(db: &DatabaseConnection, key: &str, cents: i64) -> Result<Uuid, F
     transact_once(db, request, many_retries(), async |tx: &Tx| Ok(Order::place(cents).save(tx).await?.id)).await
 }
 
+fn cause<T>(result: &Result<T, Failed>) -> Option<&IdempotencyError> {
+    let error = result.as_ref().err()?;
+    outbox_runtime::find_cause::<IdempotencyError>(error)
+}
+
 each_database! {
     async fn repeated_key_returns_stored_response_only_for_same_request(db: TestDb) {
         fixtures::create_tables(&db).await;
         let first = place(&db.conn, "a", 5).await.unwrap();
         assert_eq!(place(&db.conn, "a", 5).await.unwrap(), first);
         let result = place(&db.conn, "a", 6).await;
-        assert!(matches!(&result, Err(Failed::Request(IdempotencyError::Reused { key })) if key == "a"), "{result:?}");
+        assert!(matches!(cause(&result), Some(IdempotencyError::Reused { key }) if key == "a"), "{result:?}");
         assert_eq!(db.stored("orders").await, [1; 4]);
         // Keys are compared byte by byte on every database.
         for key in ["A", "a ", "ä"] {
@@ -52,7 +57,7 @@ each_database! {
         let changed =
             transact_once(&db.conn, IdempotencyKey::new("a", "5"), many_retries(), async |_: &Tx| Ok::<i32, Failed>(1))
                 .await;
-        assert!(matches!(changed, Err(Failed::Request(IdempotencyError::Changed { .. }))), "{changed:?}");
+        assert!(matches!(cause(&changed), Some(IdempotencyError::Changed { .. })), "{changed:?}");
     }
 }
 
@@ -158,7 +163,7 @@ each_database! {
         {
             let outcome = place(&db.conn, &key, 5).await;
             assert_eq!(outcome.is_ok(), is_valid, "{outcome:?}");
-            assert!(is_valid || matches!(outcome, Err(Failed::Request(IdempotencyError::Key { .. }))));
+            assert!(is_valid || matches!(cause(&outcome), Some(IdempotencyError::Key { .. })));
         }
         // A JSON string needs two extra bytes for its quotes.
         let respond_with = async |text: String| {
@@ -175,13 +180,13 @@ each_database! {
         }
         let result = respond_with(largest + "x").await;
         let bytes = MAX_STORED_RESPONSE + 1;
-        assert!(matches!(result, Err(Failed::Request(IdempotencyError::TooLarge { bytes: found })) if found == bytes));
+        assert!(matches!(cause(&result), Some(IdempotencyError::TooLarge { bytes: found }) if *found == bytes));
         // NaN serializes as `null`, which cannot be read back. The first request must fail, not its retry.
         let unreadable = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), many_retries(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;
             Ok::<_, Failed>(f64::NAN)
         });
-        assert!(matches!(unreadable.await, Err(Failed::Request(IdempotencyError::Response(_)))));
+        assert!(matches!(cause(&unreadable.await), Some(IdempotencyError::Response(_))));
         assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([2; 4], 2));
     }
 }
@@ -195,7 +200,7 @@ each_database! {
             Ok::<_, Failed>(())
         });
         let outcome = outcome.await;
-        assert!(matches!(outcome, Err(Failed::Request(IdempotencyError::Tx(TxError::Aborted)))), "{outcome:?}");
+        assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
         assert_eq!((db.stored("orders").await, db.rows("outbox_idempotency_keys").await), ([0; 4], 0));
     }
 }

@@ -1,6 +1,7 @@
 //! Tests that a save writes the row, its sequence number and its events in one transaction.
 
 mod append;
+mod application_errors;
 mod cancellation;
 mod children;
 mod concurrency;

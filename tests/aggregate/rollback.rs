@@ -126,14 +126,14 @@ each_database! {
             return;
         }
         let kept = std::sync::Mutex::new(None);
-        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), Failed> {
+        let result = transact(&db.conn, TxPolicy::default(), async |tx| -> Result<(), SaveError> {
             let mut order = Order::place(98);
             order.save(tx).await?;
             *kept.lock().unwrap() = Some(order);
             Ok(())
         })
         .await;
-        assert!(matches!(result, Err(Failed::Tx(TxError::Rejected(_)))), "{result:?}");
+        assert!(matches!(result, Err(SaveError::Tx(TxError::Rejected(_)))), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         let mut order = kept.into_inner().unwrap().unwrap();
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { aggregate: "order" })));

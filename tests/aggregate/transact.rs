@@ -64,8 +64,10 @@ each_database! {
             let runs = AtomicU32::new(0);
             let outcome =
                 transact(&db.conn, fast_retries().max_attempts(attempts), async |tx: &Tx| -> Result<(), Failed> {
-                    runs.fetch_add(1, Ordering::SeqCst);
-                    stale.clone().save(tx).await?;
+                    // Each attempt expects another version, as it does if it reloads a contended row.
+                    let mut account = stale.clone();
+                    account.revision = sea_orm::Set(100 + i32::try_from(runs.fetch_add(1, Ordering::SeqCst)).unwrap());
+                    account.save(tx).await?;
                     Ok(())
                 })
                 .await;
@@ -274,12 +276,12 @@ async fn c9_busy_database_is_retried() {
     let immediate =
         TransactionOptions { sqlite_transaction_mode: Some(SqliteTransactionMode::Immediate), ..Default::default() };
     let holder = db.conn.begin_with_options(immediate).await.unwrap();
-    let place = async |tx: &Tx| -> Result<(), Failed> {
+    let place = async |tx: &Tx| -> Result<(), SaveError> {
         Tally::open(1, 0).save(tx).await?;
         Ok(())
     };
     let single_attempt = transact(&pool, fast_retries().max_attempts(1), place).await;
-    assert!(matches!(single_attempt, Err(Failed::Tx(TxError::Begin(_)))), "{single_attempt:?}");
+    assert!(matches!(single_attempt, Err(SaveError::Tx(TxError::Begin(_)))), "{single_attempt:?}");
     let mut retrying = tokio::spawn(async move { transact(&pool, fast_retries().max_attempts(10_000), place).await });
     assert!(tokio::time::timeout(Duration::from_millis(200), &mut retrying).await.is_err(), "did not keep retrying");
     holder.commit().await.unwrap();

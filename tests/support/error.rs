@@ -1,6 +1,6 @@
 //! The error type of transaction closures in tests.
 
-use outbox_runtime::{IdempotencyError, LoadError, SaveError, TxError};
+use outbox_runtime::{LoadError, SaveError, TxError, find_cause};
 use sea_orm::DbErr;
 
 #[derive(Debug, thiserror::Error)]
@@ -12,10 +12,15 @@ pub enum Failed {
     #[error(transparent)]
     Tx(#[from] TxError),
     #[error(transparent)]
-    Request(#[from] IdempotencyError),
-    #[error(transparent)]
-    Db(#[from] DbErr),
+    Db(DbErr),
     /// Requests a rollback.
     #[error("rolled back on purpose")]
     OnPurpose,
+}
+
+impl From<DbErr> for Failed {
+    fn from(error: DbErr) -> Self {
+        let cause = find_cause::<TxError>(&error).cloned();
+        cause.map_or(Self::Db(error), Self::Tx)
+    }
 }

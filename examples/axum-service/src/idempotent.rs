@@ -8,8 +8,8 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse, Response},
 };
-use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, prelude::*, transact_once};
-use sea_orm::{DatabaseConnection, Set};
+use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, find_cause, prelude::*, transact_once};
+use sea_orm::{DatabaseConnection, DbErr, Set};
 
 use crate::{
     after::{Order, OrderPlaced},
@@ -38,16 +38,15 @@ pub(crate) async fn post_order(
 /// An error with the HTTP status code to respond with.
 pub(crate) struct ApiError(StatusCode, BoxError);
 
-impl From<IdempotencyError> for ApiError {
-    fn from(error: IdempotencyError) -> Self {
-        let status = match error {
-            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
-            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+impl From<DbErr> for ApiError {
+    fn from(error: DbErr) -> Self {
+        let status = match find_cause::<IdempotencyError>(&error) {
+            Some(IdempotencyError::Key { .. }) => StatusCode::BAD_REQUEST,
+            Some(IdempotencyError::Reused { .. }) => StatusCode::UNPROCESSABLE_ENTITY,
+            // The client should retry with the same key.
+            Some(IdempotencyError::Store(_)) | None => StatusCode::SERVICE_UNAVAILABLE,
             // A retry would fail in the same way.
-            IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
+            Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self(status, error.into())
     }

@@ -12,7 +12,7 @@ use axum::{
 };
 use orders_contracts::{BillWritten, ITEMS, OrderPlaced, StockReserved};
 use outbox_brokers::{NatsPublisher, NatsSource};
-use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, prelude::*, transact_once};
+use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, find_cause, prelude::*, transact_once};
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::service;
@@ -96,16 +96,15 @@ impl ApiError {
     }
 }
 
-impl From<IdempotencyError> for ApiError {
-    fn from(error: IdempotencyError) -> Self {
-        let status = match error {
-            IdempotencyError::Key { .. } => StatusCode::BAD_REQUEST,
-            IdempotencyError::Reused { .. } => StatusCode::UNPROCESSABLE_ENTITY,
+impl From<DbErr> for ApiError {
+    fn from(error: DbErr) -> Self {
+        let status = match find_cause::<IdempotencyError>(&error) {
+            Some(IdempotencyError::Key { .. }) => StatusCode::BAD_REQUEST,
+            Some(IdempotencyError::Reused { .. }) => StatusCode::UNPROCESSABLE_ENTITY,
+            // The client should retry with the same key.
+            Some(IdempotencyError::Store(_)) | None => StatusCode::SERVICE_UNAVAILABLE,
             // A retry would fail in the same way.
-            IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-            _ => StatusCode::SERVICE_UNAVAILABLE, // the client should retry with the same key
+            Some(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error)
     }

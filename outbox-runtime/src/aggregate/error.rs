@@ -1,12 +1,13 @@
 //! Errors from loading and saving aggregate roots.
 
+use std::{error::Error, iter::successors, sync::Arc};
+
 use sea_orm::DbErr;
 use uuid::Uuid;
 
 use crate::{
-    db::{PERMISSION_HINT, TxError, is_permission_denied, may_be_missing_table},
+    db::{PERMISSION_HINT, TxError, is_permission_denied, may_be_missing_table, wrap_in_db_err},
     event::{HeaderError, PayloadError},
-    telemetry::chain,
 };
 
 /// An error returned by `save`, `save_all`, `delete` or [`append`](crate::Append::append).
@@ -79,7 +80,8 @@ pub enum SaveError {
         /// The name of the aggregate's root type.
         root: &'static str,
     },
-    /// Another transaction changed the row after it was read. `transact` retries on this error.
+    /// Another transaction changed the row after it was read, or the version that a client supplied is stale.
+    /// `transact` retries on this error, unless the previous attempt expected the same version.
     #[error("aggregate `{aggregate}` was modified by another transaction; reload it, or use `transact` to retry")]
     #[doc(alias("optimistic locking", "optimistic concurrency"))]
     Conflict {
@@ -205,14 +207,14 @@ pub enum SaveError {
 }
 
 /// Returns the error of the database or hook unchanged, so that [`DbErr::sql_err`] works. A missing row becomes
-/// [`DbErr::RecordNotUpdated`], as in SeaORM's `update`, and any other error becomes [`DbErr::Custom`].
+/// [`DbErr::RecordNotUpdated`], as in SeaORM's `update`. Any other error is wrapped; see [`find_cause`].
 impl From<SaveError> for DbErr {
     fn from(error: SaveError) -> Self {
         match error {
             SaveError::Db { source, .. } => source,
             SaveError::Tx(error) => error.into(),
             SaveError::NotFound { .. } => Self::RecordNotUpdated,
-            error => Self::Custom(chain(&error)),
+            error => wrap_in_db_err("SaveError", error),
         }
     }
 }
@@ -284,7 +286,44 @@ impl From<LoadError> for DbErr {
         match error {
             LoadError::Db { source, .. } => source,
             LoadError::NotFound { .. } => Self::RecordNotFound(error.to_string()),
-            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } => Self::Custom(error.to_string()),
+            LoadError::SavepointOpen { .. } | LoadError::OutsideTransaction { .. } => {
+                wrap_in_db_err("LoadError", error)
+            }
         }
     }
+}
+
+/// Returns the first error of type `T` among `error` and its sources, even if it was converted into a [`DbErr`].
+///
+/// `error` can be the `DbErr` itself, or any error that has it as a source or wraps it transparently, as Loco's error
+/// does. A transparent wrapper around `T` itself hides it, so match on such a wrapper directly.
+///
+/// ```
+/// use outbox_runtime::{SaveError, TxError, find_cause};
+///
+/// fn http_status(error: &sea_orm::DbErr) -> u16 {
+///     if let Some(SaveError::Conflict { .. }) = find_cause::<SaveError>(error) {
+///         409
+///     } else if let Some(TxError::Commit(_)) = find_cause::<TxError>(error) {
+///         504 // The transaction may have committed.
+///     } else {
+///         500
+///     }
+/// }
+/// # assert_eq!(http_status(&TxError::Commit(sea_orm::DbErr::RecordNotInserted).into()), 504);
+/// ```
+#[doc(alias("downcast", "is_conflict"))]
+pub fn find_cause<'e, T: Error + 'static>(error: &'e (dyn Error + 'static)) -> Option<&'e T> {
+    successors(Some(error), |&error| direct_cause(error)).find_map(<dyn Error>::downcast_ref::<T>)
+}
+
+/// Like `source`, but does not skip the error inside an `Arc` or a [`SaveError::Tx`].
+fn direct_cause<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e (dyn Error + 'static)> {
+    if let Some(shared) = error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
+        return Some(&**shared);
+    }
+    if let Some(SaveError::Tx(inner)) = error.downcast_ref::<SaveError>() {
+        return Some(inner);
+    }
+    error.source()
 }

@@ -6,9 +6,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::transact::{TxPolicy, transact};
 use crate::{
-    db::{StoreError, Tx, TxError, may_be_missing_table},
+    db::{StoreError, Tx, may_be_missing_table, wrap_in_db_err},
     store::outbox::idempotency,
-    telemetry::chain,
 };
 
 /// The maximum length of an idempotency key, in characters.
@@ -83,7 +82,8 @@ impl IdempotencyKey {
 ///
 /// # Errors
 ///
-/// Returns the error from `work`, or an [`IdempotencyError`].
+/// Fails like [`transact`], or with an [`IdempotencyError`]. That error reaches `E` inside a [`DbErr`], where
+/// [`find_cause`](crate::find_cause) finds it.
 ///
 /// # Examples
 ///
@@ -118,10 +118,10 @@ pub async fn transact_once<T, E, F>(
 ) -> Result<T, E>
 where
     T: Serialize + DeserializeOwned,
-    E: From<IdempotencyError>,
+    E: From<DbErr>,
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
 {
-    request.validate()?;
+    request.validate().map_err(DbErr::from)?;
     let attempt = async move |tx: &Tx| -> Result<T, WorkError<E>> {
         let IdempotencyKey { key, fingerprint } = request;
         if let Some(stored) = idempotency::claim(tx, &key, &fingerprint).await.map_err(IdempotencyError::Store)? {
@@ -137,7 +137,7 @@ where
             return Err(IdempotencyError::TooLarge { bytes: response.len() }.into());
         }
         // In an aborted transaction, the next statement would fail with a less helpful error.
-        tx.check_committable().await.map_err(IdempotencyError::Tx)?;
+        tx.check_committable().await.map_err(DbErr::from)?;
         // MySQL does not undo `USE`, so the next request could otherwise claim its key in another database.
         let failed = tx.discard_on_interrupt();
         idempotency::store_response(tx, &key, &response).await.map_err(IdempotencyError::Store)?;
@@ -147,39 +147,36 @@ where
     transact(db, policy, attempt).await.map_err(|WorkError(error)| error)
 }
 
-/// Adds the `From<TxError>` conversion that [`transact`] requires to the caller's error type.
+/// Adds a conversion from [`IdempotencyError`] to the caller's error type.
 struct WorkError<E>(E);
 
-impl<E: From<IdempotencyError>> From<IdempotencyError> for WorkError<E> {
+impl<E: From<DbErr>> From<IdempotencyError> for WorkError<E> {
     fn from(error: IdempotencyError) -> Self {
-        Self(error.into())
+        Self(E::from(DbErr::from(error)))
     }
 }
 
-impl<E: From<IdempotencyError>> From<TxError> for WorkError<E> {
-    fn from(error: TxError) -> Self {
-        Self(IdempotencyError::Tx(error).into())
+impl<E: From<DbErr>> From<DbErr> for WorkError<E> {
+    fn from(error: DbErr) -> Self {
+        Self(E::from(error))
     }
 }
 
-/// An error returned by [`transact_once`].
-///
-/// The call committed nothing, unless the error is [`TxError::Commit`]. The outcome is then unknown, and it is safe to
-/// retry with the same key.
+/// A reason for [`transact_once`] to fail. The call committed nothing.
 ///
 /// ```
-/// use outbox_runtime::IdempotencyError;
+/// use outbox_runtime::{IdempotencyError, find_cause};
 ///
-/// fn http_status(error: &IdempotencyError) -> u16 {
-///     match error {
-///         IdempotencyError::Key { .. } => 400,
-///         IdempotencyError::Reused { .. } => 422,
+/// fn http_status(error: &sea_orm::DbErr) -> u16 {
+///     match find_cause::<IdempotencyError>(error) {
+///         Some(IdempotencyError::Key { .. }) => 400,
+///         Some(IdempotencyError::Reused { .. }) => 422,
+///         Some(IdempotencyError::Store(_)) | None => 503, // The client should retry.
 ///         // Retrying cannot help. After `Changed`, the original request has committed.
-///         IdempotencyError::TooLarge { .. } | IdempotencyError::Response(_) | IdempotencyError::Changed { .. } => 500,
-///         _ => 503, // The client should retry.
+///         Some(_) => 500,
 ///     }
 /// }
-/// # assert_eq!(http_status(&IdempotencyError::Key { characters: 0 }), 400);
+/// # assert_eq!(http_status(&sea_orm::DbErr::RecordNotInserted), 503);
 /// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -223,22 +220,15 @@ pub enum IdempotencyError {
         #[source]
         source: serde_json::Error,
     },
-    /// The transaction could not begin or commit.
-    #[error(transparent)]
-    Tx(#[from] TxError),
     /// Claiming the key or storing the response failed.
     #[error("failed to claim the idempotency key or store its response{}", hint(.0))]
     Store(#[source] StoreError),
 }
 
-/// Returns the database's error unchanged if there is one, and [`DbErr::Custom`] otherwise.
+/// Wraps the error, so that [`find_cause`](crate::find_cause) finds it.
 impl From<IdempotencyError> for DbErr {
     fn from(error: IdempotencyError) -> Self {
-        match error {
-            IdempotencyError::Store(StoreError::Db(source)) => source,
-            IdempotencyError::Tx(error) | IdempotencyError::Store(StoreError::Tx(error)) => error.into(),
-            error => Self::Custom(chain(&error)),
-        }
+        wrap_in_db_err("IdempotencyError", error)
     }
 }
 

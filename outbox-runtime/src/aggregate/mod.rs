@@ -19,12 +19,12 @@ mod transact;
 
 pub use append::Append;
 pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
-pub use error::{LoadError, SaveError};
+pub use error::{LoadError, SaveError, find_cause};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use pending::PendingEvent;
 pub use root::{Aggregate, RootState};
 pub use save::{Deleted, Saved, StoredEvent, save_all};
-pub use transact::{TxPolicy, transact};
+pub use transact::{FromTxError, TxPolicy, transact};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {

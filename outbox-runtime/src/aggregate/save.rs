@@ -127,8 +127,10 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
         _ => write_all(shared, writes, tx).await,
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
-    let (written, commit_status) =
-        save_transaction::run(A::NAME, db, events, statements, work).instrument(span).await?;
+    let (written, commit_status) = save_transaction::run(A::NAME, db, events, statements, work)
+        .instrument(span)
+        .await
+        .inspect_err(|error| record_conflict(error, shared, db))?;
     let mut results = Vec::with_capacity(roots.len());
     for (root, (row, saved)) in roots.iter_mut().zip(written) {
         locks::record(db, A::SEQUENCE_NAME, &saved.aggregate_id);
@@ -165,11 +167,25 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     };
     let events = EventIds::of(std::slice::from_ref(root));
     let span = span::save(A::NAME, state.pending().len());
-    let (deleted, commit_status) =
-        save_transaction::run(A::NAME, db, events, Statements::Several, work).instrument(span).await?;
+    let (deleted, commit_status) = save_transaction::run(A::NAME, db, events, Statements::Several, work)
+        .instrument(span)
+        .await
+        .inspect_err(|error| record_conflict(error, std::slice::from_ref(&*root), db))?;
     locks::record(db, A::SEQUENCE_NAME, &deleted.aggregate_id);
     root.__parts_mut().1.mark_saved(RowStatus::Deleted, commit_status);
     Ok(deleted)
+}
+
+/// Records which versions a conflicting save expected, so that `transact` can detect that a retry expects them again.
+fn record_conflict<A: Aggregate, C: OutboxConnection>(error: &SaveError, roots: &[A], db: &C) {
+    if let (SaveError::Conflict { .. }, ConnectionKind::Tx(tx)) = (error, db.connection_kind()) {
+        let expected = roots.iter().filter_map(|root| {
+            let mut row = root.__parts().0.clone();
+            let version = A::__advance_version(&mut row, Write::Update).ok()?;
+            Some((row.get_primary_key_value(), version))
+        });
+        tx.record_version_conflict(format!("{} {:?}", A::NAME, expected.collect::<Vec<_>>()));
+    }
 }
 
 /// Runs the checks that need no SQL and chooses between insert and update.

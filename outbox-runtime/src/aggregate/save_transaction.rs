@@ -191,10 +191,8 @@ where
                     if failure.transaction_lost {
                         tx.mark_lost();
                     }
-                    match &failure.error {
-                        SaveError::Db { source, .. } => tx.record_error(source),
-                        SaveError::Conflict { .. } => tx.mark_transient(),
-                        _ => {}
+                    if let SaveError::Db { source, .. } = &failure.error {
+                        tx.record_error(source);
                     }
                     Err(failure.into_joined_error(aggregate))
                 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use sea_orm::{AccessMode, DatabaseConnection, IsolationLevel, TransactionOptions};
+use sea_orm::{AccessMode, DatabaseConnection, DbErr, IsolationLevel, TransactionOptions};
 
+use super::error::SaveError;
 use crate::{
     backoff::Backoff,
     db::{Tx, TxError},
@@ -66,11 +67,40 @@ impl TxPolicy {
     }
 }
 
+/// An error type that [`transact`] can return: any type that converts from [`DbErr`], and [`SaveError`].
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be the error type of `transact`",
+    note = "implement `From<sea_orm::DbErr>` for `{Self}`"
+)]
+pub trait FromTxError {
+    /// Converts a failure to begin or commit the transaction.
+    fn from_tx_error(error: TxError) -> Self;
+}
+
+impl<E: From<DbErr>> FromTxError for E {
+    fn from_tx_error(error: TxError) -> Self {
+        if matches!(error, TxError::Begin(_)) {
+            // The message suggests a remedy, which the driver's error lacks.
+            tracing::warn!(%error, "transaction could not begin");
+        }
+        Self::from(DbErr::from(error))
+    }
+}
+
+impl FromTxError for SaveError {
+    fn from_tx_error(error: TxError) -> Self {
+        Self::Tx(error)
+    }
+}
+
 /// Runs `work` in a transaction and commits if it returns `Ok`.
 ///
 /// The closure is retried in a new transaction after a serialization failure, a deadlock, a lock timeout, a busy
-/// database or a [`SaveError::Conflict`](crate::SaveError::Conflict). Create or load roots inside the closure, and make
-/// sure that any side effect outside the transaction is safe to repeat.
+/// database or a [`SaveError::Conflict`]. Create or load roots inside the closure, and make sure that any side effect
+/// outside the transaction is safe to repeat.
+///
+/// A conflict is returned as soon as two consecutive attempts expect the same version. That version then comes from
+/// outside the transaction, typically from a client, and no retry can succeed.
 ///
 /// # Cancel safety
 ///
@@ -82,18 +112,17 @@ impl TxPolicy {
 /// Returns the error from `work`, or a [`TxError`] if the transaction could not begin or commit (see [`Tx`]). After
 /// [`TxError::Commit`] the outcome is unknown. After any other error, nothing was committed.
 ///
+/// `E` only needs to convert from [`DbErr`], so it can belong to a framework. Use `.map_err(DbErr::from)?` on `load`
+/// and `save` if `E` does not convert from their errors. [`find_cause`](crate::find_cause) recognizes a conflict or a
+/// failed commit after the conversion.
+///
 /// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{SaveError, TxPolicy, transact};
-/// # #[derive(Debug, thiserror::Error)]
-/// # enum AppError {
-/// #     #[error(transparent)] Save(#[from] SaveError),
-/// #     #[error(transparent)] Load(#[from] outbox_runtime::LoadError),
-/// #     #[error(transparent)] Tx(#[from] outbox_runtime::TxError),
-/// # }
-/// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), AppError> {
+/// use outbox_runtime::{TxPolicy, transact};
+///
+/// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), sea_orm::DbErr> {
 ///     transact(db, TxPolicy::default(), async |tx| {
 ///         let mut order = Order::load(tx, id).await?; // locks the row
 ///         order.raise(100);
@@ -110,41 +139,46 @@ where
     // With `AsyncFn`, the compiler cannot prove that the future of a borrowing closure is `Send`, so callers could not
     // spawn it.
     F: for<'t> AsyncFnOnce(&'t Tx) -> Result<T, E> + Clone + Send,
-    E: From<TxError>,
+    E: FromTxError,
 {
     let mut backoff = Backoff::new(policy.initial_delay, policy.max_delay);
     let mut attempt = 1;
+    let mut conflicts = Vec::new();
     loop {
-        let (error, retry) = match Tx::open(db, policy.options).await {
-            Err(error) => {
-                let retry = error.is_transient(db);
-                (E::from(error), retry)
-            }
+        let is_last = attempt >= policy.max_attempts;
+        match Tx::open(db, policy.options).await {
+            Err(error) if is_last || !error.is_transient(db) => return Err(E::from_tx_error(error)),
+            Err(_) => {}
             Ok(tx) => match tx.locks().enclose(work.clone()(&tx)).await {
                 Ok(value) => {
-                    let transient = tx.saw_transient_failure();
-                    match commit(tx).await {
-                        Ok(()) => return Ok(value),
-                        Err(error) => {
-                            let retry = error.is_transient(db)
-                                || (transient && !matches!(error, TxError::Commit(_) | TxError::Rejected(_)));
-                            (E::from(error), retry)
-                        }
+                    let transient = may_succeed_on_retry(&tx, &mut conflicts);
+                    let Err(error) = commit(tx).await else { return Ok(value) };
+                    let retry = error.is_transient(db)
+                        || (transient && !matches!(error, TxError::Commit(_) | TxError::Rejected(_)));
+                    if is_last || !retry {
+                        return Err(E::from_tx_error(error));
                     }
                 }
                 Err(error) => {
-                    let retry = tx.saw_transient_failure();
+                    let retry = may_succeed_on_retry(&tx, &mut conflicts);
                     tx.abort().await;
-                    (error, retry)
+                    if is_last || !retry {
+                        return Err(error);
+                    }
                 }
             },
-        };
-        if !retry || attempt >= policy.max_attempts {
-            return Err(error);
         }
         attempt += 1;
         tokio::time::sleep(backoff.next()).await;
     }
+}
+
+/// Returns whether `tx` had a transient failure other than the `previous` attempt's conflicts, and updates them.
+fn may_succeed_on_retry(tx: &Tx, previous: &mut Vec<String>) -> bool {
+    let conflicts = tx.version_conflicts();
+    let has_new_conflict = conflicts.iter().any(|conflict| !previous.contains(conflict));
+    *previous = conflicts;
+    has_new_conflict || tx.saw_contention()
 }
 
 async fn commit(tx: Tx) -> Result<(), TxError> {

@@ -1,5 +1,7 @@
 //! Errors from database operations and transactions.
 
+use std::sync::Arc;
+
 use sea_orm::{ConnAcquireErr, DatabaseConnection, DbBackend, DbErr};
 
 use super::classify::{is_permission_denied, is_rolled_back, is_transient};
@@ -104,7 +106,7 @@ fn schema_remedy(found: i32, expected: i32) -> &'static str {
 }
 
 /// An error beginning or committing a transaction.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TxError {
     /// No connection could be acquired, or `BEGIN` failed.
@@ -147,14 +149,20 @@ impl TxError {
     }
 }
 
-/// Returns the database's error unchanged if there is one, and [`DbErr::Custom`] otherwise.
+/// Returns the database's error unchanged after [`TxError::Begin`] and [`TxError::Rejected`]. Wraps the other variants,
+/// so that [`find_cause`](crate::find_cause) can tell a [`TxError::Commit`] from a rollback.
 impl From<TxError> for DbErr {
     fn from(error: TxError) -> Self {
         match error {
-            TxError::Begin(source) | TxError::Commit(source) | TxError::Rejected(source) => source,
-            TxError::Aborted | TxError::Unfinished => Self::Custom(error.to_string()),
+            TxError::Begin(source) | TxError::Rejected(source) => source,
+            error @ (TxError::Commit(_) | TxError::Aborted | TxError::Unfinished) => wrap_in_db_err("TxError", error),
         }
     }
+}
+
+/// Wraps an error of the type named `from` in the only variant of [`DbErr`] that keeps the type of its source.
+pub(crate) fn wrap_in_db_err(from: &'static str, error: impl std::error::Error + Send + Sync + 'static) -> DbErr {
+    DbErr::TryIntoErr { from, into: "DbErr", source: Arc::new(error) }
 }
 
 fn begin_hint(error: &DbErr) -> &'static str {

@@ -3,7 +3,7 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     task::Poll,
@@ -107,8 +107,10 @@ impl Scope {
 struct State {
     /// A statement failed at this level or in a savepoint that was released.
     failed: AtomicBool,
-    /// A failure occurred that retrying the whole transaction may resolve.
+    /// A failure other than a version conflict occurred that retrying the whole transaction may resolve.
     transient: AtomicBool,
+    /// For each save that had a version conflict, the keys and versions that it expected.
+    version_conflicts: Mutex<Vec<String>>,
     /// A savepoint could not be created or rolled back. The driver may have ended the whole transaction, so further
     /// statements could run in autocommit mode and are rejected. Also set by [`Tx::reject`].
     broken: AtomicBool,
@@ -119,6 +121,12 @@ struct State {
     on_commit: OnceLock<fn()>,
     /// The number of [`Locks`] that the transaction held when this savepoint was created.
     inherited_locks: usize,
+}
+
+impl State {
+    fn version_conflicts(&self) -> MutexGuard<'_, Vec<String>> {
+        self.version_conflicts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 /// Updates the parent's state when a savepoint is released, rolled back or dropped.
@@ -133,6 +141,7 @@ impl Drop for ParentLink {
         let Self { parent, child } = self;
         parent.open_savepoints.fetch_sub(1, Ordering::AcqRel);
         parent.transient.fetch_or(child.transient.load(Ordering::Acquire), Ordering::AcqRel);
+        parent.version_conflicts().append(&mut child.version_conflicts());
         // In both cases the driver ended the wrong level: the parent if the child was broken, or the child's own
         // savepoint if that was still open.
         let broken = child.broken.load(Ordering::Acquire) || child.open_savepoints.load(Ordering::Acquire) > 0;
@@ -250,7 +259,21 @@ impl Tx {
 
     /// Returns whether a failure occurred that retrying the whole transaction may resolve.
     pub(crate) fn saw_transient_failure(&self) -> bool {
+        self.saw_contention() || !self.state.version_conflicts().is_empty()
+    }
+
+    /// Returns whether a transient failure other than a version conflict occurred.
+    pub(crate) fn saw_contention(&self) -> bool {
         self.state.transient.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn version_conflicts(&self) -> Vec<String> {
+        self.state.version_conflicts().clone()
+    }
+
+    /// Records that a save did not find the `expected` keys and versions. This alone does not prevent a commit.
+    pub(crate) fn record_version_conflict(&self, expected: String) {
+        self.state.version_conflicts().push(expected);
     }
 
     pub(crate) fn saw_failed_statement(&self) -> bool {
@@ -262,7 +285,7 @@ impl Tx {
         self.inner.has_failed_call()
     }
 
-    /// Records a transient failure, such as a version conflict. This alone does not prevent a commit.
+    /// Records a transient failure, such as a deadlock. This alone does not prevent a commit.
     pub(crate) fn mark_transient(&self) {
         self.state.transient.store(true, Ordering::Release);
     }
