@@ -7,6 +7,7 @@ pub mod batch;
 pub mod combinations;
 pub mod concurrency;
 pub mod delivery;
+pub mod direct_call;
 pub mod effect_journal;
 pub mod effects;
 pub mod environment;

@@ -13,7 +13,7 @@ use crate::event::MAX_AGGREGATE_ID;
 ///
 /// The parts of a composite key are joined with `/` and escaped as in JSON Pointer (RFC 6901): `~` becomes `~0` and `/`
 /// becomes `~1`. A single-column key is not escaped.
-pub(super) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
+pub(crate) fn encode(aggregate: &'static str, key: ValueTuple) -> Result<String, SaveError> {
     let unsupported = |found: &Value| SaveError::Key {
         aggregate,
         problem: format!("unsupported key type {found:?}; use an integer, text, UUID, binary or timestamp key"),

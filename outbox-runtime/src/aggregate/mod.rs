@@ -6,7 +6,7 @@ mod direct;
 mod error;
 mod hook_connection;
 mod idempotency;
-mod key;
+pub(crate) mod key;
 mod load;
 mod locks;
 mod pending;

@@ -17,6 +17,8 @@ use crate::{
 /// A handler may run several times for an event, but only one of its transactions commits. External calls cannot be
 /// rolled back, so make them in [`Consumer::effects`](crate::Consumer::effects), or use [`Delivery::event_id`] as their
 /// idempotency key.
+///
+/// Tests create one with `testing::DeliveryBuilder`.
 #[derive(Clone, Debug)]
 #[doc(alias("message context", "ConsumeContext"))]
 pub struct Delivery {
@@ -30,11 +32,11 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn new(event: Arc<RawEvent>, consumer: Arc<str>, attempt: u32) -> Self {
+    pub(crate) fn new(event: Arc<RawEvent>, consumer: Arc<str>, attempt: u32) -> Self {
         Self { event, consumer, attempt, part: 0, responses: Arc::default() }
     }
 
-    pub(super) fn set_responses(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
+    pub(crate) fn set_responses(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
         self.responses = responses.into();
     }
 

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
+//! | A handler, by calling it | [`DeliveryBuilder`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Retries, scheduled events and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
@@ -13,6 +14,7 @@
 mod clock;
 pub mod conformance;
 mod crash;
+mod delivery;
 mod emitted;
 mod mock;
 mod recording;
@@ -20,6 +22,7 @@ mod saga;
 
 pub use clock::advance_clock;
 pub use crash::{CrashError, crash_test};
+pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
 pub use mock::MockOutbox;
 pub use recording::RecordingPublisher;

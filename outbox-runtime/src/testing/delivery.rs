@@ -1,0 +1,117 @@
+//! Builds the metadata that a handler receives.
+
+use std::sync::Arc;
+
+use chrono::{DateTime, Utc};
+use sea_orm::sea_query::ValueTuple;
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::{
+    aggregate::key,
+    consumer::Delivery,
+    event::{BoxError, Payload, RawEvent},
+};
+
+/// Builds a [`Delivery`], so that a test can call a handler directly. [`transact`](crate::transact) supplies the `Tx`.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::testing::DeliveryBuilder;
+///
+/// # fn main() -> Result<(), outbox_runtime::BoxError> {
+/// let delivery = DeliveryBuilder::new::<order::OrderPlaced>("order", 7).attempt(2).response("charge", &42).build()?;
+/// assert_eq!((delivery.event_type(), delivery.aggregate_id()), ("order.placed", "7"));
+/// assert_eq!(delivery.response::<i64>("charge")?, Some(42));
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+#[must_use]
+pub struct DeliveryBuilder {
+    event: RawEvent,
+    aggregate_type: &'static str,
+    key: ValueTuple,
+    consumer: String,
+    attempt: u32,
+    responses: Vec<(String, serde_json::Result<String>)>,
+}
+
+impl DeliveryBuilder {
+    /// Starts the delivery of an event `E` from the aggregate with this `name` and primary `key`. A composite key is a
+    /// tuple.
+    pub fn new<E: Payload>(name: &'static str, key: impl Into<ValueTuple>) -> Self {
+        let mut event = RawEvent::new(E::TYPE, E::VERSION, serde_json::Value::Null);
+        event.context.event_id = Uuid::now_v7();
+        event.context.aggregate_sequence = 1;
+        event.context.occurred_at = Utc::now();
+        Self {
+            event,
+            aggregate_type: name,
+            key: key.into(),
+            consumer: "test".into(),
+            attempt: 1,
+            responses: Vec::new(),
+        }
+    }
+
+    /// Sets the event's ID. Defaults to a new UUID.
+    pub fn event_id(mut self, event_id: Uuid) -> Self {
+        self.event.context.event_id = event_id;
+        self
+    }
+
+    /// Sets the event's sequence within its aggregate. Defaults to 1.
+    pub fn aggregate_sequence(mut self, sequence: i64) -> Self {
+        self.event.context.aggregate_sequence = sequence;
+        self
+    }
+
+    /// Sets the time of `emit`. Defaults to now.
+    pub fn occurred_at(mut self, instant: DateTime<Utc>) -> Self {
+        self.event.context.occurred_at = instant;
+        self
+    }
+
+    /// Adds a header. [`REPLAY_HEADER`](crate::REPLAY_HEADER) marks the event as replayed.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.event.context.headers.insert(name.into(), value.into());
+        self
+    }
+
+    /// Sets the consumer's name. Defaults to `test`.
+    pub fn consumer(mut self, name: impl Into<String>) -> Self {
+        self.consumer = name.into();
+        self
+    }
+
+    /// Sets the attempt number. Defaults to 1.
+    pub fn attempt(mut self, attempt: u32) -> Self {
+        self.attempt = attempt;
+        self
+    }
+
+    /// Sets the value that [`Delivery::response`] returns for the effect `step`.
+    pub fn response(mut self, step: &str, response: &impl Serialize) -> Self {
+        self.responses.retain(|(name, _)| name != step);
+        self.responses.push((step.to_owned(), serde_json::to_string(response)));
+        self
+    }
+
+    /// Returns the delivery.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the key cannot be encoded as an aggregate ID, or a response cannot be serialized.
+    pub fn build(self) -> Result<Delivery, BoxError> {
+        let mut event = self.event;
+        self.aggregate_type.clone_into(&mut event.context.aggregate_type);
+        event.context.aggregate_id = key::encode(self.aggregate_type, self.key)?;
+        let mut responses = Vec::new();
+        for (step, json) in self.responses {
+            responses.push((0, step, Ok(json?)));
+        }
+        let mut delivery = Delivery::new(Arc::new(event), Arc::from(self.consumer), self.attempt);
+        delivery.set_responses(responses);
+        Ok(delivery)
+    }
+}
