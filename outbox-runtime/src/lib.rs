@@ -88,9 +88,9 @@ pub use aggregate::{
 pub use backoff::RetryPolicy;
 #[cfg(feature = "_database")]
 pub use consumer::{
-    CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, Gap, GapAction,
-    Handled, Handler, HandlerError, MAX_EFFECT_RESPONSE, Next, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler,
-    UnknownTypes, permanent,
+    CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, FromAggregateId,
+    Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next, OlderVersions, OrderPolicy,
+    ReconcileFuture, Reconciler, UnknownTypes, permanent,
 };
 #[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};

@@ -3,6 +3,7 @@
 pub mod fixture;
 pub mod shop;
 
+pub mod aggregate_key;
 pub mod batch;
 pub mod combinations;
 pub mod concurrency;

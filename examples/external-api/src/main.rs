@@ -61,7 +61,7 @@ async fn charge(client: &Client, url: &str, key: Uuid, cents: i64) -> Result<i64
 
 /// Stores the receipt. Runs in the inbox transaction after the call has succeeded.
 async fn store_receipt(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
-    let id: i64 = delivery.aggregate_id().parse()?;
+    let id: i64 = delivery.aggregate_key()?;
     let mut order = Order::load(tx, id).await?;
     order.receipt = Set(delivery.response("charge")?);
     order.save(tx).await?;

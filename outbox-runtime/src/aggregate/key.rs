@@ -1,4 +1,4 @@
-//! Encodes primary keys as aggregate IDs.
+//! Encodes primary keys as aggregate IDs. `consumer::key` decodes them.
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat};
 use sea_orm::{

@@ -6,7 +6,10 @@ use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::effects::{EffectError, decode_response};
+use super::{
+    effects::{EffectError, decode_response},
+    key::{FromAggregateId, KeyError},
+};
 use crate::{
     event::{Headers, OrderingKey, REPLAY_HEADER, RawEvent},
     store::inbox::effects::StoredResponse,
@@ -73,6 +76,24 @@ impl Delivery {
     /// Returns the aggregate's encoded primary key.
     pub fn aggregate_id(&self) -> &str {
         &self.event.context.aggregate_id
+    }
+
+    /// Decodes the aggregate's primary key. A composite key is a tuple. The aggregate's entity is not required.
+    ///
+    /// ```
+    /// fn seat(delivery: &outbox_runtime::Delivery) -> Result<String, outbox_runtime::KeyError> {
+    ///     let (show, number): (String, i32) = delivery.aggregate_key()?;
+    ///     Ok(format!("seat {number} for {show}"))
+    /// }
+    /// ```
+    ///
+    /// With a turbofish, write `aggregate_key::<i64, _>()`.
+    ///
+    /// # Errors
+    ///
+    /// Returns a [`KeyError`] if [`Delivery::aggregate_id`] is not the encoding of a `K`.
+    pub fn aggregate_key<K: FromAggregateId<Shape>, Shape>(&self) -> Result<K, KeyError> {
+        K::from_aggregate_id(self.aggregate_id())
     }
 
     /// Returns the key of the event's sequence, which includes the ID of its producer.

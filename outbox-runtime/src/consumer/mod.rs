@@ -12,7 +12,7 @@
 //! | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
 //! | `retry`, `timeout` | Error classification, backoff and timeouts |
 //! | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
-//! | `effects`, `delivery`, `handler` | The interface to application code |
+//! | `effects`, `key`, `delivery`, `handler` | The interface to application code |
 //! | `inbox` | The statements before and after a handler call |
 //! | `processor` | Transactions and handler calls |
 //! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
@@ -28,6 +28,7 @@ mod future;
 mod handler;
 mod inbox;
 mod instance;
+mod key;
 mod memory;
 mod ordering;
 mod permits;
@@ -53,6 +54,7 @@ pub use error::{ConsumeError, HandlerError, permanent};
 pub(crate) use future::ConsumerControl;
 pub use future::ConsumerFuture;
 pub use handler::{Handled, Handler, Next};
+pub use key::{FromAggregateId, KeyError};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};
 pub use status::ConsumerStatus;
 pub(crate) use types::{DeliveryOrigin, Halt};
