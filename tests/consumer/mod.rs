@@ -7,6 +7,7 @@ pub mod aggregate_key;
 pub mod batch;
 pub mod combinations;
 pub mod concurrency;
+pub mod deliver_pending;
 pub mod delivery;
 pub mod direct_call;
 pub mod effect_journal;

@@ -1,4 +1,4 @@
-//! Demonstrates `assert_emitted!`, `RecordingPublisher`, `advance_clock` and `crash_test`.
+//! Demonstrates `assert_emitted!`, `deliver_pending`, `RecordingPublisher`, `advance_clock` and `crash_test`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use outbox_runtime::{
     Consumer, LocalBus, PublishError, assert_emitted,
-    testing::{RecordingPublisher, advance_clock, crash_test, fault::FaultPoint},
+    testing::{RecordingPublisher, advance_clock, crash_test, deliver_pending, fault::FaultPoint},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;
@@ -41,20 +41,16 @@ fn loan_emits_lifecycle_events() {
 }
 
 #[tokio::test]
-async fn reminder_is_published_when_due() {
-    let (_dir, url) = temp_database();
-    let (db, publisher) = (open(&url).await, RecordingPublisher::new());
-    let relay = start_relay(&db, publisher.clone()).await.unwrap();
+async fn loan_is_counted_and_reminder_is_delivered_when_due() {
+    let db = open("sqlite::memory:").await;
+    let desk = || [Consumer::builder(db.clone(), "desk").on(update_loan_count)];
     Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();
-    publisher.wait_for(1).await;
-    let almost_due = (REMINDER_DELAY - TimeDelta::hours(1)).to_std().unwrap();
-    advance_clock(&db, almost_due).await.unwrap();
-    let early = tokio::time::timeout(Duration::from_secs(1), publisher.wait_for(2)).await;
-    assert!(early.is_err(), "{:?}", publisher.log());
-    advance_clock(&db, Duration::from_hours(1)).await.unwrap();
-    publisher.wait_for(2).await;
-    assert_eq!(publisher.log()[1].event_type, "loan.ends_soon");
-    relay.stop().await.unwrap();
+    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 1);
+    assert_eq!(loan_count(&db, "Ada").await.unwrap(), 1);
+    advance_clock(&db, (REMINDER_DELAY - TimeDelta::hours(1)).to_std().unwrap()).await.unwrap();
+    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 0);
+    advance_clock(&db, Duration::from_hours(2)).await.unwrap();
+    assert_eq!(deliver_pending(&db, desk()).await.unwrap(), 1);
 }
 
 #[tokio::test]

@@ -160,6 +160,41 @@ impl ReplayConsumer {
         })
     }
 
+    /// Applies one event as if it came from a source, but returns a failure instead of recording it.
+    ///
+    /// Also fails if the event is parked for another reason, such as a missing predecessor.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn apply(&self, event: Envelope) -> Result<(), BoxError> {
+        let (instance, event_id) = (self.processor.instance(), event.context.event_id);
+        let item = WorkItem::Delivery(Arc::new(event.into_raw()), DeliveryOrigin::Source);
+        let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
+        let outcome = loop {
+            let result = self.processor.process(&item, &mut prior, &mut retry).await;
+            let error: BoxError = match result {
+                Ok(outcome) => break outcome,
+                Err(ProcessError::Contended(delay)) => {
+                    tokio::time::sleep(delay).await;
+                    continue;
+                }
+                Err(ProcessError::Failed(FailedAttempt { failure, .. })) => match failure {
+                    Failure::Handler(error) => error,
+                    Failure::Decode(error) => error.into(),
+                    failure => failure.describe().into(),
+                },
+                Err(ProcessError::Rejected(error)) => error.into(),
+                Err(ProcessError::Halt(Halt::Fatal(error))) => error.into(),
+                Err(ProcessError::Halt(Halt::Shutdown)) => "the consumer was stopped".into(),
+            };
+            return Err(error);
+        };
+        drop(retry);
+        instance.status.record_without_lag(&outcome);
+        // An event that an earlier call has parked is reported as a duplicate, so the outcome is not sufficient.
+        let Some(parked) = instance.store.parked.get(&instance.db, event_id).await? else { return Ok(()) };
+        let reason = parked.reason.map_or("unknown", crate::store::inbox::ParkReason::as_str);
+        Err(format!("the event is parked with reason `{reason}`").into())
+    }
+
     /// Acquires the rebuild lock, clears the inbox and calls `reset`. The state is cleared at most once per rebuild.
     ///
     /// `replaces` is an abandoned rebuild to take over from.

@@ -5,6 +5,7 @@
 //! | The events that an aggregate emits | [`assert_emitted!`](crate::assert_emitted) |
 //! | Code that saves or appends on a `MockDatabase` | [`MockOutbox`] |
 //! | A handler, by calling it | [`DeliveryBuilder`] |
+//! | The effect of a request on consumers | [`deliver_pending`] |
 //! | The events that a relay publishes | [`RecordingPublisher`] |
 //! | Retries, scheduled events and retention | [`advance_clock`] |
 //! | The transitions of a saga | [`SagaTest`] |
@@ -17,6 +18,7 @@ mod crash;
 mod delivery;
 mod emitted;
 mod mock;
+mod pending;
 mod recording;
 mod saga;
 
@@ -25,6 +27,7 @@ pub use crash::{CrashError, crash_test};
 pub use delivery::DeliveryBuilder;
 pub use emitted::Emitted;
 pub use mock::MockOutbox;
+pub use pending::{DeliverError, deliver_pending};
 pub use recording::RecordingPublisher;
 pub use saga::SagaTest;
 

@@ -1,0 +1,92 @@
+//! Delivers pending events to consumers without a relay or a broker.
+
+use sea_orm::DatabaseConnection;
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::{
+    consumer::{ConsumeError, Consumer, Halt},
+    db::StoreError,
+    event::BoxError,
+    store::outbox::{completion::complete_without_lease, pending::first_ready},
+};
+
+/// Delivers the pending events in the outbox of `db` to each of `consumers`, and returns the number of events.
+///
+/// Events are delivered one at a time, oldest first, through the consumer's inbox, effects and middleware. The call
+/// also delivers the events that handlers emit, so it returns only once they stop emitting. A delivered event is no
+/// longer pending, so pass all consumers in the same call, and do not run a relay on `db`.
+///
+/// A scheduled event and the later events of its aggregate stay pending until it is due; see
+/// [`advance_clock`](super::advance_clock). Saga deadlines are not processed. By default, a saga ignores events that
+/// were emitted before its first run, so call this once before emitting them.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use outbox_runtime::{prelude::*, testing::deliver_pending};
+/// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
+///
+/// async fn placed_order_is_billed(db: &sea_orm::DatabaseConnection) -> Result<(), BoxError> {
+///     Order::place(4_200).save(db).await?;
+///     assert_eq!(deliver_pending(db, [Consumer::builder(db.clone(), "billing").on(bill)]).await?, 1);
+///     Ok(())
+/// }
+/// # fn main() {}
+/// ```
+///
+/// # Errors
+///
+/// Stops with [`DeliverError::Event`] at the first event that a consumer does not apply. That event stays pending, and
+/// the next call tries again. Consumers that have already applied it ignore the duplicate.
+#[doc(alias("drain", "flush"))]
+pub async fn deliver_pending(
+    db: &DatabaseConnection,
+    consumers: impl IntoIterator<Item = Consumer>,
+) -> Result<usize, DeliverError> {
+    let consumers = consumers.into_iter().map(|consumer| consumer.into_replay(CancellationToken::new()));
+    let consumers = consumers.collect::<Result<Vec<_>, _>>()?;
+    for consumer in &consumers {
+        if let Err(Halt::Fatal(error)) = consumer.initialize().await {
+            return Err(error.into());
+        }
+    }
+    let mut delivered = 0;
+    while let Some(event) = Box::pin(first_ready(db)).await? {
+        let event_id = event.context.event_id;
+        for consumer in &consumers {
+            if let Err(source) = Box::pin(consumer.apply(event.clone())).await {
+                let consumer = consumer.name().to_owned();
+                return Err(DeliverError::Event { consumer, event_type: event.event_type, event_id, source });
+            }
+        }
+        Box::pin(complete_without_lease(db, event_id)).await?;
+        delivered += 1;
+    }
+    Ok(delivered)
+}
+
+/// An error returned by [`deliver_pending`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeliverError {
+    /// A handler or effect failed, or the event could not be decoded or is parked.
+    #[error("consumer `{consumer}` did not apply event `{event_type}` ({event_id})")]
+    #[non_exhaustive]
+    Event {
+        /// The consumer's name.
+        consumer: String,
+        /// The event's type.
+        event_type: String,
+        /// The event's ID.
+        event_id: Uuid,
+        /// The handler's error, or another reason.
+        #[source]
+        source: BoxError,
+    },
+    /// A consumer could not start.
+    #[error(transparent)]
+    Consumer(#[from] ConsumeError),
+    /// The outbox could not be read or updated.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}

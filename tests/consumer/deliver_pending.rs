@@ -1,0 +1,109 @@
+//! `deliver_pending` runs consumers without a relay.
+
+use std::time::Duration;
+
+use chrono::{TimeDelta, Utc};
+use outbox_runtime::{
+    UnknownTypes,
+    prelude::*,
+    testing::{DeliverError, advance_clock, deliver_pending},
+};
+
+use crate::{
+    fixtures,
+    fixtures::{
+        account::{Account, Credited},
+        tally::{Opened, Paid, Tally},
+    },
+    support::{Kind, TestDb, each_database},
+};
+
+async fn open_account(event: Opened, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let id: i64 = delivery.aggregate_key()?;
+    let mut account = Account::open(id);
+    account.credit(event.total);
+    account.save(tx).await?;
+    Ok(())
+}
+
+async fn pay_tally(_: Credited, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+    let id: i64 = delivery.aggregate_key()?;
+    let mut tally = Tally::load(tx, id).await?;
+    tally.pay();
+    tally.save(tx).await?;
+    Ok(())
+}
+
+fn accounts(db: &TestDb) -> Consumer {
+    Consumer::builder(db.conn.clone(), "accounts").on(open_account)
+}
+
+fn payments(db: &TestDb) -> Consumer {
+    Consumer::builder(db.conn.clone(), "payments").on(pay_tally)
+}
+
+each_database! {
+    async fn events_emitted_by_handlers_are_delivered_too(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        for id in [1, 2] {
+            Tally::open(id, 5).save(&db.conn).await.unwrap();
+            // `Opened`, `Credited` and `Paid`.
+            assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 3);
+            assert_eq!(db.count("SELECT count(*) FROM tallies WHERE paid").await, id);
+            assert_eq!(db.rows("outbox_pending").await, 0);
+        }
+        assert_eq!(deliver_pending(&db.conn, [payments(&db), accounts(&db)]).await.unwrap(), 0);
+    }
+}
+
+each_database! {
+    async fn scheduled_event_holds_only_its_aggregate_until_due(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let mut tally = Tally::open(1, 5);
+        tally.emit_at(Utc::now() + TimeDelta::hours(1), Paid { total: 5 });
+        tally.raise(1);
+        tally.save(&db.conn).await.unwrap();
+        Tally::open(2, 5).save(&db.conn).await.unwrap();
+        assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
+        assert_eq!(db.rows("outbox_pending").await, 2);
+        advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
+        assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 2);
+        assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (0, 0));
+    }
+}
+
+each_database! {
+    async fn failure_is_returned_and_the_event_stays_pending(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        Tally::open(1, 5).save(&db.conn).await.unwrap();
+        // The second consumer inserts the same account.
+        let twin = Consumer::builder(db.conn.clone(), "twin").on(open_account);
+        let error = deliver_pending(&db.conn, [accounts(&db), twin]).await.unwrap_err();
+        let DeliverError::Event { consumer, event_type, source, .. } = &error else { panic!("{error:?}") };
+        assert_eq!((consumer.as_str(), event_type.as_str()), ("twin", "tally.opened"));
+        assert!(source.to_string().contains("failed to save aggregate `account`"), "{source}");
+        assert_eq!((db.rows("outbox_pending").await, db.rows("consumer_parked").await), (2, 0));
+
+        assert_eq!(deliver_pending(&db.conn, [accounts(&db)]).await.unwrap(), 2);
+        assert_eq!(db.rows("accounts").await, 1);
+    }
+}
+
+#[tokio::test]
+async fn event_that_would_be_parked_is_reported_by_every_call() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    let mut tally = Tally::open(1, 5);
+    tally.save(&db.conn).await.unwrap();
+    let strict = payments(&db).unknown_types(UnknownTypes::Park);
+    assert!(matches!(deliver_pending(&db.conn, [strict]).await, Err(DeliverError::Event { .. })));
+
+    // `accounts` misses the first event.
+    assert_eq!(deliver_pending(&db.conn, [payments(&db)]).await.unwrap(), 1);
+    tally.raise(1);
+    tally.save(&db.conn).await.unwrap();
+    for _ in 0..2 {
+        let error = deliver_pending(&db.conn, [accounts(&db)]).await.unwrap_err();
+        assert!(format!("{error:?}").contains("`gap`"), "{error:?}");
+    }
+}
