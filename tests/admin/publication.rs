@@ -6,7 +6,7 @@ use outbox_runtime::{
     Envelope, NotCancelSafe, PublishError,
     admin::{
         Publication::{Pending, Published, Unknown},
-        repair::{self, Audit, Target},
+        repair::{self, Audit, Change, Target},
         wait_for_publication,
     },
 };
@@ -93,7 +93,7 @@ each_database! {
         assert_eq!(quarantined_rx.recv().await, Some(event_id));
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
         let audit = Audit { actor: "test", reason: "too large" };
-        repair::skip(&db.conn, Target::Outbox, event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, audit).await.unwrap();
         assert_eq!(wait_for_publication(&db.conn, event_id, TIMEOUT).await.unwrap(), Published);
         relay.stop().await.unwrap();
     }

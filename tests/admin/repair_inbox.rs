@@ -7,7 +7,7 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, DomainEvent, EventSet, RetryPolicy, Tx,
-    admin::repair::{self, Audit, Reason, RepairError, RepairFilter, Target},
+    admin::repair::{self, Audit, Change, Reason, RepairError, RepairFilter, Replacement, Target},
 };
 use schemars::JsonSchema;
 use sea_orm::DatabaseConnection;
@@ -91,14 +91,14 @@ each_database! {
         assert!(repair::list(&db.conn, BILLING, Some(first), 10).await.unwrap().is_empty());
         assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
         // An event that is only blocked by an earlier one cannot be repaired.
-        let result = repair::retry(&db.conn, BILLING, second, crate::support::RETRY).await;
+        let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
 
         is_fixed.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        let result = repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await;
+        let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
     }
 }
@@ -122,15 +122,15 @@ each_database! {
 each_database! {
     async fn replace_keeps_event_id_and_records_original(db: TestDb) {
         let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-        let result = repair::replace_json(&db.conn, BILLING, first, json!({ "amount": "x" }), AUDIT).await;
+        let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
         assert!(matches!(result, Err(RepairError::Undecodable(_))), "{result:?}");
         let blank = Audit { reason: " ", ..AUDIT };
-        let result = repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, blank).await;
+        let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
         assert!(matches!(result, Err(RepairError::InvalidAudit)), "{result:?}");
         assert_eq!(db.rows("consumer_repairs").await, 0);
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
-        repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, AUDIT).await.unwrap();
+        repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(db.count("SELECT amount FROM ledger WHERE seq = 1").await, 7);
         assert_eq!(count_repairs(&db, "replace").await, 1);
@@ -148,7 +148,7 @@ each_database! {
 each_database! {
     async fn skip_bypasses_handler_and_unblocks_later_events(db: TestDb) {
         let Fixture { first, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
-        repair::skip(&db.conn, BILLING, first, AUDIT).await.unwrap();
+        repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(effects(&db.conn, "a").await, [2]);
         assert_eq!(last_sequence(&db.conn, "a").await, Some(2));
@@ -160,20 +160,20 @@ each_database! {
 each_database! {
     async fn accept_gap_unblocks_later_events(db: TestDb) {
         let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
-        let result = repair::accept_gap(&db.conn, "billing", first, AUDIT).await;
+        let result = repair::apply(&db.conn, Target::Consumer("billing"), first, None, Change::AcceptGap, AUDIT).await;
         assert!(matches!(result, Err(RepairError::NoGap(_))), "{result:?}");
         is_fixed.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, BILLING, first, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
 
         let late = event("a", 5);
         broker.settle(&late).await;
         broker.settle(&event("a", 6)).await;
         // Skipping would not help: the skip marker would also wait for sequence 3.
-        let result = repair::skip(&db.conn, BILLING, late.context.event_id, AUDIT).await;
+        let result = repair::apply(&db.conn, BILLING, late.context.event_id, None, Change::Skip, AUDIT).await;
         assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 3, .. })), "{result:?}");
         assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
-        repair::accept_gap(&db.conn, "billing", late.context.event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 5, 6]);
         assert_eq!(count_repairs(&db, "accept_gap").await, 1);
@@ -183,11 +183,11 @@ each_database! {
         broker.settle(&missing).await;
         assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
         let id = missing.context.event_id;
-        let result = repair::replace(&db.conn, BILLING, id, &LedgerAdded { amount: 7 }, AUDIT).await;
+        let result = repair::apply(&db.conn, BILLING, id, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
         assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
-        let result = repair::retry(&db.conn, BILLING, id, crate::support::RETRY).await;
+        let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, crate::support::RETRY).await;
         assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
-        repair::skip(&db.conn, BILLING, id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, BILLING, id, None, Change::Skip, AUDIT).await.unwrap();
         assert!(parked(&db.conn, "a").await.is_empty());
         broker.settle(&missing).await;
         assert!(parked(&db.conn, "a").await.is_empty());
@@ -199,11 +199,11 @@ each_database! {
     async fn corrupt_or_unknown_event_cannot_be_replaced(db: TestDb) {
         let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
         db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
-        let result = repair::replace(&db.conn, BILLING, first, &LedgerAdded { amount: 7 }, AUDIT).await;
+        let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
         assert!(matches!(result, Err(RepairError::Corrupt(_))), "{result:?}");
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         assert_eq!(listed[0].event_type, "");
-        repair::skip(&db.conn, BILLING, first, AUDIT).await.unwrap();
+        repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
 
         broker.settle(&event_of("ledger.unknown_to_all", 1, "b", 1)).await;
@@ -211,9 +211,12 @@ each_database! {
         broker.settle(&event_of("ledger.unknown_to_all", 1, "c", 5)).await;
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
-        let result = repair::replace_json(&db.conn, BILLING, event.event_id, json!({}), AUDIT).await;
+        let result = Replacement::from_json(&event.event_type, 1, &json!({}));
         assert!(matches!(result, Err(RepairError::UnknownType(_))), "{result:?}");
-        let result = repair::replace(&db.conn, BILLING, event.event_id, &LedgerAdded { amount: 7 }, AUDIT).await;
+        let change = crate::support::replace(&LedgerAdded { amount: 7 });
+        let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
+        assert!(matches!(checked, Err(RepairError::TypeMismatch { .. })), "{checked:?}");
+        let result = repair::apply(&db.conn, BILLING, event.event_id, None, change, AUDIT).await;
         assert!(matches!(result, Err(RepairError::TypeMismatch { .. })), "{result:?}");
     }
 }
@@ -230,10 +233,10 @@ each_database! {
             broker.settle(delivery).await;
         }
         // Accepting a gap before sequence 10 would lose the parked sequence 9.
-        let result = repair::accept_gap(&db.conn, "billing", ten.context.event_id, AUDIT).await;
+        let result = repair::apply(&db.conn, Target::Consumer("billing"), ten.context.event_id, None, Change::AcceptGap, AUDIT).await;
         assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
         assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
-        repair::accept_gap(&db.conn, "billing", nine.context.event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), nine.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 3).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 9, 10]);
     }
@@ -255,16 +258,16 @@ each_database! {
             }
             assert_eq!(parked(&db.conn, &aggregate).await.len(), 3);
             let [skipped, kept] = if skips_first { [&first, &second] } else { [&second, &first] };
-            repair::skip(&db.conn, BILLING, skipped.context.event_id, AUDIT).await.unwrap();
+            repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
             // A redelivery of the skipped event is not parked again.
             broker.settle(skipped).await;
             assert_eq!(parked(&db.conn, &aggregate).await.len(), 2);
             assert_eq!(effects(&db.conn, &aggregate).await, [4]);
             let kept = kept.context.event_id;
             if skips_first {
-                repair::retry(&db.conn, BILLING, kept, crate::support::RETRY).await.unwrap();
+                repair::apply(&db.conn, BILLING, kept, None, Change::Retry, crate::support::RETRY).await.unwrap();
             } else {
-                repair::replace(&db.conn, BILLING, kept, &LedgerAdded { amount: 5 }, AUDIT).await.unwrap();
+                repair::apply(&db.conn, BILLING, kept, None, crate::support::replace(&LedgerAdded { amount: 5 }), AUDIT).await.unwrap();
             }
             until(&mut status, |status| status.applied == 3 * nth).await;
             assert_eq!(effects(&db.conn, &aggregate).await, [4, 5, 6]);

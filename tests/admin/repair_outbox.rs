@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Envelope, PublishError, Retention,
-    admin::repair::{self, Audit, RepairError, RepairFilter, Target},
+    admin::repair::{self, Audit, RepairError, RepairFilter, Replacement, Target},
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -44,20 +44,26 @@ each_database! {
         assert!(event.error.as_deref().unwrap().contains("unlucky"));
 
         let event_id = event.event_id;
-        let other = repair::replace(&db.conn, Target::Outbox, event_id, &OrderPlaced { total_cents: 1 }, AUDIT).await;
+        let placed = crate::support::replace(&OrderPlaced { total_cents: 1 });
+        let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
+        assert!(matches!(checked, Err(RepairError::TypeMismatch { .. })), "{checked:?}");
+        let raised = crate::support::replace(&OrderRaised { by_cents: 1 });
+        let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
+        assert!(matches!(stale, Err(RepairError::Changed(_))), "{stale:?}");
+        let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
         assert!(matches!(other, Err(RepairError::TypeMismatch { .. })), "{other:?}");
         let invalid = json!({ "by_cents": "x" });
-        let undecodable = repair::replace_json(&db.conn, Target::Outbox, event_id, invalid, AUDIT).await;
+        let undecodable = Replacement::from_json("order.raised", 1, &invalid);
         assert!(matches!(undecodable, Err(RepairError::Undecodable(_))), "{undecodable:?}");
-        let no_actor = repair::skip(&db.conn, Target::Outbox, event_id, Audit { actor: "", reason: "x" }).await;
+        let no_actor = repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit { actor: "", reason: "x" }).await;
         assert!(matches!(no_actor, Err(RepairError::InvalidAudit)), "{no_actor:?}");
-        let unknown = repair::retry(&db.conn, Target::Outbox, Uuid::now_v7(), crate::support::RETRY).await;
+        let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY).await;
         assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
         let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         assert_eq!(still_held, held, "a failed repair must change nothing");
         assert_eq!(db.rows("outbox_repairs").await, 0);
 
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
         publisher.recorder.wait_for(20).await;
         let log = publisher.recorder.log();
         assert_eq!(publisher.recorder.sequences(&id), (1..=20).collect::<Vec<i64>>());
@@ -78,10 +84,10 @@ each_database! {
         let relay = fast_relay(&db.conn, publisher.clone()).retention(Retention::None).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 13 }, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 13 }), AUDIT).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
         let second_audit = Audit { actor: "bob", reason: "twice unlucky" };
-        repair::skip(&db.conn, Target::Outbox, event_id, second_audit).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, second_audit).await.unwrap();
         publisher.recorder.wait_for(16).await;
         db.until("SELECT count(*) FROM outbox_events", 0).await;
         relay.stop().await.unwrap();
@@ -106,11 +112,11 @@ each_database! {
         let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let unlinked = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({}), AUDIT).await;
+        let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
         assert!(matches!(unlinked, Err(RepairError::UnknownType(_))), "{unlinked:?}");
-        let typed = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        let typed = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
         assert!(matches!(typed, Err(RepairError::TypeMismatch { .. })), "{typed:?}");
-        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
         assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
@@ -131,9 +137,9 @@ each_database! {
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let replaced = repair::replace(&db.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
         assert!(matches!(replaced, Err(RepairError::NotInLog(_))), "{replaced:?}");
-        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
         let marker = publisher.recorder.log().remove(13);
@@ -186,9 +192,9 @@ each_database! {
         }
         let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
         let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
-        let result = repair::replace(&db_b.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await;
+        let result = repair::apply(&db_b.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
         assert!(matches!(result, Err(RepairError::NotHeld(_))), "{result:?}");
-        repair::replace(&db_a.conn, Target::Outbox, event_id, &OrderRaised { by_cents: 1 }, AUDIT).await.unwrap();
+        repair::apply(&db_a.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);
         assert_eq!(repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap(), before);

@@ -247,7 +247,7 @@ except OSError:
 each_database! {
     ignore = "requires Python";
     async fn skip_conflicts_with_a_repair_made_during_its_prompt(db: TestDb) {
-        use outbox_runtime::admin::repair::{self, Target};
+        use outbox_runtime::admin::repair::{self, Change, Target};
         use tokio::io::AsyncReadExt as _;
 
         let consumer = Consumer::builder(db.conn.clone(), "billing")
@@ -269,8 +269,8 @@ each_database! {
             .unwrap();
         within(skip.stdout.as_mut().unwrap().read_u8()).await.unwrap();
         let (target, payload) = (Target::Consumer("billing"), serde_json::json!({ "amount": 7 }));
-        let replacement = repair::Replacement::new("ledger.added", 1, &payload).unwrap();
-        repair::replace_unchecked(&db.conn, target, id, replacement, crate::support::RETRY).await.unwrap();
+        let replacement = repair::Replacement::unchecked("ledger.added", 1, &payload).unwrap();
+        repair::apply(&db.conn, target, id, None, Change::Replace(replacement), crate::support::RETRY).await.unwrap();
         let output = String::from_utf8(within(skip.wait_with_output()).await.unwrap().stdout).unwrap();
         assert_eq!(repair::find(&db.conn, target, id).await.unwrap().unwrap().payload, payload, "{output}");
         assert!(output.contains("changed"), "{output}");

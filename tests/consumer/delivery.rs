@@ -2,7 +2,7 @@
 
 use outbox_runtime::{
     Consumer, Delivery, Tx,
-    admin::repair::{self, Audit, Target},
+    admin::repair::{self, Audit, Change, Target},
 };
 
 use super::fixture::*;
@@ -142,7 +142,7 @@ each_database! {
         }
         assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
         let audit = Audit { actor: "ada", reason: "restored" };
-        repair::skip(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, Change::Skip, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
     }
@@ -166,7 +166,7 @@ each_database! {
         until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
         let audit = Audit { actor: "ada", reason: "lost" };
-        repair::accept_gap(&db.conn, "billing", late.context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 11]);
     }

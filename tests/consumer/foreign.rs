@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use outbox_runtime::{
     CloudEventError, CloudEvents, Consumer, ConsumerStatus, Delivery, DomainEvent, Envelope, OrderPolicy, Tx,
-    admin::repair::{self, Audit, RepairFilter, Target},
+    admin::repair::{self, Audit, Change, RepairFilter, Target},
     replay::{Replay, ReplayError, Selection},
 };
 use serde_json::{Value, json};
@@ -130,7 +130,7 @@ each_database! {
         let skipped = foreign("skipped");
         broker.settle(&skipped).await;
         let audit = Audit { actor: "ada", reason: "sent by mistake" };
-        repair::skip(&db.conn, BILLING, skipped.context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, audit).await.unwrap();
         for id in ["1", "2", "1", "skipped"] {
             broker.settle(&foreign(id)).await;
         }

@@ -38,8 +38,8 @@ each_database! {
 
 #[test]
 fn repair_validates_event_that_is_in_no_enum() {
-    assert_eq!(repair::validate_payload("ledger.tipped", &json!({ "amount": 1 })).unwrap(), 1);
-    let result = repair::validate_payload("ledger.tipped", &json!({}));
+    repair::Replacement::from_json("ledger.tipped", 1, &json!({ "amount": 1 })).unwrap();
+    let result = repair::Replacement::from_json("ledger.tipped", 1, &json!({}));
     assert!(matches!(result, Err(repair::RepairError::Undecodable(_))), "{result:?}");
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, GapAction, OrderPolicy, Tx,
-    admin::repair::{self, Audit, RepairError, Target},
+    admin::repair::{self, Audit, Change, RepairError, Target},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
@@ -34,10 +34,10 @@ each_database! {
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
         assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
         let audit = Audit { actor: "ada", reason: "lost" };
-        let result = repair::skip(&db.conn, Target::Consumer("billing"), three.context.event_id, audit).await;
+        let result = repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Skip, audit).await;
         assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 2, .. })), "{result:?}");
         // A retry is rejected again while the gap remains.
-        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 2).await;
         drop(broker);
         within(run).await.unwrap().unwrap();
@@ -49,11 +49,11 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&event("a", 2)).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
-        repair::retry(&db.conn, Target::Consumer("billing"), three.context.event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         // Events 3 and 4 are applied. Event 6 follows another gap.
         until(&mut status, |status| status.applied == 3 && status.quarantined == 1).await;
         assert_eq!(parked(&db.conn, "a").await, ["6 quarantined 0"]);
-        repair::accept_gap(&db.conn, "billing", six.context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), six.context.event_id, None, Change::AcceptGap, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4, 6]);
     }

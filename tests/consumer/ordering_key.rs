@@ -3,7 +3,7 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
     Consumer, ConsumerStatus, Envelope, UNREADABLE_EVENT,
-    admin::repair::{self, Audit, Target},
+    admin::repair::{self, Audit, Change, Target},
     replay::{Replay, ReplayError, Selection},
 };
 use tokio::sync::watch;
@@ -105,7 +105,7 @@ each_database! {
         broker.settle(&first).await;
         db.run("UPDATE consumer_parked SET envelope = '{}'").await;
         broker.settle(&from_producer("shop", event("a", 2))).await;
-        repair::skip(&db.conn, BILLING, first.context.event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, BILLING, first.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
         assert_eq!(effects(&db.conn, "a").await, [2]);
     }

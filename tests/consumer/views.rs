@@ -138,7 +138,7 @@ each_database! {
         assert!(last_errors(&db.conn, "a").await[0].contains("oldest supported version 2"));
 
         let target = Target::Consumer("billing");
-        repair::replace(&db.conn, target, old.context.event_id, &Paid::default(), AUDIT).await.unwrap();
+        repair::apply(&db.conn, target, old.context.event_id, None, crate::support::replace(&Paid::default()), AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 1).await;
     }
 }
@@ -191,10 +191,10 @@ each_database! {
         let relay = long_lease_relay(&db.conn, Failing { recorder: recorder.clone(), decide }).start().await.unwrap();
         within(relay.status().wait_for(|status| status.quarantined == 3)).await.unwrap();
 
-        repair::replace(&db.conn, Target::Outbox, stored[0].event_id, &Paid::default(), AUDIT).await.unwrap();
-        repair::replace(&db.conn, Target::Outbox, stored[1].event_id, &Recent { amount: 1 }, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, stored[0].event_id, None, crate::support::replace(&Paid::default()), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, stored[1].event_id, None, crate::support::replace(&Recent { amount: 1 }), AUDIT).await.unwrap();
         let noted = Noted { amount: 1, note: None };
-        repair::replace(&db.conn, Target::Outbox, stored[2].event_id, &noted, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, stored[2].event_id, None, crate::support::replace(&noted), AUDIT).await.unwrap();
         recorder.wait_for(3).await;
         relay.stop().await.unwrap();
         let log = recorder.log();

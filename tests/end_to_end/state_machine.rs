@@ -119,10 +119,12 @@ impl Pipeline {
                 self.broker.is_down.store(false, Ordering::SeqCst);
             }
             Step::Retry { order } => {
-                repair::retry(
+                repair::apply(
                     &self.db.conn,
                     Target::Outbox,
                     self.quarantined_event(order).await,
+                    None,
+                    repair::Change::Retry,
                     crate::support::RETRY,
                 )
                 .await
@@ -131,16 +133,25 @@ impl Pipeline {
             Step::Replace { order } => {
                 // The first event is `OrderPlaced`, and all others are `OrderRaised`.
                 let is_first = reference.orders[order].published == 0;
-                let payload = if is_first {
-                    json!({ "total_cents": REPLACED_CENTS })
+                let change = if is_first {
+                    crate::support::replace_json("order.placed", 1, &json!({ "total_cents": REPLACED_CENTS }))
                 } else {
-                    json!({ "by_cents": REPLACED_CENTS })
+                    crate::support::replace_json("order.raised", 1, &json!({ "by_cents": REPLACED_CENTS }))
                 };
                 let event_id = self.quarantined_event(order).await;
-                repair::replace_json(&self.db.conn, Target::Outbox, event_id, payload, AUDIT).await.unwrap();
+                repair::apply(&self.db.conn, Target::Outbox, event_id, None, change, AUDIT).await.unwrap();
             }
             Step::Skip { order } => {
-                repair::skip(&self.db.conn, Target::Outbox, self.quarantined_event(order).await, AUDIT).await.unwrap();
+                repair::apply(
+                    &self.db.conn,
+                    Target::Outbox,
+                    self.quarantined_event(order).await,
+                    None,
+                    repair::Change::Skip,
+                    AUDIT,
+                )
+                .await
+                .unwrap();
             }
             Step::Cleanup => drop(Cleanup::older_than(Duration::ZERO).run(&self.db.conn).await.unwrap()),
             Step::Replay => {

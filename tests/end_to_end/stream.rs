@@ -10,7 +10,7 @@ use outbox_runtime::{
     admin::{
         self, Severity,
         events::{self, EventFilter},
-        repair::{self, Audit, RepairFilter, Target},
+        repair::{self, Audit, Change, RepairFilter, Target},
     },
     prelude::*,
     replay::{Replay, ReplayError, Selection},
@@ -152,7 +152,7 @@ each_database! {
         assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
 
         is_broken.store(false, Ordering::SeqCst);
-        repair::skip(&db.conn, Target::Outbox, stuck[0].event_id, Audit { actor: "ada", reason: "poison" }).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit { actor: "ada", reason: "poison" }).await.unwrap();
         within(recorder.wait_for(5)).await;
         let published = recorder.log();
         let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.stream.ledger");

@@ -184,10 +184,12 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     // A payload copied from redacted output must not overwrite the real values.
     let audit = Audit { actor: "ada", reason: "wrong field type" };
     let id = event.context.event_id;
-    let mut replacement = redacted("passport.shown", 3, &event.payload);
-    let result = repair::replace_json(&db.conn, Target::Consumer("border"), id, replacement.clone(), audit).await;
+    let version = EventDescriptor::find("passport.shown").unwrap().latest_version;
+    let result =
+        repair::Replacement::from_json("passport.shown", version, &redacted("passport.shown", 3, &event.payload));
     assert!(matches!(&result, Err(RepairError::Redacted(name)) if name == "documentNumber"), "{result:?}");
-    replacement = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
-    repair::replace_json(&db.conn, Target::Consumer("border"), id, replacement, audit).await.unwrap();
+    let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
+    let change = crate::support::replace_json("passport.shown", version, &payload);
+    repair::apply(&db.conn, Target::Consumer("border"), id, None, change, audit).await.unwrap();
     assert_eq!(within(received.recv()).await.unwrap(), "s3cr3t too");
 }

@@ -5,7 +5,7 @@ use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
 use meter_upcasters as _;
 use outbox_runtime::{
     ConsumeError, EventDescriptor, RawEvent, UpcasterError,
-    admin::repair::{self, RepairError},
+    admin::repair::{RepairError, Replacement},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     schema::LockProblem,
@@ -213,10 +213,10 @@ each_database! {
 
 #[test]
 fn repair_validates_old_version_with_upcaster() {
-    repair::validate_version("meter.read", 1, &json!({ "value": 7 })).unwrap();
-    let result = repair::validate_version("meter.read", 1, &json!({ "value": i64::MAX }));
+    Replacement::from_json("meter.read", 1, &json!({ "value": 7 })).unwrap();
+    let result = Replacement::from_json("meter.read", 1, &json!({ "value": i64::MAX }));
     assert!(matches!(result, Err(RepairError::Undecodable(_))), "{result:?}");
-    assert_eq!(repair::validate_payload("toll.charged", &json!({ "total": 1 })).unwrap(), 5);
+    Replacement::from_json("toll.charged", 5, &json!({ "total": 1 })).unwrap();
 }
 
 #[test]

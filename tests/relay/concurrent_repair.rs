@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy,
-    admin::repair::{self, Audit, RepairError, Target},
+    admin::repair::{self, Audit, Change, RepairError, Target},
     testing::fault::{Fault, FaultPoint, arm},
 };
 use serde_json::{Value, json};
@@ -82,9 +82,9 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
         responder.send(Ok(())).unwrap();
         publisher.recorder.wait_for(4).await;
         let raised = |by: i64| json!({ "by_cents": by });
@@ -101,9 +101,9 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
         responder.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
@@ -126,7 +126,7 @@ each_database! {
             .unwrap();
         responder.send(Err(PublishError::rejected_retryable("later"))).unwrap();
         publisher.wait_for_attempts(2).await;
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
         responder.send(rejected()).unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.payloads()[1..], [(2, json!({ "by_cents": 14 })), (3, json!({ "by_cents": 1 }))]);
@@ -142,11 +142,11 @@ each_database! {
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(rejected()).unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         publisher.wait_for_attempts(2).await;
         responder.send(Err(PublishError::unavailable("down"))).unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await.unwrap();
         // The relay may retry the original payload any number of times. Fail all of those attempts.
         drop(responder);
         publisher.recorder.wait_for(3).await;
@@ -196,13 +196,13 @@ each_database! {
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         relay.stop().await.unwrap();
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
-        let replaced = repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 14 }), AUDIT).await;
+        let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await;
         assert!(matches!(replaced, Err(RepairError::NotHeld(_))), "{replaced:?}");
-        let skipped = repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await;
+        let skipped = repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await;
         assert!(matches!(skipped, Err(RepairError::NotHeld(_))), "{skipped:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
         // A retry still releases the blocked event.
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         let relay = long_lease_relay(&db.conn, publisher.clone()).start().await.unwrap();
         publisher.recorder.wait_for(2).await;
         relay.stop().await.unwrap();
@@ -221,7 +221,7 @@ each_database! {
         let relay = fast_relay(&db.conn, publisher.clone()).start().await.unwrap();
         responder.send(Err(PublishError::rejected("no"))).unwrap();
         delay.reached().await;
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         tokio::time::timeout(Duration::from_secs(30), publisher.wait_for_attempts(2))
             .await
             .expect("the event was not retried");

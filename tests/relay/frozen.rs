@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use outbox_runtime::{
     PublishError, RetryPolicy,
-    admin::repair::{self, Audit, Target},
+    admin::repair::{self, Audit, Change, Target},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
 
@@ -162,9 +162,12 @@ async fn server_aborts_frozen_repair() {
     let (tap, pool) = Wiretap::on(&db).await;
     tap.block(Some("INSERT INTO outbox_repairs"));
     let audit = Audit { actor: "ada", reason: "not wanted" };
-    let frozen = tokio::spawn(async move { repair::skip(&pool, Target::Outbox, event_id, audit).await });
+    let frozen =
+        tokio::spawn(async move { repair::apply(&pool, Target::Outbox, event_id, None, Change::Skip, audit).await });
     tap.wait_until(|statements| statements.iter().any(|sql| sql.contains("INSERT INTO outbox_repairs"))).await;
-    let skipped = tokio::time::timeout(TIMEOUT, repair::skip(&db.conn, Target::Outbox, event_id, audit)).await;
+    let skipped =
+        tokio::time::timeout(TIMEOUT, repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, audit))
+            .await;
     skipped.expect("the hold stayed locked").unwrap();
     frozen.abort();
 }

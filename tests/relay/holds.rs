@@ -11,7 +11,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT,
-    admin::repair::{self, Target},
+    admin::repair::{self, Change, Target},
 };
 use tokio::sync::{mpsc, watch};
 
@@ -84,7 +84,7 @@ each_database! {
         .unwrap();
         publisher.recorder.wait_for(37).await;
         is_failing.store(false, Ordering::SeqCst);
-        repair::retry(&db.conn, Target::Outbox, alert.event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, alert.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         publisher.recorder.wait_for(42).await;
         assert_eq!(publisher.recorder.sequences(&bad), [1, 2, 3, 4, 5]);
         status.wait_for(|status| status.published == 42).await.unwrap();
@@ -210,7 +210,7 @@ each_database! {
             emitted
         });
         is_failing.store(false, Ordering::SeqCst);
-        repair::retry(&db.conn, Target::Outbox, head.event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, head.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         publisher.recorder.wait_for(1_500).await;
         stop.send_replace(true);
         let total = 1_500 + emitting.await.unwrap();

@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     CleanupConfig, Envelope, NotCancelSafe, PublishError, Retention, RetryPolicy,
-    admin::repair::{self, Audit, Target},
+    admin::repair::{self, Audit, Change, Target},
 };
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;
@@ -90,9 +90,9 @@ each_database! {
         let audit = Audit { actor: "ada", reason: "not wanted" };
         for (aggregate, event) in events {
             if aggregate == ids[3].to_string() {
-                with_timeout("skip", repair::skip(&db.conn, Target::Outbox, event, audit)).await.unwrap();
+                with_timeout("skip", repair::apply(&db.conn, Target::Outbox, event, None, Change::Skip, audit)).await.unwrap();
             } else {
-                with_timeout("retry", repair::retry(&db.conn, Target::Outbox, event, crate::support::RETRY)).await.unwrap();
+                with_timeout("retry", repair::apply(&db.conn, Target::Outbox, event, None, Change::Retry, crate::support::RETRY)).await.unwrap();
             }
         }
         with_timeout("release", recorder.wait_for(24)).await;

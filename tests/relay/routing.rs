@@ -10,7 +10,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope, PublishError, Publisher as _, RawEvent, Router, SKIPPED_EVENT,
-    admin::repair::{self, Audit, Target},
+    admin::repair::{self, Audit, Change, Target},
     save_all,
 };
 use serde_json::json;
@@ -46,7 +46,7 @@ each_database! {
         let relay = long_lease_relay(&db.conn, router).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
-        repair::skip(&db.conn, Target::Outbox, event_id, AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await.unwrap();
         with_timeout("skip marker", raises.recorder.wait_for(2)).await;
         assert_eq!((others.sequences(&id), raises.recorder.sequences(&id)), (vec![1], vec![2, 3]));
         assert_eq!(raises.recorder.log()[0].event_type, SKIPPED_EVENT);
@@ -78,9 +78,9 @@ each_database! {
         status.wait_for(|status| status.quarantined == 1 && status.published == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
         is_unavailable.store(true, Ordering::SeqCst);
-        repair::retry(&db.conn, Target::Outbox, event_id, crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         status.wait_for(|status| status.paused_routes == 1 && status.in_memory == 1).await.unwrap();
-        repair::replace_json(&db.conn, Target::Outbox, event_id, json!({ "by_cents": 2 }), AUDIT).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 2 })), AUDIT).await.unwrap();
         with_timeout("replacement", up.wait_for(2)).await;
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));

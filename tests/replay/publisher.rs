@@ -12,7 +12,7 @@ use outbox_runtime::{
     Envelope, NotCancelSafe, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
     admin::{
         Cleanup,
-        repair::{self, Audit, Target},
+        repair::{self, Audit, Change, Target},
     },
     replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
     transact,
@@ -225,7 +225,7 @@ each_database! {
         assert_eq!(outcome.sent, 3);
         // After the repair, a replay sends the replacement.
         let audit = Audit { actor: "ada", reason: "unlucky" };
-        repair::replace(&db.conn, Target::Outbox, held, &OrderRaised { by_cents: 12 }, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit).await.unwrap();
         let after_repair = Recorder::new();
         let outcome =
             Replay::to_publisher(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
@@ -267,7 +267,7 @@ each_database! {
         let outcome = tokio::time::timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap();
         assert_eq!((outcome.sent, outcome.held), (2, vec![("order".to_owned(), ids[0].to_string(), 1)]));
         // After a repair, the replay waits for the event regardless of the hold's age.
-        repair::retry(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), crate::support::RETRY).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), None, Change::Retry, crate::support::RETRY).await.unwrap();
         let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let replay =
             Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {

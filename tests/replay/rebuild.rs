@@ -216,7 +216,7 @@ each_database! {
         }
         let audit = Audit { actor: "ada", reason: "twice" };
         let error =
-            repair::skip(&db.conn, Target::Consumer("billing"), first_order_event.event_id, audit).await.unwrap_err();
+            repair::apply(&db.conn, Target::Consumer("billing"), first_order_event.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
         assert!(matches!(error, RepairError::NotParked { .. }), "{error:?}");
     }
 }

@@ -66,7 +66,7 @@ each_database! {
         let last = &live[11].context;
         assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
         let audit = Audit { actor: "ada", reason: "twice" };
-        let result = repair::skip(&db.conn, Target::Consumer("billing"), last.event_id, audit).await.unwrap_err();
+        let result = repair::apply(&db.conn, Target::Consumer("billing"), last.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
         assert!(matches!(result, RepairError::BeingRebuilt { .. }), "{result:?}");
         // Other replays fail with the ID of the lock holder.
         for result in [
@@ -336,7 +336,7 @@ each_database! {
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
         until(&mut status, |status| status.conflicts == 2).await;
         let audit = Audit { actor: "ada", reason: "restored" };
-        repair::skip(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, repair::Change::Skip, audit).await.unwrap();
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     }

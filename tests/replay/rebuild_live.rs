@@ -175,11 +175,11 @@ each_database! {
         }
         let audit = Audit { actor: "ada", reason: "twice" };
         until(&mut status, |status| status.quarantined == 1).await;
-        repair::skip(&db.conn, Target::Consumer("billing"), live[1].context.event_id, audit).await.unwrap();
+        repair::apply(&db.conn, Target::Consumer("billing"), live[1].context.event_id, None, repair::Change::Skip, audit).await.unwrap();
         until(&mut status, |status| status.quarantined == 2).await;
         let replacement = serde_json::json!({ "by_cents": 70 });
         let target = Target::Consumer("billing");
-        repair::replace_json(&db.conn, target, live[2].context.event_id, replacement, audit).await.unwrap();
+        repair::apply(&db.conn, target, live[2].context.event_id, None, crate::support::replace_json("order.raised", 1, &replacement), audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
 
         within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();

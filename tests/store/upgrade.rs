@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     Consumer, Delivery, LocalBus, RetryPolicy, Tx,
-    admin::repair::{self, Target},
+    admin::repair::{self, Change, Target},
     lane_of,
 };
 
@@ -121,7 +121,9 @@ async fn drain_outbox(db: &TestDb) {
     assert_eq!(recorder.sequences("poison"), Vec::<i64>::new());
     let quarantined = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
     assert_eq!((quarantined.len(), quarantined[0].event_id.to_string()), (1, id(9)));
-    repair::retry(&db.conn, Target::Outbox, quarantined[0].event_id, crate::support::RETRY).await.unwrap();
+    repair::apply(&db.conn, Target::Outbox, quarantined[0].event_id, None, Change::Retry, crate::support::RETRY)
+        .await
+        .unwrap();
     recorder.wait_for(12).await;
     for (aggregate, expected) in [
         ("plain", vec![2, 3]),

@@ -20,6 +20,7 @@ pub(crate) use database::each_database;
 pub use database::{Kind, TestDb, adapt_casts, mysql_series};
 pub use error::Failed;
 pub use log::begin_writing;
+use outbox_runtime::admin::repair::{Change, Replacement};
 
 /// Runs a test on a runtime with two worker threads.
 pub fn block_on(test: futures_util::future::LocalBoxFuture<'_, ()>) {
@@ -29,3 +30,13 @@ pub fn block_on(test: futures_util::future::LocalBoxFuture<'_, ()>) {
 /// The audit entry of retries whose actor and reason do not matter to the test.
 pub const RETRY: outbox_runtime::admin::repair::Audit<'static> =
     outbox_runtime::admin::repair::Audit { actor: "ada", reason: "try again" };
+
+/// Returns the repair that replaces a payload with `event`.
+pub fn replace(event: &impl outbox_runtime::DomainEvent) -> Change {
+    Change::Replace(Replacement::from_event(event).unwrap())
+}
+
+/// Returns the repair that replaces a payload with valid JSON.
+pub fn replace_json(event_type: &str, version: u16, payload: &serde_json::Value) -> Change {
+    Change::Replace(Replacement::from_json(event_type, version, payload).unwrap())
+}

@@ -13,9 +13,12 @@ use super::{
     output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
 };
-use outbox_runtime::admin::{
-    self,
-    repair::{self, Action, Audit, Change, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+use outbox_runtime::{
+    EventDescriptor,
+    admin::{
+        self,
+        repair::{self, Audit, Change, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+    },
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {
@@ -117,9 +120,9 @@ async fn retry(
         return Err(format!("cannot retry event {event_id}: {cause}; {remedy}").into());
     }
     if dry_run {
-        repair::check(db, target, event_id, Action::Retry).await?;
+        repair::check(db, target, event_id, &Change::Retry).await?;
     } else {
-        repair::apply(db, target, event_id, event.revision, Change::Retry, audit).await?;
+        repair::apply(db, target, event_id, Some(event.revision), Change::Retry, audit).await?;
     }
     Ok(report(&event, "retry", "scheduled for retry", dry_run))
 }
@@ -151,19 +154,13 @@ async fn replace(
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let event = find(db, target, event_id).await?;
-    repair::check(db, target, event_id, Action::Replace).await?;
-    let payload = read_payload(file)?;
+    if event.event_type.is_empty() {
+        let error =
+            if target == Target::Outbox { RepairError::NotInLog(event_id) } else { RepairError::Corrupt(event_id) };
+        return Err(error.into());
+    }
     // Reject an invalid payload before prompting, and in a dry run.
-    let version = match schemas {
-        Some(directory) => locked_schema::validate(directory, &event.event_type, &payload)?,
-        None => repair::validate_payload(&event.event_type, &payload).map_err(|error| match error {
-            RepairError::UnknownType(event_type) => CliError::Usage(format!(
-                "cannot validate the replacement: event type `{event_type}` is not linked into this program; pass \
-                 --schemas DIR to validate it against the locked schemas"
-            )),
-            error => CliError::from(error),
-        })?,
-    };
+    let (replacement, version) = validate(&event.event_type, &read_payload(file)?, schemas)?;
     // Consumers would upcast an edited copy of the newer payload again. For a consumer that is not upgraded yet,
     // replacing an event with an older version is a valid repair.
     if version < event.schema_version && event.reason != Reason::NewerVersion {
@@ -174,12 +171,28 @@ async fn replace(
         )
         .into());
     }
-    let replacement = Replacement::new(&event.event_type, version, &payload)?;
+    let change = Change::Replace(replacement);
+    repair::check(db, target, event_id, &change).await?;
     if !args.mode.dry_run {
         confirm(&format!("Replace {} with this version {version} payload?", describe(&event)), args.yes)?;
-        repair::apply(db, target, event_id, event.revision, Change::Replace(replacement), args.audit()).await?;
+        repair::apply(db, target, event_id, Some(event.revision), change, args.audit()).await?;
     }
     Ok(report(&event, "replace", "replaced", args.mode.dry_run))
+}
+
+/// Validates `payload` as the latest locked or linked version of its event type, and also returns that version.
+fn validate(event_type: &str, payload: &Value, schemas: Option<&Path>) -> Result<(Replacement, u16), CliError> {
+    if let Some(directory) = schemas {
+        let version = locked_schema::validate(directory, event_type, payload)?;
+        return Ok((Replacement::unchecked(event_type, version, payload)?, version));
+    }
+    let Some(version) = EventDescriptor::find(event_type).map(|linked| linked.latest_version) else {
+        return Err(CliError::Usage(format!(
+            "cannot validate the replacement: event type `{event_type}` is not linked into this program; pass \
+             --schemas DIR to validate it against the locked schemas"
+        )));
+    };
+    Ok((Replacement::from_json(event_type, version, payload)?, version))
 }
 
 async fn skip(
@@ -190,10 +203,10 @@ async fn skip(
 ) -> Result<Output, CliError> {
     args.audit().validate()?;
     let event = find(db, target, event_id).await?;
-    repair::check(db, target, event_id, Action::Skip).await?;
+    repair::check(db, target, event_id, &Change::Skip).await?;
     if !args.mode.dry_run {
         confirm(&format!("Skip {}? Its payload will not be processed.", describe(&event)), args.yes)?;
-        repair::apply(db, target, event_id, event.revision, Change::Skip, args.audit()).await?;
+        repair::apply(db, target, event_id, Some(event.revision), Change::Skip, args.audit()).await?;
     }
     Ok(report(&event, "skip", "skipped", args.mode.dry_run))
 }
@@ -208,11 +221,11 @@ async fn accept_gap(
     let target = Target::Consumer(consumer);
     let event = find(db, target, event_id).await?;
     if args.mode.dry_run {
-        repair::check(db, target, event_id, Action::AcceptGap).await?;
+        repair::check(db, target, event_id, &Change::AcceptGap).await?;
     } else {
         let cause = explain(&event).unwrap_or_else(|| "no event is missing".to_owned());
         confirm(&format!("Accept the gap before {} ({cause})?", describe(&event)), args.yes)?;
-        repair::apply(db, target, event_id, event.revision, Change::AcceptGap, args.audit()).await?;
+        repair::apply(db, target, event_id, Some(event.revision), Change::AcceptGap, args.audit()).await?;
     }
     Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
 }

@@ -191,7 +191,7 @@ pub(super) async fn retry_group(Extension(context): Extension<Context>, Form(for
     let events = events.filter(|events| events.len() <= EVENTS_PER_PAGE as usize);
     let (mut repaired, mut conflict) = (0, None);
     for (id, revision) in events.ok_or_else(|| PageError::Invalid("The list of events is invalid.".into()))? {
-        match repair::apply(&context.db, target(&form.consumer), id, revision, Change::Retry, audit)
+        match repair::apply(&context.db, target(&form.consumer), id, Some(revision), Change::Retry, audit)
             .await
             .map_err(PageError::from)
         {
@@ -265,7 +265,7 @@ pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): F
     });
     let result = match request {
         Ok((change, audit)) => {
-            repair::apply(db, target, form.id, form.revision, change, audit).await.map_err(PageError::from)
+            repair::apply(db, target, form.id, Some(form.revision), change, audit).await.map_err(PageError::from)
         }
         Err(problem) => Err(PageError::Invalid(problem)),
     };
@@ -290,9 +290,7 @@ fn editable_version(event: &StuckEvent) -> Option<u16> {
 fn replacement(event: &StuckEvent, text: &str) -> Result<Replacement, String> {
     let version = editable_version(event).ok_or("This program cannot validate the event's type and version.")?;
     let payload = serde_json::from_str(text).map_err(|error| format!("The payload is not valid JSON: {error}"))?;
-    repair::validate_version(&event.event_type, version, &payload)
-        .and_then(|()| Replacement::new(&event.event_type, version, &payload))
-        .map_err(|error| error.to_string())
+    Replacement::from_json(&event.event_type, version, &payload).map_err(|error| error.to_string())
 }
 
 /// Renders a stuck event. `rejected` is a submitted form, whose input is kept, and the problem with it.

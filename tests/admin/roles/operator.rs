@@ -6,7 +6,7 @@ use outbox_runtime::{
     Consumer, Delivery, Envelope, HandlerError, PublishError, RetryPolicy, Tx, admin,
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, Severity, delete_expired_idempotency_keys, events,
-        repair::{self, Audit, RepairFilter, Target},
+        repair::{self, Audit, Change, RepairFilter, Target},
     },
     replay::{Replay, ReplayError, Selection},
     saga::Repair,
@@ -42,19 +42,37 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     within(status.wait_for(|status| status.quarantined == 5)).await.unwrap();
     assert_eq!(admin::backlog(db).await.unwrap().quarantined, 5);
     let held = repair::list(db, Target::Outbox, None, 10).await.unwrap();
-    repair::retry(db, Target::Outbox, held[0].event_id, crate::support::RETRY).await.unwrap();
+    repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
     within(status.wait_for(|status| status.quarantined == 6)).await.unwrap();
-    repair::replace(db, Target::Outbox, held[1].event_id, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
-    repair::replace_json(db, Target::Outbox, held[2].event_id, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-    repair::skip(db, Target::Outbox, held[3].event_id, AUDIT).await.unwrap();
+    repair::apply(
+        db,
+        Target::Outbox,
+        held[1].event_id,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 12 }),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    repair::apply(
+        db,
+        Target::Outbox,
+        held[2].event_id,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    repair::apply(db, Target::Outbox, held[3].event_id, None, Change::Skip, AUDIT).await.unwrap();
     within(status.wait_for(|status| status.published == 65 + 6)).await.unwrap();
     assert_eq!(
         repair::retry_all(db, Target::Outbox, &RepairFilter::default(), crate::support::RETRY).await.unwrap(),
         2
     );
     within(status.wait_for(|status| status.quarantined == 8)).await.unwrap();
-    repair::skip(db, Target::Outbox, held[0].event_id, AUDIT).await.unwrap();
-    repair::skip(db, Target::Outbox, held[4].event_id, AUDIT).await.unwrap();
+    repair::apply(db, Target::Outbox, held[0].event_id, None, Change::Skip, AUDIT).await.unwrap();
+    repair::apply(db, Target::Outbox, held[4].event_id, None, Change::Skip, AUDIT).await.unwrap();
     let published = admin::wait_for_publication(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
     assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
@@ -112,10 +130,28 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     assert!(admin::aggregate_types(db, admin::Schema::Inbox).await.unwrap().contains("ledger"));
     let listed = repair::list(db, Target::Consumer("billing"), None, 10).await.unwrap();
     let [a, b, c, d] = [0, 1, 2, 3].map(|nth: usize| listed[nth].event_id);
-    repair::retry(db, Target::Consumer("billing"), a, crate::support::RETRY).await.unwrap();
-    repair::replace(db, Target::Consumer("billing"), b, &OrderRaised { by_cents: 12 }, AUDIT).await.unwrap();
-    repair::replace_json(db, Target::Consumer("billing"), c, json!({ "by_cents": 14 }), AUDIT).await.unwrap();
-    repair::skip(db, Target::Consumer("billing"), d, AUDIT).await.unwrap();
+    repair::apply(db, Target::Consumer("billing"), a, None, Change::Retry, crate::support::RETRY).await.unwrap();
+    repair::apply(
+        db,
+        Target::Consumer("billing"),
+        b,
+        None,
+        crate::support::replace(&OrderRaised { by_cents: 12 }),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    repair::apply(
+        db,
+        Target::Consumer("billing"),
+        c,
+        None,
+        crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })),
+        AUDIT,
+    )
+    .await
+    .unwrap();
+    repair::apply(db, Target::Consumer("billing"), d, None, Change::Skip, AUDIT).await.unwrap();
     until(&mut status, |status| status.applied == 2 && status.quarantined == 5).await;
     assert_eq!(
         repair::retry_all(db, Target::Consumer("billing"), &RepairFilter::default(), crate::support::RETRY)
@@ -129,11 +165,13 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     broker.settle(&raised("e", 1, 1)).await;
     let third = raised("e", 3, 1);
     broker.settle(&third).await;
-    repair::accept_gap(db, "billing", third.context.event_id, AUDIT).await.unwrap();
+    repair::apply(db, Target::Consumer("billing"), third.context.event_id, None, Change::AcceptGap, AUDIT)
+        .await
+        .unwrap();
     until(&mut status, |status| status.applied == 4).await;
     let second = raised("e", 2, 1);
     broker.settle(&second).await;
-    repair::skip(db, Target::Consumer("billing"), second.context.event_id, AUDIT).await.unwrap();
+    repair::apply(db, Target::Consumer("billing"), second.context.event_id, None, Change::Skip, AUDIT).await.unwrap();
     drop(broker);
     within(running).await.unwrap().unwrap();
 }

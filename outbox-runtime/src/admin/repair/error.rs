@@ -43,7 +43,7 @@ pub enum RepairError {
          defines it"
     )]
     UnknownType(String),
-    /// The replacement does not deserialize as the current version of the event type.
+    /// The replacement does not deserialize as its version of the event type.
     #[error("replacement does not match the current version of its event type: {}", telemetry::chain(.0))]
     Undecodable(#[source] DecodeError),
     /// The named field of the replacement contains the redaction placeholder instead of a value.

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, Request, StuckEvent},
+    types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent},
 };
 use crate::{
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
@@ -37,16 +37,26 @@ pub(super) async fn check(
     db: &DatabaseConnection,
     consumer: &str,
     event_id: Uuid,
-    action: Action,
+    change: &Change,
 ) -> Result<(), RepairError> {
     let request = Request { event_id, audit: Audit { actor: "", reason: "" }, revision: None };
-    let tx = begin(db, consumer, request, action).await?;
+    let tx = begin(db, consumer, request, change).await?;
     Ok(tx.rollback().await?)
 }
 
-pub(super) async fn retry(db: &DatabaseConnection, consumer: &str, request: Request<'_>) -> Result<(), RepairError> {
-    let (tx, audit) = (begin(db, consumer, request, Action::Retry).await?, request.audit);
-    Ok(tx.retry(audit.actor, audit.reason).await?)
+pub(super) async fn apply(
+    db: &DatabaseConnection,
+    consumer: &str,
+    request: Request<'_>,
+    change: &Change,
+) -> Result<(), RepairError> {
+    let (tx, audit) = (begin(db, consumer, request, change).await?, request.audit);
+    match change {
+        Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
+        Change::Replace(replacement) => replace(tx, replacement, audit).await,
+        Change::Skip => skip(tx, audit).await,
+        Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
+    }
 }
 
 pub(super) async fn retry_all(
@@ -58,32 +68,17 @@ pub(super) async fn retry_all(
     Ok(repair::retry_all(db, consumer, filter.aggregate_type, [audit.actor, audit.reason]).await?)
 }
 
-pub(super) async fn replace(
-    db: &DatabaseConnection,
-    consumer: &str,
-    request: Request<'_>,
-    make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
-) -> Result<(), RepairError> {
-    let (tx, audit) = (begin(db, consumer, request, Action::Replace).await?, request.audit);
-    let replacement = stored_envelope(tx.row()).and_then(|envelope| {
-        let (payload, schema_version) = make_payload(&envelope.event_type)?;
-        let mut replacement = Envelope { schema_version, payload, ..envelope.clone() };
-        if schema_version != envelope.schema_version {
-            reset_compatible_version(&mut replacement);
-        }
-        Ok(replacement)
-    });
-    match replacement {
-        Ok(envelope) => Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?),
-        Err(error) => {
-            tx.rollback().await?;
-            Err(error)
-        }
+async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) -> Result<(), RepairError> {
+    let mut envelope = stored_envelope(tx.row())?.clone();
+    envelope.payload.clone_from(&replacement.payload);
+    if envelope.schema_version != replacement.version {
+        envelope.schema_version = replacement.version;
+        reset_compatible_version(&mut envelope);
     }
+    Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?)
 }
 
-pub(super) async fn skip(db: &DatabaseConnection, consumer: &str, request: Request<'_>) -> Result<(), RepairError> {
-    let (tx, audit) = (begin(db, consumer, request, Action::Skip).await?, request.audit);
+async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), RepairError> {
     let marker = skip_marker(tx.row(), audit.reason);
     // A foreign event has no sequence to fill, and advancing its position would prevent rebuilds.
     if marker.context.is_foreign()
@@ -95,32 +90,24 @@ pub(super) async fn skip(db: &DatabaseConnection, consumer: &str, request: Reque
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
 }
 
-pub(super) async fn accept_gap(
-    db: &DatabaseConnection,
-    consumer: &str,
-    request: Request<'_>,
-) -> Result<(), RepairError> {
-    let (tx, audit) = (begin(db, consumer, request, Action::AcceptGap).await?, request.audit);
-    Ok(tx.accept_gap(audit.actor, audit.reason).await?)
-}
-
-/// Locks the aggregate's position and checks that the event's state allows `action`.
+/// Locks the aggregate's position and checks that the event's state allows `change`.
 async fn begin(
     db: &DatabaseConnection,
     consumer: &str,
     request: Request<'_>,
-    action: Action,
+    change: &Change,
 ) -> Result<ParkedRepair, RepairError> {
     let event_id = request.event_id;
     let tx = ParkedRepair::begin(db, consumer, event_id).await?.map_err(|cause| match cause {
         NotRepairable::NotParked => RepairError::NotParked { consumer: consumer.to_owned(), event_id },
         NotRepairable::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer.to_owned() },
     })?;
-    let result = match action {
-        Action::Retry => check_applicable(&tx),
-        Action::Replace => check_applicable(&tx).and_then(|()| stored_envelope(tx.row()).map(drop)),
-        Action::Skip => check_skippable(&tx).await,
-        Action::AcceptGap => check_gap(&tx, consumer).await,
+    let result = match change {
+        Change::Retry => check_applicable(&tx),
+        Change::Replace(replacement) => check_applicable(&tx)
+            .and_then(|()| replacement.check_type(event_id, &stored_envelope(tx.row())?.event_type)),
+        Change::Skip => check_skippable(&tx).await,
+        Change::AcceptGap => check_gap(&tx, consumer).await,
     };
     if let Err(error) = request.check_revision(tx.row().revision).and(result) {
         tx.rollback().await?;

@@ -1,12 +1,12 @@
 //! Repairs of events that a relay could not publish.
 
 use sea_orm::DatabaseConnection;
-use serde_json::{Value, json};
+use serde_json::json;
 use uuid::Uuid;
 
 use super::{
     error::RepairError,
-    types::{Action, Audit, Reason, RepairFilter, Request, StuckEvent},
+    types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent},
 };
 use crate::{
     event::is_stream,
@@ -29,16 +29,28 @@ pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
     Ok(repair::find(db, event_id).await?.map(stuck_event))
 }
 
-pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, action: Action) -> Result<(), RepairError> {
+pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), RepairError> {
     let row = repair::find(db, event_id).await?.ok_or(RepairError::NotHeld(event_id))?;
-    match action {
-        Action::Replace if row.event.is_none() => Err(RepairError::NotInLog(event_id)),
-        Action::AcceptGap => Err(RepairError::NoGap(event_id)),
-        Action::Retry | Action::Replace | Action::Skip => Ok(()),
+    match change {
+        Change::Retry | Change::Skip => Ok(()),
+        Change::Replace(replacement) => {
+            let (stored, ..) = row.event.ok_or(RepairError::NotInLog(event_id))?;
+            replacement.check_type(event_id, &stored)
+        }
+        Change::AcceptGap => Err(RepairError::NoGap(event_id)),
     }
 }
 
-pub(super) async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change: &Change) -> Result<(), RepairError> {
+    match change {
+        Change::Retry => retry(db, request).await,
+        Change::Replace(replacement) => replace(db, request, replacement).await,
+        Change::Skip => skip(db, request).await,
+        Change::AcceptGap => Err(RepairError::NoGap(request.event_id)),
+    }
+}
+
+async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
     let Request { event_id, audit, .. } = request;
     // Retrying a published event releases the events behind its hold.
     lock(db, request).await?.commit_retry(event_id, audit.actor, audit.reason).await?;
@@ -66,31 +78,24 @@ pub(super) async fn retry_all(
     Ok(count)
 }
 
-pub(super) async fn replace(
-    db: &DatabaseConnection,
-    request: Request<'_>,
-    make_payload: impl FnOnce(&str) -> Result<(Value, u16), RepairError>,
-) -> Result<(), RepairError> {
+async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Replacement) -> Result<(), RepairError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
     let tx = begin(db, request).await?;
-    let replacement = match tx.original() {
-        Some((event_type, _)) => make_payload(event_type),
+    let result = match tx.original() {
+        Some((stored, _)) => replacement.check_type(event_id, stored),
         None => Err(RepairError::NotInLog(event_id)),
     };
-    match replacement {
-        Ok((payload, schema_version)) => {
-            tx.commit(&Repair { event_id, kind: "replace", payload: &payload, schema_version, actor, reason }).await?;
-            signal::repaired();
-            Ok(())
-        }
-        Err(error) => {
-            tx.rollback().await?;
-            Err(error)
-        }
+    if let Err(error) = result {
+        tx.rollback().await?;
+        return Err(error);
     }
+    let (payload, schema_version) = (&replacement.payload, replacement.version);
+    tx.commit(&Repair { event_id, kind: "replace", payload, schema_version, actor, reason }).await?;
+    signal::repaired();
+    Ok(())
 }
 
-pub(super) async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
     let tx = begin(db, request).await?;
     let (event_type, version) = tx.original().unwrap_or_default();

@@ -7,7 +7,10 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::error::RepairError;
-use crate::event::{Headers, find_redaction_placeholder, redacted, to_validated_json};
+use crate::event::{
+    DecodeError, DomainEvent, EventDescriptor, Headers, RawEvent, check_decodable, find_redaction_placeholder,
+    redacted, to_payload, to_validated_json,
+};
 
 /// The side on which an event is stuck.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,20 +19,6 @@ pub enum Target<'a> {
     Outbox,
     /// Events that the named consumer has parked.
     Consumer(&'a str),
-}
-
-/// A kind of repair to [`check`](super::check).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Action {
-    /// See [`retry`](super::retry).
-    Retry,
-    /// See [`replace`](super::replace).
-    Replace,
-    /// See [`skip`](super::skip).
-    Skip,
-    /// See [`accept_gap`](super::accept_gap).
-    AcceptGap,
 }
 
 /// The actor and reason of a repair, stored permanently in `outbox_audit` or `consumer_repairs`.
@@ -56,13 +45,27 @@ impl Audit<'_> {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Change {
-    /// See [`retry`](super::retry).
+    /// Resets the event's attempt count and makes it due immediately.
+    ///
+    /// Fails with [`RepairError::SequenceConflict`] if the consumer can no longer apply the event.
     Retry,
-    /// See [`replace_unchecked`](super::replace_unchecked).
+    /// Replaces the event's payload and retries it.
+    ///
+    /// Fails like a retry, with [`RepairError::TypeMismatch`] if the original has another event type, and with
+    /// [`RepairError::NotInLog`] or [`RepairError::Corrupt`] if that type cannot be determined.
     Replace(Replacement),
-    /// See [`skip`](super::skip).
+    /// Replaces the event with a [`SKIPPED_EVENT`](crate::SKIPPED_EVENT) marker that contains its type and the reason.
+    ///
+    /// Consumers advance past the marker without calling a handler. A parked event is removed instead if the consumer
+    /// is already past its sequence, or if another parked event has the same sequence. Retry or skip that event next.
+    ///
+    /// Fails with [`RepairError::BlockedByGap`] if the consumer is waiting for an earlier event.
     Skip,
-    /// See [`accept_gap`](super::accept_gap).
+    /// Makes a consumer apply the event without waiting for the missing events before it. If those arrive later, they
+    /// are parked as [`Reason::SequenceConflict`].
+    ///
+    /// Fails with [`RepairError::NoGap`] for the outbox or if no event is missing, and with [`RepairError::NotParked`]
+    /// if an earlier event of the aggregate is parked.
     AcceptGap,
 }
 
@@ -75,11 +78,7 @@ pub(super) struct Request<'a> {
     pub(super) revision: Option<i64>,
 }
 
-impl<'a> Request<'a> {
-    pub(super) fn new(event_id: Uuid, audit: Audit<'a>) -> Result<Self, RepairError> {
-        audit.validate().map(|()| Self { event_id, audit, revision: None })
-    }
-
+impl Request<'_> {
     pub(super) fn check_revision(&self, current: i64) -> Result<(), RepairError> {
         if self.revision.is_none_or(|revision| revision == current) {
             Ok(())
@@ -89,35 +88,65 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A payload for [`replace_unchecked`](super::replace_unchecked).
+/// A new payload for [`Change::Replace`].
 #[derive(Clone, derive_more::Debug)]
 pub struct Replacement {
     event_type: String,
-    version: u16,
+    formerly: &'static [&'static str],
+    pub(super) version: u16,
     #[debug(skip)]
-    payload: Value,
+    pub(super) payload: Value,
 }
 
 impl Replacement {
-    /// Creates a replacement. The caller must ensure that `payload` matches this version of the event type.
+    /// Serializes `event`.
+    ///
+    /// # Errors
+    /// Returns [`RepairError::Payload`] if `event` cannot be stored.
+    pub fn from_event<E: DomainEvent>(event: &E) -> Result<Self, RepairError> {
+        let payload = to_payload(event).map_err(RepairError::Payload)?;
+        Ok(Self { event_type: E::TYPE.to_owned(), formerly: E::FORMERLY, version: E::VERSION, payload })
+    }
+
+    /// Checks that `payload` deserializes as `version` of `event_type` and upcasts to the current version.
+    ///
+    /// The event type must be linked into this program. Upcasting uses the linked `#[upcaster]` functions with a
+    /// default context, but not the closures of a consumer.
+    ///
+    /// # Errors
+    /// Returns [`RepairError::UnknownType`], [`RepairError::Undecodable`] or an error of [`Self::unchecked`].
+    pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
+        let replacement = Self::unchecked(event_type, version, payload)?;
+        match check_decodable(&RawEvent::new(event_type, version, replacement.payload.clone())) {
+            Ok(()) => Ok(replacement),
+            Err(DecodeError::UnknownType { event_type }) => Err(RepairError::UnknownType(event_type)),
+            Err(error) => Err(RepairError::Undecodable(error)),
+        }
+    }
+
+    /// Accepts `payload` without checking that it deserializes.
+    ///
+    /// This is for tools that do not link the event type and validate the payload themselves, for example against a
+    /// locked schema.
     ///
     /// # Errors
     /// Returns [`RepairError::Redacted`] if `payload` was copied from redacted output, or [`RepairError::Payload`] if
     /// it cannot be stored.
-    pub fn new(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
+    pub fn unchecked(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
         if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
             return Err(RepairError::Redacted(field));
         }
         let payload = to_validated_json(payload).map_err(RepairError::Payload)?;
-        Ok(Self { event_type: event_type.to_owned(), version, payload })
+        let formerly = EventDescriptor::find(event_type).map(|known| known.formerly).unwrap_or_default();
+        Ok(Self { event_type: event_type.to_owned(), formerly, version, payload })
     }
 
-    /// Returns the payload and its schema version if the replacement has the `stored` event type.
-    pub(super) fn into_payload(self, event_id: Uuid, stored: &str) -> Result<(Value, u16), RepairError> {
-        if stored != self.event_type {
-            return Err(RepairError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type });
+    /// Checks that `stored` is the current or a former name of the replacement's event type.
+    pub(super) fn check_type(&self, event_id: Uuid, stored: &str) -> Result<(), RepairError> {
+        if stored == self.event_type || self.formerly.contains(&stored) {
+            return Ok(());
         }
-        Ok((self.payload, self.version))
+        Err(RepairError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type.clone() })
     }
 }
 
