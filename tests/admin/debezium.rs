@@ -6,8 +6,7 @@ use chrono::Utc;
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, SKIPPED_EVENT, SaveError,
     admin::{
-        self, Cleanup, CleanupError, Publication, Schema, Severity, SlotState,
-        debezium::{self, DebeziumError},
+        self, AdminError, Cleanup, CleanupError, Publication, Schema, Severity, SlotState, debezium,
         events::{self, EventFilter, EventState},
     },
     lane_of,
@@ -43,7 +42,7 @@ fn scheduled(id: i64) -> Tally {
 #[tokio::test]
 async fn other_databases_are_rejected() {
     let db = TestDb::new(Kind::Sqlite).await;
-    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::NotPostgres)));
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::NotPostgres)));
 }
 
 #[tokio::test]
@@ -81,10 +80,10 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
 #[ignore = "requires PostgreSQL"]
 async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     let db = postgres().await;
-    assert!(matches!(debezium::connector_config(&db.conn, "outbox").await, Err(DebeziumError::NotEnabled)));
-    assert!(matches!(debezium::enable(&db.conn, "a\"; --").await, Err(DebeziumError::InvalidSlot(_))));
+    assert!(matches!(debezium::connector_config(&db.conn, "outbox").await, Err(AdminError::DebeziumNotEnabled)));
+    assert!(matches!(debezium::enable(&db.conn, "a\"; --").await, Err(AdminError::InvalidSlot(_))));
     scheduled(1).save(&db.conn).await.unwrap();
-    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::HeldEvents)));
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::HeldEvents)));
     db.run("TRUNCATE outbox_pending, outbox_events, outbox_sequences").await;
     save_orders(&db, 1, 1).await;
     let decide =
@@ -93,12 +92,12 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     let relay = relay.start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();
-    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(DebeziumError::RepairedEvents)));
+    assert!(matches!(debezium::enable(&db.conn, "shop").await, Err(AdminError::RepairedEvents)));
     Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
     db.run("TRUNCATE outbox_sequences").await;
     debezium::enable(&db.conn, "shop").await.unwrap();
     admin::set_producer_id(&db.conn, "renamed").await.unwrap();
-    assert!(matches!(debezium::enable(&db.conn, "other").await, Err(DebeziumError::OtherSlot(slot)) if slot == "shop"));
+    assert!(matches!(debezium::enable(&db.conn, "other").await, Err(AdminError::OtherSlot(slot)) if slot == "shop"));
 }
 
 #[tokio::test]
@@ -140,7 +139,7 @@ async fn changing_the_publication_pauses_cleanup_and_forces_a_new_snapshot() {
         debezium::enable(&db.conn, &slot).await.unwrap();
         assert_eq!(db.count(&count).await, 1);
         let taken = debezium::enable(&postgres().await.conn, &slot).await;
-        assert!(matches!(taken, Err(DebeziumError::SlotExists(_))), "{taken:?}");
+        assert!(matches!(taken, Err(AdminError::SlotExists(_))), "{taken:?}");
 
         db.run(&change.replace("NAME", &slot)).await;
         let error = Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap_err();

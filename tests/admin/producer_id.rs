@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use outbox_runtime::{
     NotCancelSafe,
-    admin::{self, ProducerIdError, producer_id, set_producer_id},
+    admin::{self, AdminError, producer_id, set_producer_id},
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 
@@ -31,7 +31,7 @@ each_database! {
     async fn id_is_published_and_cannot_change_after_first_event(db: TestDb) {
         fixtures::create_tables(&db).await;
         for id in ["", "a/b", "a b", "é", &"a".repeat(65)] {
-            assert!(matches!(set_producer_id(&db.conn, id).await, Err(ProducerIdError::Invalid(_))), "{id}");
+            assert!(matches!(set_producer_id(&db.conn, id).await, Err(AdminError::InvalidProducerId(_))), "{id}");
         }
         tokio::try_join!(set_producer_id(&db.conn, "shop"), set_producer_id(&db.conn, "shop")).unwrap();
         let saved = Order::place(1).save(&db.conn).await.unwrap();
@@ -48,7 +48,7 @@ each_database! {
         db.run("DELETE FROM outbox_events").await;
         set_producer_id(&db.conn, "shop").await.unwrap();
         let error = set_producer_id(&db.conn, "store").await.unwrap_err();
-        assert!(matches!(&error, ProducerIdError::InUse { current } if current == "shop"), "{error}");
+        assert!(matches!(&error, AdminError::ProducerIdInUse { current } if current == "shop"), "{error}");
     }
 }
 
@@ -67,7 +67,7 @@ each_database! {
             txn.commit().await.unwrap();
         };
         let (result, ()) = tokio::join!(set_producer_id(&other, "shop"), commit_after_unlocked_check);
-        assert!(matches!(result, Err(ProducerIdError::InUse { .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::ProducerIdInUse { .. })), "{result:?}");
         assert_eq!(db.texts(LOGGED_IDS).await, [producer_id(&db.conn).await.unwrap()]);
     }
 }

@@ -7,7 +7,10 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, DomainEvent, EventSet, RetryPolicy, Tx,
-    admin::repair::{self, Audit, Change, Reason, RepairError, RepairFilter, Replacement, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Change, Reason, RepairFilter, Replacement, Target},
+    },
 };
 use schemars::JsonSchema;
 use sea_orm::DatabaseConnection;
@@ -92,14 +95,14 @@ each_database! {
         assert!(repair::list(&db.conn, Target::Consumer("shipping"), None, 10).await.unwrap().is_empty());
         // An event that is only blocked by an earlier one cannot be repaired.
         let result = repair::apply(&db.conn, BILLING, second, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
 
         is_fixed.store(true, Ordering::SeqCst);
         repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2]);
         let result = repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
     }
 }
 
@@ -109,7 +112,7 @@ each_database! {
         is_fixed.store(true, Ordering::SeqCst);
         let by_event_type = RepairFilter { event_type: Some("ledger.added"), ..RepairFilter::default() };
         let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await;
-        assert!(matches!(rejected, Err(RepairError::UnsupportedFilter)), "{rejected:?}");
+        assert!(matches!(rejected, Err(AdminError::UnsupportedFilter)), "{rejected:?}");
         let of_type = |name| RepairFilter { aggregate_type: Some(name), ..RepairFilter::default() };
         assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
         let all = RepairFilter::default();
@@ -123,10 +126,10 @@ each_database! {
     async fn replace_keeps_event_id_and_records_original(db: TestDb) {
         let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
         let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
-        assert!(matches!(result, Err(RepairError::Undecodable(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
         let blank = Audit { reason: " ", ..AUDIT };
         let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
-        assert!(matches!(result, Err(RepairError::InvalidAudit)), "{result:?}");
+        assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
         assert_eq!(db.rows("consumer_repairs").await, 0);
         assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1", "2 behind_parked 0"]);
 
@@ -161,7 +164,7 @@ each_database! {
     async fn accept_gap_unblocks_later_events(db: TestDb) {
         let Fixture { first, is_fixed, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
         let result = repair::apply(&db.conn, Target::Consumer("billing"), first, None, Change::AcceptGap, AUDIT).await;
-        assert!(matches!(result, Err(RepairError::NoGap(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::NoGap(_))), "{result:?}");
         is_fixed.store(true, Ordering::SeqCst);
         repair::apply(&db.conn, BILLING, first, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.applied == 2).await;
@@ -171,7 +174,7 @@ each_database! {
         broker.settle(&event("a", 6)).await;
         // Skipping would not help: the skip marker would also wait for sequence 3.
         let result = repair::apply(&db.conn, BILLING, late.context.event_id, None, Change::Skip, AUDIT).await;
-        assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 3, .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 3, .. })), "{result:?}");
         assert_eq!(parked(&db.conn, "a").await, ["5 gap 0", "6 behind_parked 0"]);
         repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
@@ -184,9 +187,9 @@ each_database! {
         assert_eq!(parked(&db.conn, "a").await, ["3 sequence_conflict 0"]);
         let id = missing.context.event_id;
         let result = repair::apply(&db.conn, BILLING, id, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
-        assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
         let result = repair::apply(&db.conn, BILLING, id, None, Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(result, Err(RepairError::SequenceConflict(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::SequenceConflict(_))), "{result:?}");
         repair::apply(&db.conn, BILLING, id, None, Change::Skip, AUDIT).await.unwrap();
         assert!(parked(&db.conn, "a").await.is_empty());
         broker.settle(&missing).await;
@@ -200,7 +203,7 @@ each_database! {
         let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
         db.run(&format!("UPDATE consumer_parked SET envelope = '{{}}' WHERE event_id = '{first}'")).await;
         let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), AUDIT).await;
-        assert!(matches!(result, Err(RepairError::Corrupt(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::Corrupt(_))), "{result:?}");
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         assert_eq!(listed[0].event_type, "");
         repair::apply(&db.conn, BILLING, first, None, Change::Skip, AUDIT).await.unwrap();
@@ -212,12 +215,12 @@ each_database! {
         let listed = repair::list(&db.conn, BILLING, None, 10).await.unwrap();
         let [event] = &listed[..] else { panic!("{listed:?}") };
         let result = Replacement::from_json(&event.event_type, 1, &json!({}));
-        assert!(matches!(result, Err(RepairError::UnknownType(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::UnknownType(_))), "{result:?}");
         let change = crate::support::replace(&LedgerAdded { amount: 7 });
         let checked = repair::check(&db.conn, BILLING, event.event_id, &change).await;
-        assert!(matches!(checked, Err(RepairError::TypeMismatch { .. })), "{checked:?}");
+        assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
         let result = repair::apply(&db.conn, BILLING, event.event_id, None, change, AUDIT).await;
-        assert!(matches!(result, Err(RepairError::TypeMismatch { .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::TypeMismatch { .. })), "{result:?}");
     }
 }
 
@@ -234,7 +237,7 @@ each_database! {
         }
         // Accepting a gap before sequence 10 would lose the parked sequence 9.
         let result = repair::apply(&db.conn, Target::Consumer("billing"), ten.context.event_id, None, Change::AcceptGap, AUDIT).await;
-        assert!(matches!(result, Err(RepairError::NotParked { .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::NotParked { .. })), "{result:?}");
         assert_eq!((last_sequence(&db.conn, "a").await, db.rows("consumer_repairs").await), (Some(7), 0));
         repair::apply(&db.conn, Target::Consumer("billing"), nine.context.event_id, None, Change::AcceptGap, AUDIT).await.unwrap();
         until(&mut status, |status| status.applied == 3).await;

@@ -2,7 +2,10 @@
 
 use outbox_runtime::{
     Envelope, PublishError, Retention,
-    admin::repair::{self, Audit, RepairError, RepairFilter, Replacement, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, RepairFilter, Replacement, Target},
+    },
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -46,19 +49,19 @@ each_database! {
         let event_id = event.event_id;
         let placed = crate::support::replace(&OrderPlaced { total_cents: 1 });
         let checked = repair::check(&db.conn, Target::Outbox, event_id, &placed).await;
-        assert!(matches!(checked, Err(RepairError::TypeMismatch { .. })), "{checked:?}");
+        assert!(matches!(checked, Err(AdminError::TypeMismatch { .. })), "{checked:?}");
         let raised = crate::support::replace(&OrderRaised { by_cents: 1 });
         let stale = repair::apply(&db.conn, Target::Outbox, event_id, Some(event.revision + 1), raised, AUDIT).await;
-        assert!(matches!(stale, Err(RepairError::Changed(_))), "{stale:?}");
+        assert!(matches!(stale, Err(AdminError::Changed(_))), "{stale:?}");
         let other = repair::apply(&db.conn, Target::Outbox, event_id, None, placed, AUDIT).await;
-        assert!(matches!(other, Err(RepairError::TypeMismatch { .. })), "{other:?}");
+        assert!(matches!(other, Err(AdminError::TypeMismatch { .. })), "{other:?}");
         let invalid = json!({ "by_cents": "x" });
         let undecodable = Replacement::from_json("order.raised", 1, &invalid);
-        assert!(matches!(undecodable, Err(RepairError::Undecodable(_))), "{undecodable:?}");
+        assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
         let no_actor = repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit { actor: "", reason: "x" }).await;
-        assert!(matches!(no_actor, Err(RepairError::InvalidAudit)), "{no_actor:?}");
+        assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
         let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY).await;
-        assert!(matches!(unknown, Err(RepairError::NotHeld(_))), "{unknown:?}");
+        assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
         let still_held = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         assert_eq!(still_held, held, "a failed repair must change nothing");
         assert_eq!(db.rows("outbox_repairs").await, 0);
@@ -113,9 +116,9 @@ each_database! {
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         let unlinked = Replacement::from_json("order.forgotten", 1, &json!({}));
-        assert!(matches!(unlinked, Err(RepairError::UnknownType(_))), "{unlinked:?}");
+        assert!(matches!(unlinked, Err(AdminError::UnknownType(_))), "{unlinked:?}");
         let typed = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(typed, Err(RepairError::TypeMismatch { .. })), "{typed:?}");
+        assert!(matches!(typed, Err(AdminError::TypeMismatch { .. })), "{typed:?}");
         repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
@@ -138,7 +141,7 @@ each_database! {
         db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 14").await;
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(replaced, Err(RepairError::NotInLog(_))), "{replaced:?}");
+        assert!(matches!(replaced, Err(AdminError::NotInLog(_))), "{replaced:?}");
         repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
@@ -193,7 +196,7 @@ each_database! {
         let before = repair::list(&db_b.conn, Target::Outbox, None, 10).await.unwrap();
         let event_id = repair::list(&db_a.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         let result = repair::apply(&db_b.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await;
-        assert!(matches!(result, Err(RepairError::NotHeld(_))), "{result:?}");
+        assert!(matches!(result, Err(AdminError::NotHeld(_))), "{result:?}");
         repair::apply(&db_a.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 1 }), AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.ids().iter().filter(|id| **id == event_id).count(), 1);

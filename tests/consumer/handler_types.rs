@@ -40,7 +40,7 @@ each_database! {
 fn repair_validates_event_that_is_in_no_enum() {
     repair::Replacement::from_json("ledger.tipped", 1, &json!({ "amount": 1 })).unwrap();
     let result = repair::Replacement::from_json("ledger.tipped", 1, &json!({}));
-    assert!(matches!(result, Err(repair::RepairError::Undecodable(_))), "{result:?}");
+    assert!(matches!(result, Err(outbox_runtime::admin::AdminError::Undecodable(_))), "{result:?}");
 }
 
 each_database! {

@@ -7,7 +7,10 @@ use std::{
 
 use outbox_runtime::{
     Consumer, Delivery, GapAction, OrderPolicy, Tx,
-    admin::repair::{self, Audit, Change, RepairError, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Change, Target},
+    },
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
@@ -35,7 +38,7 @@ each_database! {
         assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
         let audit = Audit { actor: "ada", reason: "lost" };
         let result = repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Skip, audit).await;
-        assert!(matches!(result, Err(RepairError::BlockedByGap { missing: 2, .. })), "{result:?}");
+        assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
         // A retry is rejected again while the gap remains.
         repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();
         until(&mut status, |status| status.overdue_gaps == 2).await;

@@ -4,7 +4,10 @@ use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
     DecodeError, Envelope, EventDescriptor, RawEvent,
-    admin::repair::{self, Audit, RepairError, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Target},
+    },
     prelude::*,
     redacted,
 };
@@ -187,7 +190,7 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     let version = EventDescriptor::find("passport.shown").unwrap().latest_version;
     let result =
         repair::Replacement::from_json("passport.shown", version, &redacted("passport.shown", 3, &event.payload));
-    assert!(matches!(&result, Err(RepairError::Redacted(name)) if name == "documentNumber"), "{result:?}");
+    assert!(matches!(&result, Err(AdminError::Redacted(name)) if name == "documentNumber"), "{result:?}");
     let payload = json!({ "documentNumber": "s3cr3t too", "sort": "1", "country": "IN" });
     let change = crate::support::replace_json("passport.shown", version, &payload);
     repair::apply(&db.conn, Target::Consumer("border"), id, None, change, audit).await.unwrap();

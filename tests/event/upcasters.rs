@@ -5,7 +5,7 @@ use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
 use meter_upcasters as _;
 use outbox_runtime::{
     ConsumeError, EventDescriptor, RawEvent, UpcasterError,
-    admin::repair::{RepairError, Replacement},
+    admin::{AdminError, repair::Replacement},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     schema::LockProblem,
@@ -215,7 +215,7 @@ each_database! {
 fn repair_validates_old_version_with_upcaster() {
     Replacement::from_json("meter.read", 1, &json!({ "value": 7 })).unwrap();
     let result = Replacement::from_json("meter.read", 1, &json!({ "value": i64::MAX }));
-    assert!(matches!(result, Err(RepairError::Undecodable(_))), "{result:?}");
+    assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
     Replacement::from_json("toll.charged", 5, &json!({ "total": 1 })).unwrap();
 }
 

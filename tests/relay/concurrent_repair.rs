@@ -4,7 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
     Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy,
-    admin::repair::{self, Audit, Change, RepairError, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Change, Target},
+    },
     testing::fault::{Fault, FaultPoint, arm},
 };
 use serde_json::{Value, json};
@@ -197,9 +200,9 @@ each_database! {
         relay.stop().await.unwrap();
         db.run(&format!("DELETE FROM outbox_pending WHERE event_id = '{event_id}'")).await;
         let replaced = repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace_json("order.raised", 1, &json!({ "by_cents": 14 })), AUDIT).await;
-        assert!(matches!(replaced, Err(RepairError::NotHeld(_))), "{replaced:?}");
+        assert!(matches!(replaced, Err(AdminError::NotHeld(_))), "{replaced:?}");
         let skipped = repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, AUDIT).await;
-        assert!(matches!(skipped, Err(RepairError::NotHeld(_))), "{skipped:?}");
+        assert!(matches!(skipped, Err(AdminError::NotHeld(_))), "{skipped:?}");
         assert_eq!(db.rows("outbox_repairs").await, 0);
         // A retry still releases the blocked event.
         repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Retry, crate::support::RETRY).await.unwrap();

@@ -7,7 +7,10 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    admin::repair::{self, Audit, RepairError, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Target},
+    },
     replay::{OnBadEvent, Replay, Selection},
 };
 use sea_orm::{ConnectOptions, Database};
@@ -217,7 +220,7 @@ each_database! {
         let audit = Audit { actor: "ada", reason: "twice" };
         let error =
             repair::apply(&db.conn, Target::Consumer("billing"), first_order_event.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
-        assert!(matches!(error, RepairError::NotParked { .. }), "{error:?}");
+        assert!(matches!(error, AdminError::NotParked { .. }), "{error:?}");
     }
 }
 

@@ -7,7 +7,10 @@ use std::sync::{
 
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
-    admin::repair::{self, Audit, RepairError, Target},
+    admin::{
+        AdminError,
+        repair::{self, Audit, Target},
+    },
     replay::{Gaps, Replay, ReplayError, Selection},
 };
 use sea_orm::ConnectionTrait as _;
@@ -67,7 +70,7 @@ each_database! {
         assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
         let audit = Audit { actor: "ada", reason: "twice" };
         let result = repair::apply(&db.conn, Target::Consumer("billing"), last.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
-        assert!(matches!(result, RepairError::BeingRebuilt { .. }), "{result:?}");
+        assert!(matches!(result, AdminError::BeingRebuilt { .. }), "{result:?}");
         // Other replays fail with the ID of the lock holder.
         for result in [
             Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run().await,

@@ -6,11 +6,7 @@ use checkout::events::*;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
     Payload as _,
-    admin::{
-        self, Sampler, Severity,
-        repair::Audit,
-        sagas::{self, SagaError},
-    },
+    admin::{self, AdminError, Sampler, Severity, repair::Audit, sagas},
     saga::{Change, Repair},
     testing::advance_clock,
 };
@@ -85,9 +81,9 @@ each_database! {
         shop.stop().await;
         let seen = find(&db.conn, 1).await;
         let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit { reason: " ", ..AUDIT }).await;
-        assert!(matches!(blank, Err(SagaError::InvalidAudit)));
+        assert!(matches!(blank, Err(AdminError::InvalidAudit)));
         sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
-        assert!(matches!(sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await, Err(SagaError::Changed { .. })));
+        assert!(matches!(sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await, Err(AdminError::SagaChanged { .. })));
 
         // Let a reply come first. The request must not resolve the next step.
         db.run("UPDATE consumer_sagas SET deadline = NULL").await;

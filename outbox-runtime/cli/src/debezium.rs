@@ -9,13 +9,13 @@ use super::{
     output::{Output, plural},
     prompt::confirm,
 };
-use outbox_runtime::admin::debezium::{self, DebeziumError};
+use outbox_runtime::admin::{AdminError, debezium};
 
 pub(super) async fn run(db: &DatabaseConnection, command: &DebeziumCommand) -> Result<Output, CliError> {
     match command {
         DebeziumCommand::Enable { slot } => {
             debezium::enable(db, slot).await.map_err(|error| match error {
-                DebeziumError::InvalidSlot(_) => CliError::Usage(error.to_string()),
+                AdminError::InvalidSlot(_) => CliError::Usage(error.to_string()),
                 error => CliError::from(error),
             })?;
             let text = "New events are left to Debezium. Once relays have published the pending ones, start a connector \

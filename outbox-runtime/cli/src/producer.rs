@@ -4,12 +4,12 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{error::CliError, output::Output};
-use outbox_runtime::admin::{self, ProducerIdError};
+use outbox_runtime::admin::{self, AdminError};
 
 pub(super) async fn run(db: &DatabaseConnection, new_id: Option<&str>) -> Result<Output, CliError> {
     if let Some(id) = new_id {
         admin::set_producer_id(db, id).await.map_err(|error| match error {
-            ProducerIdError::Invalid(_) => CliError::Usage(error.to_string()),
+            AdminError::InvalidProducerId(_) => CliError::Usage(error.to_string()),
             error => CliError::from(error),
         })?;
     }

@@ -16,8 +16,8 @@ use super::{
 use outbox_runtime::{
     EventDescriptor,
     admin::{
-        self,
-        repair::{self, Audit, Change, Reason, RepairError, RepairFilter, Replacement, StuckEvent, Target},
+        self, AdminError,
+        repair::{self, Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target},
     },
 };
 
@@ -156,7 +156,7 @@ async fn replace(
     let event = find(db, target, event_id).await?;
     if event.event_type.is_empty() {
         let error =
-            if target == Target::Outbox { RepairError::NotInLog(event_id) } else { RepairError::Corrupt(event_id) };
+            if target == Target::Outbox { AdminError::NotInLog(event_id) } else { AdminError::Corrupt(event_id) };
         return Err(error.into());
     }
     // Reject an invalid payload before prompting, and in a dry run.

@@ -20,8 +20,8 @@ use super::{
 use outbox_runtime::{
     EventDescriptor, RawEvent,
     admin::{
-        self, Schema, catalogue,
-        repair::{self, Change, Reason, RepairError, Replacement, StuckEvent},
+        self, AdminError, Schema, catalogue,
+        repair::{self, Change, Reason, Replacement, StuckEvent},
     },
 };
 
@@ -253,7 +253,7 @@ pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): F
     let (db, target) = (&context.db, target(&form.consumer));
     let visibility = Visibility::new(&context, form.action == Action::Replace, form.id)?;
     let current = repair::find(db, target, form.id).await?.filter(|event| event.revision == form.revision);
-    let event = current.ok_or(RepairError::Changed(form.id))?;
+    let event = current.ok_or(AdminError::Changed(form.id))?;
     let request = context.audit(&form.reason, form.confirm || form.action == Action::Retry).and_then(|audit| {
         let change = match form.action {
             Action::Retry => Change::Retry,

@@ -12,11 +12,7 @@ use sea_orm::DatabaseConnection;
 use super::access::Access;
 use outbox_runtime::{
     StoreError,
-    admin::{
-        self, Schema,
-        repair::{Audit, RepairError},
-        sagas::SagaError,
-    },
+    admin::{self, AdminError, Schema, repair::Audit},
 };
 
 const SECTIONS: [(&str, &str); 6] = [
@@ -144,24 +140,15 @@ impl From<StoreError> for PageError {
     }
 }
 
-impl From<RepairError> for PageError {
-    fn from(error: RepairError) -> Self {
+impl From<AdminError> for PageError {
+    fn from(error: AdminError) -> Self {
         match error {
-            RepairError::Store(error) => error.into(),
-            RepairError::Changed(_)
-            | RepairError::NotHeld(_)
-            | RepairError::NotParked { .. }
-            | RepairError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
-            error => Self::Invalid(error.to_string()),
-        }
-    }
-}
-
-impl From<SagaError> for PageError {
-    fn from(error: SagaError) -> Self {
-        match error {
-            SagaError::Store(error) => error.into(),
-            SagaError::Changed { .. } => Self::Conflict(error.to_string()),
+            AdminError::Store(error) => error.into(),
+            AdminError::Changed(_)
+            | AdminError::SagaChanged { .. }
+            | AdminError::NotHeld(_)
+            | AdminError::NotParked { .. }
+            | AdminError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
             error => Self::Invalid(error.to_string()),
         }
     }

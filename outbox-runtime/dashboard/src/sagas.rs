@@ -15,8 +15,8 @@ use super::{
 };
 use outbox_runtime::{
     admin::{
-        Schema,
-        sagas::{self, SagaError, SagaFilter, SagaInstance},
+        AdminError, Schema,
+        sagas::{self, SagaFilter, SagaInstance},
     },
     saga::{Phase, Progress, Repair},
 };
@@ -205,7 +205,7 @@ pub(super) async fn repair(
         context.audit(&form.reason, form.confirm || form.repair == Repair::Retry).map_err(PageError::Invalid)?;
     let instance = find(&context, &name, &key).await?;
     if version(&instance) != form.version {
-        return Err(SagaError::Changed { name, key }.into());
+        return Err(AdminError::SagaChanged { name, key }.into());
     }
     sagas::repair(&context.db, &instance, form.repair, audit).await?;
     Ok(Redirect::to(&saga_url(&name, &key)).into_response())

@@ -11,43 +11,11 @@ use std::collections::BTreeMap;
 
 use sea_orm::{DatabaseConnection, DbBackend};
 
-use crate::{
-    db::StoreError,
-    store::outbox::{
-        debezium::{self, Obstacle},
-        producer,
-    },
+use super::error::AdminError;
+use crate::store::outbox::{
+    debezium::{self, Obstacle},
+    producer,
 };
-
-/// An error from an operation in this module. The mode is unchanged, unless the error is a failed commit.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum DebeziumError {
-    /// The database is not PostgreSQL.
-    #[error("publishing with Debezium requires PostgreSQL")]
-    NotPostgres,
-    /// The name is not a valid replication slot name.
-    #[error("invalid slot name {0:?}; use 1 to 63 lowercase ASCII letters, digits or `_`")]
-    InvalidSlot(String),
-    /// The mode is already enabled with another slot.
-    #[error("Debezium already publishes this outbox through slot `{0}`; disable it first")]
-    OtherSlot(String),
-    /// The server already has a slot of this name, which may belong to another program.
-    #[error("replication slot `{0}` already exists; choose another name, or drop the slot if it is unused")]
-    SlotExists(String),
-    /// Debezium's snapshot would publish events that are scheduled, failing or quarantined.
-    #[error("cannot enable Debezium while events are scheduled or held; let a relay publish them, or repair them")]
-    HeldEvents,
-    /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
-    #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
-    RepairedEvents,
-    /// The mode is not enabled.
-    #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
-    NotEnabled,
-    /// A database operation failed.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
 
 /// Leaves publishing to the connector that uses the replication slot `slot`, and creates a publication of that name.
 ///
@@ -59,20 +27,20 @@ pub enum DebeziumError {
 /// it waits for open transactions.
 ///
 /// # Errors
-/// Returns [`DebeziumError`] if the name is invalid, another slot is in use, events are held or repaired, or a
+/// Returns [`AdminError`] if the name is invalid, another slot is in use, events are held or repaired, or a
 /// statement fails.
-pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), DebeziumError> {
+pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminError> {
     require_postgres(db)?;
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
     if !(1..=63).contains(&slot.len()) || !slot.bytes().all(is_allowed) {
-        return Err(DebeziumError::InvalidSlot(slot.to_owned()));
+        return Err(AdminError::InvalidSlot(slot.to_owned()));
     }
     match Box::pin(debezium::enable(db, slot)).await? {
         None => Ok(()),
-        Some(Obstacle::OtherSlot(current)) => Err(DebeziumError::OtherSlot(current)),
-        Some(Obstacle::SlotExists) => Err(DebeziumError::SlotExists(slot.to_owned())),
-        Some(Obstacle::HeldEvents) => Err(DebeziumError::HeldEvents),
-        Some(Obstacle::RepairedEvents) => Err(DebeziumError::RepairedEvents),
+        Some(Obstacle::OtherSlot(current)) => Err(AdminError::OtherSlot(current)),
+        Some(Obstacle::SlotExists) => Err(AdminError::SlotExists(slot.to_owned())),
+        Some(Obstacle::HeldEvents) => Err(AdminError::HeldEvents),
+        Some(Obstacle::RepairedEvents) => Err(AdminError::RepairedEvents),
     }
 }
 
@@ -83,8 +51,8 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), DebeziumE
 /// Does nothing if the mode is not enabled.
 ///
 /// # Errors
-/// Returns [`DebeziumError`] if the database is not PostgreSQL or a statement fails.
-pub async fn disable(db: &DatabaseConnection) -> Result<u64, DebeziumError> {
+/// Returns [`AdminError`] if the database is not PostgreSQL or a statement fails.
+pub async fn disable(db: &DatabaseConnection) -> Result<u64, AdminError> {
     require_postgres(db)?;
     Ok(Box::pin(debezium::disable(db)).await?)
 }
@@ -97,8 +65,8 @@ pub async fn disable(db: &DatabaseConnection) -> Result<u64, DebeziumError> {
 /// [event router]: https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html
 ///
 /// # Errors
-/// Returns [`DebeziumError::NotEnabled`] before [`enable`], or [`DebeziumError::Store`] if a query fails.
-pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BTreeMap<String, String>, DebeziumError> {
+/// Returns [`AdminError::DebeziumNotEnabled`] before [`enable`], or [`AdminError::Store`] if a query fails.
+pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BTreeMap<String, String>, AdminError> {
     const STRING_CONVERTER: &str = "org.apache.kafka.connect.storage.StringConverter";
     const INSERT_HEADER: &str = "org.apache.kafka.connect.transforms.InsertHeader";
     const HEADERS: [(&str, &str); 11] = [
@@ -116,7 +84,7 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
     ];
 
     require_postgres(db)?;
-    let slot = debezium::slot(db).await?.ok_or(DebeziumError::NotEnabled)?;
+    let slot = debezium::slot(db).await?.ok_or(AdminError::DebeziumNotEnabled)?;
     let (database, schema) = debezium::location(db).await?;
     let table = format!("{schema}.outbox_events");
     let headers = HEADERS.map(|(column, attribute)| format!("{column}:header:ce_{attribute}"));
@@ -170,6 +138,6 @@ pub async fn connector_config(db: &DatabaseConnection, topic: &str) -> Result<BT
     Ok(settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
 }
 
-fn require_postgres(db: &DatabaseConnection) -> Result<(), DebeziumError> {
-    if db.get_database_backend() == DbBackend::Postgres { Ok(()) } else { Err(DebeziumError::NotPostgres) }
+fn require_postgres(db: &DatabaseConnection) -> Result<(), AdminError> {
+    if db.get_database_backend() == DbBackend::Postgres { Ok(()) } else { Err(AdminError::NotPostgres) }
 }

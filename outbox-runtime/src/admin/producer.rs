@@ -2,28 +2,8 @@
 
 use sea_orm::DatabaseConnection;
 
+use super::error::AdminError;
 use crate::{db::StoreError, event::MAX_PRODUCER_ID, store::outbox::producer};
-
-/// An error from [`set_producer_id`].
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ProducerIdError {
-    /// The ID is empty or too long, or contains an unsupported character.
-    #[error("invalid producer ID {0:?}; use 1 to {max} ASCII letters, digits, `.`, `_` or `-`", max = MAX_PRODUCER_ID)]
-    Invalid(String),
-    /// The outbox has stored events under another ID.
-    #[error(
-        "cannot change the producer ID: events were stored under `{current}`, and consumers would see a gap in each of \
-         their sequences"
-    )]
-    InUse {
-        /// The ID that remains in effect.
-        current: String,
-    },
-    /// A database operation failed.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
 
 /// Returns the outbox's producer ID, which is part of every event's [`OrderingKey`](crate::OrderingKey).
 ///
@@ -42,11 +22,11 @@ pub async fn producer_id(db: &DatabaseConnection) -> Result<String, StoreError> 
 /// fail if its transaction's snapshot is older than the change.
 ///
 /// # Errors
-/// Returns [`ProducerIdError`] if `id` is invalid, the outbox has ever stored an event, or a statement fails.
-pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), ProducerIdError> {
+/// Returns [`AdminError`] if `id` is invalid, the outbox has ever stored an event, or a statement fails.
+pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), AdminError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if !(1..=MAX_PRODUCER_ID).contains(&id.len()) || !id.bytes().all(is_allowed) {
-        return Err(ProducerIdError::Invalid(id.to_owned()));
+        return Err(AdminError::InvalidProducerId(id.to_owned()));
     }
     if producer::id(db).await? == id {
         return Ok(());
@@ -59,5 +39,5 @@ pub async fn set_producer_id(db: &DatabaseConnection, id: &str) -> Result<(), Pr
         return Ok(());
     }
     result?;
-    Err(ProducerIdError::InUse { current })
+    Err(AdminError::ProducerIdInUse { current })
 }

@@ -4,11 +4,9 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::{
-    error::RepairError,
-    types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent},
-};
+use super::types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent};
 use crate::{
+    admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
     store::{
         inbox::repair::{self, NotRepairable, ParkedRepair, ParkedRow},
@@ -21,7 +19,7 @@ pub(super) async fn list(
     consumer: &str,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, RepairError> {
+) -> Result<Vec<StuckEvent>, AdminError> {
     Ok(repair::list(db, consumer, after, limit).await?.into_iter().map(stuck_event).collect())
 }
 
@@ -29,7 +27,7 @@ pub(super) async fn find(
     db: &DatabaseConnection,
     consumer: &str,
     event_id: Uuid,
-) -> Result<Option<StuckEvent>, RepairError> {
+) -> Result<Option<StuckEvent>, AdminError> {
     Ok(repair::find(db, consumer, event_id).await?.map(stuck_event))
 }
 
@@ -38,7 +36,7 @@ pub(super) async fn check(
     consumer: &str,
     event_id: Uuid,
     change: &Change,
-) -> Result<(), RepairError> {
+) -> Result<(), AdminError> {
     let request = Request { event_id, audit: Audit { actor: "", reason: "" }, revision: None };
     let tx = begin(db, consumer, request, change).await?;
     Ok(tx.rollback().await?)
@@ -49,7 +47,7 @@ pub(super) async fn apply(
     consumer: &str,
     request: Request<'_>,
     change: &Change,
-) -> Result<(), RepairError> {
+) -> Result<(), AdminError> {
     let (tx, audit) = (begin(db, consumer, request, change).await?, request.audit);
     match change {
         Change::Retry => Ok(tx.retry(audit.actor, audit.reason).await?),
@@ -64,11 +62,11 @@ pub(super) async fn retry_all(
     consumer: &str,
     filter: &RepairFilter<'_>,
     audit: Audit<'_>,
-) -> Result<u64, RepairError> {
+) -> Result<u64, AdminError> {
     Ok(repair::retry_all(db, consumer, filter.aggregate_type, [audit.actor, audit.reason]).await?)
 }
 
-async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) -> Result<(), RepairError> {
+async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) -> Result<(), AdminError> {
     let mut envelope = stored_envelope(tx.row())?.clone();
     envelope.payload.clone_from(&replacement.payload);
     if envelope.schema_version != replacement.version {
@@ -78,7 +76,7 @@ async fn replace(tx: ParkedRepair, replacement: &Replacement, audit: Audit<'_>) 
     Ok(tx.replace("replace", &envelope, audit.actor, audit.reason).await?)
 }
 
-async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), RepairError> {
+async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
     let marker = skip_marker(tx.row(), audit.reason);
     // A foreign event has no sequence to fill, and advancing its position would prevent rebuilds.
     if marker.context.is_foreign()
@@ -96,11 +94,11 @@ async fn begin(
     consumer: &str,
     request: Request<'_>,
     change: &Change,
-) -> Result<ParkedRepair, RepairError> {
+) -> Result<ParkedRepair, AdminError> {
     let event_id = request.event_id;
     let tx = ParkedRepair::begin(db, consumer, event_id).await?.map_err(|cause| match cause {
-        NotRepairable::NotParked => RepairError::NotParked { consumer: consumer.to_owned(), event_id },
-        NotRepairable::BeingRebuilt => RepairError::BeingRebuilt { consumer: consumer.to_owned() },
+        NotRepairable::NotParked => AdminError::NotParked { consumer: consumer.to_owned(), event_id },
+        NotRepairable::BeingRebuilt => AdminError::BeingRebuilt { consumer: consumer.to_owned() },
     })?;
     let result = match change {
         Change::Retry => check_applicable(&tx),
@@ -117,17 +115,17 @@ async fn begin(
 }
 
 /// Checks that the event can still be passed to a handler.
-fn check_applicable(tx: &ParkedRepair) -> Result<(), RepairError> {
+fn check_applicable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let row = tx.row();
     // The sequence alone is not enough: an unordered consumer advances past failed events and can still retry them.
     if row.aggregate_sequence <= tx.position() && Reason::from_stored(&row.reason) == Reason::SequenceConflict {
-        return Err(RepairError::SequenceConflict(row.event_id));
+        return Err(AdminError::SequenceConflict(row.event_id));
     }
     Ok(())
 }
 
 /// Rejects skipping an event that follows a gap. The marker would be blocked too, so the skip would only lose data.
-async fn check_skippable(tx: &ParkedRepair) -> Result<(), RepairError> {
+async fn check_skippable(tx: &ParkedRepair) -> Result<(), AdminError> {
     let (row, missing) = (tx.row(), tx.position().saturating_add(1));
     let is_out_of_order = match Reason::from_stored(&row.reason) {
         Reason::Gap => true,
@@ -137,25 +135,25 @@ async fn check_skippable(tx: &ParkedRepair) -> Result<(), RepairError> {
     };
     let follows_gap = is_out_of_order && row.aggregate_sequence > missing;
     if follows_gap && tx.is_head().await? && !tx.has_duplicate_sequence().await? {
-        return Err(RepairError::BlockedByGap { event_id: row.event_id, missing });
+        return Err(AdminError::BlockedByGap { event_id: row.event_id, missing });
     }
     Ok(())
 }
 
 /// Checks that the event is the first parked event after a gap.
-async fn check_gap(tx: &ParkedRepair, consumer: &str) -> Result<(), RepairError> {
+async fn check_gap(tx: &ParkedRepair, consumer: &str) -> Result<(), AdminError> {
     let event_id = tx.row().event_id;
     if tx.row().aggregate_sequence <= tx.position().saturating_add(1) {
-        return Err(RepairError::NoGap(event_id));
+        return Err(AdminError::NoGap(event_id));
     }
     if !tx.is_head().await? {
-        return Err(RepairError::NotParked { consumer: consumer.to_owned(), event_id });
+        return Err(AdminError::NotParked { consumer: consumer.to_owned(), event_id });
     }
     Ok(())
 }
 
-fn stored_envelope(row: &ParkedRow) -> Result<&Envelope, RepairError> {
-    row.envelope.as_ref().map_err(|_| RepairError::Corrupt(row.event_id))
+fn stored_envelope(row: &ParkedRow) -> Result<&Envelope, AdminError> {
+    row.envelope.as_ref().map_err(|_| AdminError::Corrupt(row.event_id))
 }
 
 fn skip_marker(row: &ParkedRow, reason: &str) -> Envelope {

@@ -10,9 +10,9 @@
 //!   `consumer_repairs` keeps the original, and a rebuild of the consumer applies the same repairs again.
 //!
 //! ```
-//! use outbox_runtime::admin::repair::{self, Audit, RepairError, RepairFilter, Target};
+//! use outbox_runtime::admin::{AdminError, repair::{self, Audit, RepairFilter, Target}};
 //!
-//! async fn retry_billing(db: &sea_orm::DatabaseConnection) -> Result<u64, RepairError> {
+//! async fn retry_billing(db: &sea_orm::DatabaseConnection) -> Result<u64, AdminError> {
 //!     let target = Target::Consumer("billing");
 //!     for event in repair::list(db, target, None, 100).await? {
 //!         println!("{} ({}): {:?}", event.event_id, event.reason, event.error);
@@ -22,7 +22,6 @@
 //! }
 //! ```
 
-mod error;
 mod inbox;
 mod outbox;
 mod types;
@@ -31,10 +30,8 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::types::Request;
-pub use self::{
-    error::RepairError,
-    types::{Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target},
-};
+pub use self::types::{Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target};
+use super::error::AdminError;
 use crate::store::{self, stats::backlog};
 
 const COUNT_PAGE_SIZE: u32 = 1_000;
@@ -45,13 +42,13 @@ const COUNT_PAGE_SIZE: u32 = 1_000;
 /// an earlier event are omitted.
 ///
 /// # Errors
-/// Returns [`RepairError::Store`] if the query fails.
+/// Returns [`AdminError::Store`] if the query fails.
 pub async fn list(
     db: &DatabaseConnection,
     target: Target<'_>,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, RepairError> {
+) -> Result<Vec<StuckEvent>, AdminError> {
     match target {
         Target::Outbox => outbox::list(db, after, limit).await,
         Target::Consumer(consumer) => inbox::list(db, consumer, after, limit).await,
@@ -63,12 +60,12 @@ pub async fn list(
 /// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too.
 ///
 /// # Errors
-/// Returns [`RepairError::Store`] if the query fails.
+/// Returns [`AdminError::Store`] if the query fails.
 pub async fn find(
     db: &DatabaseConnection,
     target: Target<'_>,
     event_id: Uuid,
-) -> Result<Option<StuckEvent>, RepairError> {
+) -> Result<Option<StuckEvent>, AdminError> {
     match target {
         Target::Outbox => outbox::find(db, event_id).await,
         Target::Consumer(consumer) => inbox::find(db, consumer, event_id).await,
@@ -83,19 +80,19 @@ pub async fn find(
 /// # Errors
 /// In addition to the errors listed for each [`Change`], returns:
 ///
-/// - [`RepairError::NotHeld`] or [`RepairError::NotParked`] if the event is not stuck,
-/// - [`RepairError::Changed`] if the revision differs,
-/// - [`RepairError::BeingRebuilt`] during a rebuild of the consumer,
-/// - [`RepairError::InvalidAudit`] if the [`Audit`] is invalid,
-/// - [`RepairError::Store`] if a database operation fails.
+/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the event is not stuck,
+/// - [`AdminError::Changed`] if the revision differs,
+/// - [`AdminError::BeingRebuilt`] during a rebuild of the consumer,
+/// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
+/// - [`AdminError::Store`] if a database operation fails.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {}
 /// use order::OrderPlaced;
-/// use outbox_runtime::admin::repair::{self, Audit, Change, RepairError, Replacement, StuckEvent, Target};
+/// use outbox_runtime::admin::{AdminError, repair::{self, Audit, Change, Replacement, StuckEvent, Target}};
 ///
-/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &StuckEvent) -> Result<(), RepairError> {
+/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &StuckEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
 ///     let audit = Audit { actor: "ada", reason: "the total was negative" };
 ///     repair::apply(db, Target::Outbox, event.event_id, Some(event.revision), change, audit).await
@@ -109,7 +106,7 @@ pub async fn apply(
     revision: Option<i64>,
     change: Change,
     audit: Audit<'_>,
-) -> Result<(), RepairError> {
+) -> Result<(), AdminError> {
     audit.validate()?;
     let request = Request { event_id, audit, revision };
     match target {
@@ -130,7 +127,7 @@ pub async fn check(
     target: Target<'_>,
     event_id: Uuid,
     change: &Change,
-) -> Result<(), RepairError> {
+) -> Result<(), AdminError> {
     match target {
         Target::Outbox => outbox::check(db, event_id, change).await,
         Target::Consumer(consumer) => inbox::check(db, consumer, event_id, change).await,
@@ -140,26 +137,26 @@ pub async fn check(
 /// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind a stuck event.
 ///
 /// # Errors
-/// Returns [`RepairError::Store`] if a query fails.
+/// Returns [`AdminError::Store`] if a query fails.
 pub async fn blocked_by(
     db: &DatabaseConnection,
     consumer: &str,
     event_id: Uuid,
     limit: u32,
-) -> Result<Vec<(i64, Uuid)>, RepairError> {
+) -> Result<Vec<(i64, Uuid)>, AdminError> {
     Ok(store::inbox::repair::blocked_by(db, consumer, event_id, limit).await?)
 }
 
 /// Retries all quarantined events that match `filter` and returns their number. Records one audit entry for all.
 ///
 /// # Errors
-/// Returns [`RepairError::UnsupportedFilter`], [`RepairError::InvalidAudit`] or [`RepairError::Store`].
+/// Returns [`AdminError::UnsupportedFilter`], [`AdminError::InvalidAudit`] or [`AdminError::Store`].
 pub async fn retry_all(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
     audit: Audit<'_>,
-) -> Result<u64, RepairError> {
+) -> Result<u64, AdminError> {
     filter.validate(target)?;
     audit.validate()?;
     match target {
@@ -171,12 +168,12 @@ pub async fn retry_all(
 /// Counts the events that [`retry_all`] would retry. This may read every stuck event of `target`.
 ///
 /// # Errors
-/// Returns [`RepairError::UnsupportedFilter`] or [`RepairError::Store`].
+/// Returns [`AdminError::UnsupportedFilter`] or [`AdminError::Store`].
 pub async fn count_quarantined(
     db: &DatabaseConnection,
     target: Target<'_>,
     filter: &RepairFilter<'_>,
-) -> Result<u64, RepairError> {
+) -> Result<u64, AdminError> {
     filter.validate(target)?;
     if target == Target::Outbox && filter.aggregate_type.is_none() && filter.event_type.is_none() {
         return Ok(backlog::measure(db).await?.quarantined);

@@ -4,11 +4,9 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::{
-    error::RepairError,
-    types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent},
-};
+use super::types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent};
 use crate::{
+    admin::error::AdminError,
     event::is_stream,
     notify::signal,
     store::outbox::{
@@ -21,36 +19,36 @@ pub(super) async fn list(
     db: &DatabaseConnection,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, RepairError> {
+) -> Result<Vec<StuckEvent>, AdminError> {
     Ok(repair::list(db, after, limit).await?.into_iter().map(stuck_event).collect())
 }
 
-pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<StuckEvent>, RepairError> {
+pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<StuckEvent>, AdminError> {
     Ok(repair::find(db, event_id).await?.map(stuck_event))
 }
 
-pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), RepairError> {
-    let row = repair::find(db, event_id).await?.ok_or(RepairError::NotHeld(event_id))?;
+pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
+    let row = repair::find(db, event_id).await?.ok_or(AdminError::NotHeld(event_id))?;
     match change {
         Change::Retry | Change::Skip => Ok(()),
         Change::Replace(replacement) => {
-            let (stored, ..) = row.event.ok_or(RepairError::NotInLog(event_id))?;
+            let (stored, ..) = row.event.ok_or(AdminError::NotInLog(event_id))?;
             replacement.check_type(event_id, &stored)
         }
-        Change::AcceptGap => Err(RepairError::NoGap(event_id)),
+        Change::AcceptGap => Err(AdminError::NoGap(event_id)),
     }
 }
 
-pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change: &Change) -> Result<(), RepairError> {
+pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change: &Change) -> Result<(), AdminError> {
     match change {
         Change::Retry => retry(db, request).await,
         Change::Replace(replacement) => replace(db, request, replacement).await,
         Change::Skip => skip(db, request).await,
-        Change::AcceptGap => Err(RepairError::NoGap(request.event_id)),
+        Change::AcceptGap => Err(AdminError::NoGap(request.event_id)),
     }
 }
 
-async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), AdminError> {
     let Request { event_id, audit, .. } = request;
     // Retrying a published event releases the events behind its hold.
     lock(db, request).await?.commit_retry(event_id, audit.actor, audit.reason).await?;
@@ -62,7 +60,7 @@ async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), Repa
 pub(super) async fn sequence_name(
     db: &DatabaseConnection,
     filter: &RepairFilter<'_>,
-) -> Result<Option<String>, RepairError> {
+) -> Result<Option<String>, AdminError> {
     let Some(name) = filter.aggregate_type else { return Ok(None) };
     Ok(Some(names::resolve(db, name, None).await?))
 }
@@ -71,19 +69,19 @@ pub(super) async fn retry_all(
     db: &DatabaseConnection,
     filter: &RepairFilter<'_>,
     audit: Audit<'_>,
-) -> Result<u64, RepairError> {
+) -> Result<u64, AdminError> {
     let name = sequence_name(db, filter).await?;
     let count = repair::retry_all(db, name.as_deref(), filter.event_type, [audit.actor, audit.reason]).await?;
     signal::repaired();
     Ok(count)
 }
 
-async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Replacement) -> Result<(), RepairError> {
+async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Replacement) -> Result<(), AdminError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
     let tx = begin(db, request).await?;
     let result = match tx.original() {
         Some((stored, _)) => replacement.check_type(event_id, stored),
-        None => Err(RepairError::NotInLog(event_id)),
+        None => Err(AdminError::NotInLog(event_id)),
     };
     if let Err(error) = result {
         tx.rollback().await?;
@@ -95,7 +93,7 @@ async fn replace(db: &DatabaseConnection, request: Request<'_>, replacement: &Re
     Ok(())
 }
 
-async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), RepairError> {
+async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), AdminError> {
     let Request { event_id, audit: Audit { actor, reason }, .. } = request;
     let tx = begin(db, request).await?;
     let (event_type, version) = tx.original().unwrap_or_default();
@@ -106,17 +104,17 @@ async fn skip(db: &DatabaseConnection, request: Request<'_>) -> Result<(), Repai
     Ok(())
 }
 
-async fn begin(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, RepairError> {
+async fn begin(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, AdminError> {
     let tx = lock(db, request).await?;
     if !tx.is_pending() {
         tx.rollback().await?;
-        return Err(RepairError::NotHeld(request.event_id));
+        return Err(AdminError::NotHeld(request.event_id));
     }
     Ok(tx)
 }
 
-async fn lock(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, RepairError> {
-    let tx = RepairTransaction::begin(db, request.event_id).await?.ok_or(RepairError::NotHeld(request.event_id))?;
+async fn lock(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTransaction, AdminError> {
+    let tx = RepairTransaction::begin(db, request.event_id).await?.ok_or(AdminError::NotHeld(request.event_id))?;
     if let Err(error) = request.check_revision(tx.revision()) {
         tx.rollback().await?;
         return Err(error);

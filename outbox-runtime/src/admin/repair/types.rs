@@ -6,10 +6,12 @@ use chrono::{DateTime, Utc};
 use serde_json::Value;
 use uuid::Uuid;
 
-use super::error::RepairError;
-use crate::event::{
-    DecodeError, DomainEvent, EventDescriptor, Headers, RawEvent, check_decodable, find_redaction_placeholder,
-    redacted, to_payload, to_validated_json,
+use crate::{
+    admin::error::AdminError,
+    event::{
+        DecodeError, DomainEvent, EventDescriptor, Headers, RawEvent, check_decodable, find_redaction_placeholder,
+        redacted, to_payload, to_validated_json,
+    },
 };
 
 /// The side on which an event is stuck.
@@ -34,10 +36,10 @@ impl Audit<'_> {
     /// Checks that both fields can be stored. Repairs do this automatically.
     ///
     /// # Errors
-    /// Returns [`RepairError::InvalidAudit`] if a field is blank or contains U+0000.
-    pub fn validate(&self) -> Result<(), RepairError> {
+    /// Returns [`AdminError::InvalidAudit`] if a field is blank or contains U+0000.
+    pub fn validate(&self) -> Result<(), AdminError> {
         let is_valid = |text: &str| !text.trim().is_empty() && !text.contains('\0');
-        if is_valid(self.actor) && is_valid(self.reason) { Ok(()) } else { Err(RepairError::InvalidAudit) }
+        if is_valid(self.actor) && is_valid(self.reason) { Ok(()) } else { Err(AdminError::InvalidAudit) }
     }
 }
 
@@ -47,24 +49,24 @@ impl Audit<'_> {
 pub enum Change {
     /// Resets the event's attempt count and makes it due immediately.
     ///
-    /// Fails with [`RepairError::SequenceConflict`] if the consumer can no longer apply the event.
+    /// Fails with [`AdminError::SequenceConflict`] if the consumer can no longer apply the event.
     Retry,
     /// Replaces the event's payload and retries it.
     ///
-    /// Fails like a retry, with [`RepairError::TypeMismatch`] if the original has another event type, and with
-    /// [`RepairError::NotInLog`] or [`RepairError::Corrupt`] if that type cannot be determined.
+    /// Fails like a retry, with [`AdminError::TypeMismatch`] if the original has another event type, and with
+    /// [`AdminError::NotInLog`] or [`AdminError::Corrupt`] if that type cannot be determined.
     Replace(Replacement),
     /// Replaces the event with a [`SKIPPED_EVENT`](crate::SKIPPED_EVENT) marker that contains its type and the reason.
     ///
     /// Consumers advance past the marker without calling a handler. A parked event is removed instead if the consumer
     /// is already past its sequence, or if another parked event has the same sequence. Retry or skip that event next.
     ///
-    /// Fails with [`RepairError::BlockedByGap`] if the consumer is waiting for an earlier event.
+    /// Fails with [`AdminError::BlockedByGap`] if the consumer is waiting for an earlier event.
     Skip,
     /// Makes a consumer apply the event without waiting for the missing events before it. If those arrive later, they
     /// are parked as [`Reason::SequenceConflict`].
     ///
-    /// Fails with [`RepairError::NoGap`] for the outbox or if no event is missing, and with [`RepairError::NotParked`]
+    /// Fails with [`AdminError::NoGap`] for the outbox or if no event is missing, and with [`AdminError::NotParked`]
     /// if an earlier event of the aggregate is parked.
     AcceptGap,
 }
@@ -79,11 +81,11 @@ pub(super) struct Request<'a> {
 }
 
 impl Request<'_> {
-    pub(super) fn check_revision(&self, current: i64) -> Result<(), RepairError> {
+    pub(super) fn check_revision(&self, current: i64) -> Result<(), AdminError> {
         if self.revision.is_none_or(|revision| revision == current) {
             Ok(())
         } else {
-            Err(RepairError::Changed(self.event_id))
+            Err(AdminError::Changed(self.event_id))
         }
     }
 }
@@ -102,9 +104,9 @@ impl Replacement {
     /// Serializes `event`.
     ///
     /// # Errors
-    /// Returns [`RepairError::Payload`] if `event` cannot be stored.
-    pub fn from_event<E: DomainEvent>(event: &E) -> Result<Self, RepairError> {
-        let payload = to_payload(event).map_err(RepairError::Payload)?;
+    /// Returns [`AdminError::Payload`] if `event` cannot be stored.
+    pub fn from_event<E: DomainEvent>(event: &E) -> Result<Self, AdminError> {
+        let payload = to_payload(event).map_err(AdminError::Payload)?;
         Ok(Self { event_type: E::TYPE.to_owned(), formerly: E::FORMERLY, version: E::VERSION, payload })
     }
 
@@ -114,13 +116,13 @@ impl Replacement {
     /// default context, but not the closures of a consumer.
     ///
     /// # Errors
-    /// Returns [`RepairError::UnknownType`], [`RepairError::Undecodable`] or an error of [`Self::unchecked`].
-    pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
+    /// Returns [`AdminError::UnknownType`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
+    pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         let replacement = Self::unchecked(event_type, version, payload)?;
         match check_decodable(&RawEvent::new(event_type, version, replacement.payload.clone())) {
             Ok(()) => Ok(replacement),
-            Err(DecodeError::UnknownType { event_type }) => Err(RepairError::UnknownType(event_type)),
-            Err(error) => Err(RepairError::Undecodable(error)),
+            Err(DecodeError::UnknownType { event_type }) => Err(AdminError::UnknownType(event_type)),
+            Err(error) => Err(AdminError::Undecodable(error)),
         }
     }
 
@@ -130,23 +132,23 @@ impl Replacement {
     /// locked schema.
     ///
     /// # Errors
-    /// Returns [`RepairError::Redacted`] if `payload` was copied from redacted output, or [`RepairError::Payload`] if
+    /// Returns [`AdminError::Redacted`] if `payload` was copied from redacted output, or [`AdminError::Payload`] if
     /// it cannot be stored.
-    pub fn unchecked(event_type: &str, version: u16, payload: &Value) -> Result<Self, RepairError> {
+    pub fn unchecked(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         if let Some(field) = find_redaction_placeholder(event_type, version, payload) {
-            return Err(RepairError::Redacted(field));
+            return Err(AdminError::Redacted(field));
         }
-        let payload = to_validated_json(payload).map_err(RepairError::Payload)?;
+        let payload = to_validated_json(payload).map_err(AdminError::Payload)?;
         let formerly = EventDescriptor::find(event_type).map(|known| known.formerly).unwrap_or_default();
         Ok(Self { event_type: event_type.to_owned(), formerly, version, payload })
     }
 
     /// Checks that `stored` is the current or a former name of the replacement's event type.
-    pub(super) fn check_type(&self, event_id: Uuid, stored: &str) -> Result<(), RepairError> {
+    pub(super) fn check_type(&self, event_id: Uuid, stored: &str) -> Result<(), AdminError> {
         if stored == self.event_type || self.formerly.contains(&stored) {
             return Ok(());
         }
-        Err(RepairError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type.clone() })
+        Err(AdminError::TypeMismatch { event_id, stored: stored.to_owned(), given: self.event_type.clone() })
     }
 }
 
@@ -160,10 +162,10 @@ pub struct RepairFilter<'a> {
 }
 
 impl RepairFilter<'_> {
-    pub(super) fn validate(&self, target: Target<'_>) -> Result<(), RepairError> {
+    pub(super) fn validate(&self, target: Target<'_>) -> Result<(), AdminError> {
         // `consumer_parked` has no event type column.
         if target != Target::Outbox && self.event_type.is_some() {
-            return Err(RepairError::UnsupportedFilter);
+            return Err(AdminError::UnsupportedFilter);
         }
         Ok(())
     }

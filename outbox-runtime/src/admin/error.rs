@@ -1,17 +1,18 @@
-//! Errors from repairs.
+//! Errors from administrative changes.
 
 use uuid::Uuid;
 
 use crate::{
     db::StoreError,
-    event::{DecodeError, PayloadError, REDACTED},
+    event::{DecodeError, MAX_PRODUCER_ID, PayloadError, REDACTED},
+    saga::Repair,
     telemetry,
 };
 
-/// An error from a repair. A rejected repair leaves the event unchanged.
+/// An error from a repair, or from changing the producer ID or the Debezium mode. A rejected request changes nothing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum RepairError {
+pub enum AdminError {
     /// The outbox event is neither quarantined nor being retried. It may be published, or blocked by an earlier event.
     #[error("cannot repair event {0}: it is not quarantined or being retried; it may already be published")]
     NotHeld(Uuid),
@@ -87,7 +88,60 @@ pub enum RepairError {
     /// The filter has an event type, which is not supported for a consumer.
     #[error("cannot filter a consumer's events by event type; filter by aggregate type instead")]
     UnsupportedFilter,
+    /// The saga instance has changed or was deleted since it was read.
+    #[error("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again")]
+    SagaChanged {
+        /// The name of the saga.
+        name: String,
+        /// The key of the instance.
+        key: String,
+    },
+    /// The saga instance's phase or step does not allow the repair.
+    #[error("cannot {repair} saga `{name}` with key `{key}`: {reason}")]
+    SagaRepairNotAllowed {
+        /// The name of the saga.
+        name: String,
+        /// The key of the instance.
+        key: String,
+        /// The rejected repair.
+        repair: Repair,
+        /// Why it is not allowed.
+        reason: String,
+    },
+    /// The producer ID is empty or too long, or contains an unsupported character.
+    #[error("invalid producer ID {0:?}; use 1 to {max} ASCII letters, digits, `.`, `_` or `-`", max = MAX_PRODUCER_ID)]
+    InvalidProducerId(String),
+    /// The outbox has stored events under another producer ID.
+    #[error(
+        "cannot change the producer ID: events were stored under `{current}`, and consumers would see a gap in each of \
+         their sequences"
+    )]
+    ProducerIdInUse {
+        /// The ID that remains in effect.
+        current: String,
+    },
+    /// Debezium cannot be used, because the database is not PostgreSQL.
+    #[error("publishing with Debezium requires PostgreSQL")]
+    NotPostgres,
+    /// The name is not a valid replication slot name.
+    #[error("invalid slot name {0:?}; use 1 to 63 lowercase ASCII letters, digits or `_`")]
+    InvalidSlot(String),
+    /// Debezium is already enabled with another slot.
+    #[error("Debezium already publishes this outbox through slot `{0}`; disable it first")]
+    OtherSlot(String),
+    /// The server already has a slot of this name, which may belong to another program.
+    #[error("replication slot `{0}` already exists; choose another name, or drop the slot if it is unused")]
+    SlotExists(String),
+    /// Debezium's snapshot would publish events that are scheduled, failing or quarantined.
+    #[error("cannot enable Debezium while events are scheduled or held; let a relay publish them, or repair them")]
+    HeldEvents,
+    /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
+    #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
+    RepairedEvents,
+    /// Debezium is not enabled.
+    #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
+    DebeziumNotEnabled,
     /// A database operation failed.
-    #[error("failed to read or repair stuck events")]
+    #[error(transparent)]
     Store(#[from] StoreError),
 }
