@@ -7,7 +7,7 @@ use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use outbox_runtime::{
     Payload as _,
     admin::{self, AdminError, Sampler, Severity, repair::Audit, sagas},
-    saga::{Change, Repair},
+    saga::{HistoryChange, Repair},
     testing::advance_clock,
 };
 use serde_json::json;
@@ -91,7 +91,7 @@ each_database! {
         shop.send(Refunded { order: 1 }).await;
         let progress = find(&db.conn, 1).await.progress;
         assert_eq!((progress.step(), progress.requested_repair()), ("reserve", None));
-        assert!(progress.history().iter().any(|entry| entry.change == Change::RepairDiscarded(Repair::Resolve)));
+        assert!(progress.history().iter().any(|entry| entry.change == HistoryChange::RepairDiscarded(Repair::Resolve)));
     }
 }
 

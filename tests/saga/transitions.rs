@@ -3,7 +3,7 @@
 use checkout::{events::*, shop::Checkout};
 use outbox_runtime::{
     Payload as _,
-    saga::{Cause, Change, Phase, Repair, Saga, SagaBuilder, StartPoint},
+    saga::{Cause, HistoryChange, Phase, Repair, Saga, SagaBuilder, StartPoint},
     testing::SagaTest,
 };
 
@@ -159,7 +159,7 @@ fn running_saga_can_be_aborted_but_not_retried_or_resolved() {
     assert_eq!(sent(&mut test), [Refund::TYPE]);
     let progress = test.progress(ORDER).unwrap();
     assert_eq!(progress.cause(), Some(&Cause::Aborted("charge".into())));
-    assert_eq!(progress.history().last().unwrap().change, Change::RepairApplied(Repair::Abort));
+    assert_eq!(progress.history().last().unwrap().change, HistoryChange::RepairApplied(Repair::Abort));
 }
 
 /// Returns a saga that charges the card, after the steps that `prefix` adds.

@@ -11,12 +11,12 @@ use super::{
     config::{Gaps, OnBadEvent, ReplayConfig},
     error::ReplayError,
     lease::{ProgressCallback, ReplayLease},
-    outcome::{Outcome, Progress},
+    outcome::{Outcome, ReplayProgress},
     rebuild::{Rebuild, Redelivery},
     runner::Runner,
     selection::Selection,
     start,
-    target::Target,
+    target::ReplayTarget,
 };
 use crate::{
     consumer::{Consumer, HandlerError},
@@ -182,7 +182,7 @@ where
     }
 }
 
-impl<T: Target> Replay<T> {
+impl<T: ReplayTarget> Replay<T> {
     fn new(db: DatabaseConnection, mode: StartMode, make_target: impl FnOnce(CancellationToken) -> T) -> Self {
         let (id, selection) = match mode {
             StartMode::New(selection) => (Uuid::now_v7(), Some(selection)),
@@ -252,8 +252,8 @@ impl<T: Target> Replay<T> {
     }
 
     /// Sets a callback that runs after the first event, after each page of up to 200 events, and when
-    /// [`Progress::publisher_error`] changes. It must not block.
-    pub fn on_progress(mut self, callback: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
+    /// [`ReplayProgress::publisher_error`] changes. It must not block.
+    pub fn on_progress(mut self, callback: impl Fn(&ReplayProgress) + Send + Sync + 'static) -> Self {
         self.on_progress = Some(Box::new(callback));
         self
     }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     config::ReplayConfig,
     error::{Interrupt, ReplayError},
-    outcome::Progress,
+    outcome::ReplayProgress,
 };
 use crate::{
     db::StoreError,
@@ -20,7 +20,7 @@ use crate::{
     store::outbox::replays::{self, Checkpoint, ReplayState},
 };
 
-pub(super) type ProgressCallback = Box<dyn Fn(&Progress) + Send + Sync>;
+pub(super) type ProgressCallback = Box<dyn Fn(&ReplayProgress) + Send + Sync>;
 
 /// Exclusive ownership of a replay and its checkpoint.
 pub(super) struct ReplayLease {
@@ -149,9 +149,9 @@ impl ReplayLease {
         }
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> ReplayProgress {
         let unsigned = |count: i64| u64::try_from(count).unwrap_or(0);
-        Progress {
+        ReplayProgress {
             replay_id: self.checkpoint.id,
             sent: unsigned(self.checkpoint.sent),
             undecodable: unsigned(self.checkpoint.undecodable),

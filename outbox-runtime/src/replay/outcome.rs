@@ -7,7 +7,7 @@ use uuid::Uuid;
 /// The progress of a replay. Counts include earlier runs of a resumed replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Progress {
+pub struct ReplayProgress {
     /// The ID of the replay.
     pub replay_id: Uuid,
     /// The number of events that the target accepted. Events resent after an interruption may be counted twice.

@@ -13,10 +13,10 @@ use super::{
     error::{Interrupt, ReplayError},
     gaps::{self, GapDetector, SequenceCheck},
     lease::ReplayLease,
-    outcome::{Outcome, Progress},
+    outcome::{Outcome, ReplayProgress},
     selection::Selection,
     sender::{EventSender, Reports},
-    target::{RunInfo, Target},
+    target::{ReplayTarget, RunInfo},
 };
 use crate::{
     backoff::Backoff,
@@ -48,7 +48,7 @@ pub(super) struct Runner<T> {
     held: Vec<(String, String, i64)>,
 }
 
-impl<T: Target> Runner<T> {
+impl<T: ReplayTarget> Runner<T> {
     pub(super) fn new(db: DatabaseConnection, target: T, config: ReplayConfig, lease: ReplayLease) -> Self {
         Self { db, target, config, lease, sender: EventSender::new(config), held: Vec::new() }
     }
@@ -65,7 +65,7 @@ impl<T: Target> Runner<T> {
         // If both failed, the replay's own error is the more useful one.
         result.and(saved)?;
 
-        let Progress { replay_id, sent, undecodable, rejected, .. } = self.lease.progress();
+        let ReplayProgress { replay_id, sent, undecodable, rejected, .. } = self.lease.progress();
         let Reports { bad_events, stale_events } = self.sender.into_reports();
         let was_stopped = matches!(state, ReplayState::Stopped);
         Ok(Outcome { replay_id, sent, undecodable, rejected, bad_events, stale_events, held: self.held, was_stopped })

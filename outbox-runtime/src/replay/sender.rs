@@ -10,7 +10,7 @@ use super::{
     lease::ReplayLease,
     outcome::ReportedEvent,
     rate_limiter::RateLimiter,
-    target::{Receipt, ReceiveOptions, Target},
+    target::{Receipt, ReceiveOptions, ReplayTarget},
 };
 use crate::{
     backoff::Backoff,
@@ -51,7 +51,7 @@ impl EventSender {
     }
 
     /// Sends an event until the target accepts it or the policy skips it, and updates the checkpoint's counters.
-    pub(super) async fn send<T: Target>(
+    pub(super) async fn send<T: ReplayTarget>(
         &mut self,
         target: &T,
         lease: &mut ReplayLease,

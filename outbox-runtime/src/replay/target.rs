@@ -13,9 +13,9 @@ use crate::{
 /// The destination of a replay: a [`Publisher`], a [`Redelivery`](super::Redelivery) or a [`Rebuild`](super::Rebuild).
 ///
 /// This trait is sealed. Implement [`Publisher`] to replay to another destination.
-pub trait Target: Receive {}
+pub trait ReplayTarget: Receive {}
 
-impl<T: Receive> Target for T {}
+impl<T: Receive> ReplayTarget for T {}
 
 /// Describes the run that is starting.
 #[derive(Clone, Copy, Debug)]
@@ -66,7 +66,7 @@ pub enum Receipt {
     Gap(i64),
 }
 
-/// The operations of a [`Target`]. Not exported, which seals that trait.
+/// The operations of a [`ReplayTarget`]. Not exported, which seals that trait.
 #[allow(async_fn_in_trait, reason = "whether the futures are `Send` depends on the target")]
 pub trait Receive {
     /// Returns the name that is stored with the replay and must match on resume, or `None` for a publisher.

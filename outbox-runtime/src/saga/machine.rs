@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 
 use super::{
     definition::{Action, Definition, Message, Reply, Saga, StartFn, Step, TransitionError, Undo},
-    progress::{Cause, Change, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
+    progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::RawEvent;
 
@@ -45,7 +45,7 @@ impl<'a> Machine<'a> {
             PlannedStep { name: step.name.to_owned(), kind }
         });
         let mut progress = Progress::new(plan.collect(), Some(state));
-        progress.record(self.now, Change::Started(event.context.event_id));
+        progress.record(self.now, HistoryChange::Started(event.context.event_id));
         Ok((key, self.send(progress)?))
     }
 
@@ -66,7 +66,7 @@ impl<'a> Machine<'a> {
         progress.discard_request(self.now);
         progress.stuck_reason = None;
         if !reply.is_success {
-            progress.record(self.now, Change::Failed(event.context.event_id));
+            progress.record(self.now, HistoryChange::Failed(event.context.event_id));
             // The participant has stated that this step had no effect, so only the earlier ones need compensating.
             let (cause, count) = (Cause::Failed(reply.step.to_owned()), progress.position);
             return self.fail(progress, cause, count).map(Some);
@@ -74,7 +74,7 @@ impl<'a> Machine<'a> {
         if let Some(update) = &reply.update {
             progress.state = Some(update(state(&progress)?, event)?);
         }
-        progress.record(self.now, Change::Succeeded(event.context.event_id));
+        progress.record(self.now, HistoryChange::Succeeded(event.context.event_id));
         self.advance(progress).map(Some)
     }
 
@@ -83,7 +83,7 @@ impl<'a> Machine<'a> {
         let (step, count) = (progress.step().to_owned(), progress.position + 1);
         let repair = progress.requested.take();
         progress.stuck_reason = None;
-        progress.record(self.now, repair.map_or(Change::TimedOut, Change::RepairApplied));
+        progress.record(self.now, repair.map_or(HistoryChange::TimedOut, HistoryChange::RepairApplied));
         match repair {
             None => self.fail(progress, Cause::TimedOut(step), count),
             Some(Repair::Abort) => self.fail(progress, Cause::Aborted(step), count),
@@ -146,7 +146,7 @@ impl<'a> Machine<'a> {
 
     fn finish(self, mut progress: Progress, phase: Phase, message: Option<Message>) -> Transition {
         (progress.phase, progress.state) = (phase, None);
-        progress.record(self.now, Change::Finished);
+        progress.record(self.now, HistoryChange::Finished);
         Transition { progress, message, timeout: None }
     }
 

@@ -23,4 +23,4 @@ pub use builder::{DefinitionError, SagaBuilder};
 pub(crate) use definition::{Message, Reply, TransitionError, Trigger};
 pub use definition::{Saga, StartPoint};
 pub(crate) use machine::{Machine, Transition};
-pub use progress::{Cause, Change, HistoryEntry, Phase, Progress, Repair};
+pub use progress::{Cause, HistoryChange, HistoryEntry, Phase, Progress, Repair};

@@ -100,14 +100,14 @@ pub struct HistoryEntry {
     /// The step at which the change occurred.
     pub step: String,
     /// The change.
-    pub change: Change,
+    pub change: HistoryChange,
 }
 
 /// A change to a saga instance. Contains no payload data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum Change {
+pub enum HistoryChange {
     /// The event with this ID started the instance.
     Started(Uuid),
     /// The event with this ID reported success.
@@ -135,7 +135,7 @@ pub enum Change {
     Finished,
 }
 
-impl fmt::Display for Change {
+impl fmt::Display for HistoryChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Started(event_id) => write!(f, "started by event {event_id}"),
@@ -280,22 +280,22 @@ impl Progress {
     pub(crate) fn request(&mut self, repair: Repair, actor: &str, reason: &str, at: DateTime<Utc>) {
         self.discard_request(at);
         self.requested = Some(repair);
-        self.record(at, Change::RepairRequested { repair, actor: actor.to_owned(), reason: reason.to_owned() });
+        self.record(at, HistoryChange::RepairRequested { repair, actor: actor.to_owned(), reason: reason.to_owned() });
     }
 
     /// Makes the instance wait for a late reply or a repair.
     pub(super) fn mark_stuck(&mut self, reason: String, at: DateTime<Utc>) {
-        self.record(at, Change::Stuck(reason.clone()));
+        self.record(at, HistoryChange::Stuck(reason.clone()));
         self.stuck_reason = Some(reason);
     }
 
     pub(super) fn discard_request(&mut self, at: DateTime<Utc>) {
         if let Some(repair) = self.requested.take() {
-            self.record(at, Change::RepairDiscarded(repair));
+            self.record(at, HistoryChange::RepairDiscarded(repair));
         }
     }
 
-    pub(super) fn record(&mut self, at: DateTime<Utc>, change: Change) {
+    pub(super) fn record(&mut self, at: DateTime<Utc>, change: HistoryChange) {
         self.history.push(HistoryEntry { at, phase: self.phase, step: self.step().to_owned(), change });
     }
 
