@@ -160,7 +160,10 @@ const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
 macro_rules! __describe_event {
     ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:ident: $testing_value:expr),* $(,)?) => {
         $crate::__private::inventory::submit! {
-            $crate::EventDescriptor { $($field: $value,)* $($testing_field: $testing_value,)* }
+            let mut descriptor = $crate::EventDescriptor::__EMPTY;
+            $(descriptor.$field = $value;)*
+            $(descriptor.$testing_field = $testing_value;)*
+            descriptor
         }
     };
 }
@@ -171,6 +174,10 @@ macro_rules! __describe_event {
 #[macro_export]
 macro_rules! __describe_event {
     ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:tt)*) => {
-        $crate::__private::inventory::submit! { $crate::EventDescriptor { $($field: $value,)* } }
+        $crate::__private::inventory::submit! {
+            let mut descriptor = $crate::EventDescriptor::__EMPTY;
+            $(descriptor.$field = $value;)*
+            descriptor
+        }
     };
 }

@@ -22,6 +22,7 @@ pub enum ServiceError {
     Relay(#[from] RelayError),
     /// A consumer returned an error.
     #[error("consumer `{name}` failed")]
+    #[non_exhaustive]
     Consumer {
         /// The consumer's name.
         name: String,
@@ -30,6 +31,7 @@ pub enum ServiceError {
     },
     /// A consumer's task panicked outside its handlers, or the Tokio runtime is shutting down.
     #[error("consumer `{name}` panicked or was cancelled")]
+    #[non_exhaustive]
     ConsumerEnded {
         /// The consumer's name.
         name: String,
@@ -38,6 +40,7 @@ pub enum ServiceError {
     },
     /// A consumer's source closed before shutdown was requested.
     #[error("the source of consumer `{name}` closed unexpectedly")]
+    #[non_exhaustive]
     SourceClosed {
         /// The consumer's name.
         name: String,

@@ -59,7 +59,10 @@ async fn events_bypass_the_queue_and_are_not_reported_as_published() {
     save_orders(&db, 2, 2).await;
     db.run("SET LOCAL session_replication_role = replica; SELECT outbox_append('tally', '1', 'tally.paid', 1, '{}')")
         .await;
-    assert!(matches!(scheduled(2).save(&db.conn).await, Err(SaveError::ScheduledWithDebezium { aggregate: "tally" })));
+    assert!(matches!(
+        scheduled(2).save(&db.conn).await,
+        Err(SaveError::ScheduledWithDebezium { aggregate: "tally", .. })
+    ));
     assert_eq!((pending(&db).await, db.count("SELECT count(*) FROM tallies").await), (0, 1));
 
     let listed = events::list(&db.conn, &EventFilter::default(), 10).await.unwrap();

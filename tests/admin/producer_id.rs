@@ -48,7 +48,7 @@ each_database! {
         db.run("DELETE FROM outbox_events").await;
         set_producer_id(&db.conn, "shop").await.unwrap();
         let error = set_producer_id(&db.conn, "store").await.unwrap_err();
-        assert!(matches!(&error, AdminError::ProducerIdInUse { current } if current == "shop"), "{error}");
+        assert!(matches!(&error, AdminError::ProducerIdInUse { current, .. } if current == "shop"), "{error}");
     }
 }
 

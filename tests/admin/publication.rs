@@ -92,7 +92,7 @@ each_database! {
         let event_id = place_order(&db).await;
         assert_eq!(quarantined_rx.recv().await, Some(event_id));
         assert_eq!(wait_for_publication(&db.conn, event_id, Duration::from_millis(50)).await.unwrap(), Pending);
-        let audit = Audit { actor: "test", reason: "too large" };
+        let audit = Audit::new("test", "too large");
         repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, audit).await.unwrap();
         assert_eq!(wait_for_publication(&db.conn, event_id, TIMEOUT).await.unwrap(), Published);
         relay.stop().await.unwrap();

@@ -38,7 +38,7 @@ enum LedgerEvent {
 }
 
 const BILLING: Target<'static> = Target::Consumer("billing");
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "it was entered twice" };
+const AUDIT: Audit<'static> = Audit::new("ada", "it was entered twice");
 
 /// A running consumer with `first` quarantined and `second` parked behind it. The handler fails on the original payload
 /// of `first` until `is_fixed` is set.
@@ -110,10 +110,11 @@ each_database! {
     async fn retry_all_retries_matching_quarantined_events(db: TestDb) {
         let Fixture { is_fixed, mut status, broker: _broker, .. } = setup_quarantine(&db.conn).await;
         is_fixed.store(true, Ordering::SeqCst);
-        let by_event_type = RepairFilter { event_type: Some("ledger.added"), ..RepairFilter::default() };
+        let mut by_event_type = RepairFilter::default();
+        by_event_type.event_type = Some("ledger.added");
         let rejected = repair::retry_all(&db.conn, BILLING, &by_event_type, crate::support::RETRY).await;
         assert!(matches!(rejected, Err(AdminError::UnsupportedFilter)), "{rejected:?}");
-        let of_type = |name| RepairFilter { aggregate_type: Some(name), ..RepairFilter::default() };
+        let of_type = |name| { let mut filter = RepairFilter::default(); filter.aggregate_type = Some(name); filter };
         assert_eq!(repair::retry_all(&db.conn, BILLING, &of_type("order"), crate::support::RETRY).await.unwrap(), 0);
         let all = RepairFilter::default();
         assert_eq!(repair::retry_all(&db.conn, Target::Consumer("shipping"), &all, crate::support::RETRY).await.unwrap(), 0);
@@ -127,7 +128,7 @@ each_database! {
         let Fixture { first, mut status, mut broker, .. } = setup_quarantine(&db.conn).await;
         let result = Replacement::from_json("ledger.added", 1, &json!({ "amount": "x" }));
         assert!(matches!(result, Err(AdminError::Undecodable(_))), "{result:?}");
-        let blank = Audit { reason: " ", ..AUDIT };
+        let blank = Audit::new(AUDIT.actor, " ");
         let result = repair::apply(&db.conn, BILLING, first, None, crate::support::replace(&LedgerAdded { amount: 7 }), blank).await;
         assert!(matches!(result, Err(AdminError::InvalidAudit)), "{result:?}");
         assert_eq!(db.rows("consumer_repairs").await, 0);

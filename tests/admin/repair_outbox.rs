@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
+const AUDIT: Audit<'static> = Audit::new("ada", "the amount was wrong");
 
 /// Returns a publisher that rejects events with `by_cents == 13`.
 fn rejecting_publisher() -> Failing<impl Fn(&Envelope) -> Result<(), PublishError> + Clone> {
@@ -58,7 +58,7 @@ each_database! {
         let invalid = json!({ "by_cents": "x" });
         let undecodable = Replacement::from_json("order.raised", 1, &invalid);
         assert!(matches!(undecodable, Err(AdminError::Undecodable(_))), "{undecodable:?}");
-        let no_actor = repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit { actor: "", reason: "x" }).await;
+        let no_actor = repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, Audit::new("", "x")).await;
         assert!(matches!(no_actor, Err(AdminError::InvalidAudit)), "{no_actor:?}");
         let unknown = repair::apply(&db.conn, Target::Outbox, Uuid::now_v7(), None, repair::Change::Retry, crate::support::RETRY).await;
         assert!(matches!(unknown, Err(AdminError::NotHeld(_))), "{unknown:?}");
@@ -89,7 +89,7 @@ each_database! {
         let event_id = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap()[0].event_id;
         repair::apply(&db.conn, Target::Outbox, event_id, None, crate::support::replace(&OrderRaised { by_cents: 13 }), AUDIT).await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 2).await.unwrap();
-        let second_audit = Audit { actor: "bob", reason: "twice unlucky" };
+        let second_audit = Audit::new("bob", "twice unlucky");
         repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, second_audit).await.unwrap();
         publisher.recorder.wait_for(16).await;
         db.until("SELECT count(*) FROM outbox_events", 0).await;
@@ -165,9 +165,12 @@ each_database! {
         let page = repair::list(&db.conn, Target::Outbox, None, 15).await.unwrap();
         let next = repair::list(&db.conn, Target::Outbox, page.last().map(|event| event.event_id), 100).await.unwrap();
         assert_eq!((page.len(), next.len()), (15, 25));
-        let none = RepairFilter { event_type: Some("order.placed"), ..RepairFilter::default() };
+        let mut none = RepairFilter::default();
+        none.event_type = Some("order.placed");
         assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &none, crate::support::RETRY).await.unwrap(), 0);
-        let all = RepairFilter { event_type: Some("order.raised"), aggregate_type: Some("order") };
+        let mut all = RepairFilter::default();
+        all.event_type = Some("order.raised");
+        all.aggregate_type = Some("order");
         assert_eq!(repair::retry_all(&db.conn, Target::Outbox, &all, crate::support::RETRY).await.unwrap(), 40);
         // The broker now accepts every event.
         let healthy = publisher.recorder.clone();

@@ -84,7 +84,7 @@ each_database! {
         first.credit(1);
         first.save(&db.conn).await.unwrap();
         second.credit(10);
-        assert!(matches!(second.save(&db.conn).await, Err(SaveError::Conflict { aggregate: "account" })));
+        assert!(matches!(second.save(&db.conn).await, Err(SaveError::Conflict { aggregate: "account", .. })));
         assert!(matches!(second.delete(&db.conn).await, Err(SaveError::Conflict { .. })));
         assert_eq!(db.stored("accounts").await, [1, 1, 1, 1]);
         // The first root is still usable because its version was incremented along with the row's.

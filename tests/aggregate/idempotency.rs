@@ -46,7 +46,7 @@ each_database! {
         let first = place(&db.conn, "a", 5).await.unwrap();
         assert_eq!(place(&db.conn, "a", 5).await.unwrap(), first);
         let result = place(&db.conn, "a", 6).await;
-        assert!(matches!(cause(&result), Some(IdempotencyError::Reused { key }) if key == "a"), "{result:?}");
+        assert!(matches!(cause(&result), Some(IdempotencyError::Reused { key, .. }) if key == "a"), "{result:?}");
         assert_eq!(db.stored("orders").await, [1; 4]);
         // Keys are compared byte by byte on every database.
         for key in ["A", "a ", "ä"] {
@@ -180,7 +180,7 @@ each_database! {
         }
         let result = respond_with(largest + "x").await;
         let bytes = MAX_STORED_RESPONSE + 1;
-        assert!(matches!(cause(&result), Some(IdempotencyError::TooLarge { bytes: found }) if *found == bytes));
+        assert!(matches!(cause(&result), Some(IdempotencyError::TooLarge { bytes: found, .. }) if *found == bytes));
         // NaN serializes as `null`, which cannot be read back. The first request must fail, not its retry.
         let unreadable = transact_once(&db.conn, IdempotencyKey::new("NaN", ""), many_retries(), async |tx: &Tx| {
             Order::place(5).save(tx).await?;

@@ -71,7 +71,7 @@ each_database! {
             // The key column has the same length limit, so the insert fails first.
             Kind::MariaDb => assert!(matches!(result, Err(SaveError::Db { .. })), "{result:?}"),
             _ => assert!(
-                matches!(&result, Err(SaveError::Key { aggregate: "parcel", problem }) if problem.contains("256")),
+                matches!(&result, Err(SaveError::Key { aggregate: "parcel", problem, .. }) if problem.contains("256")),
                 "{result:?}"
             ),
         }

@@ -69,7 +69,7 @@ each_database! {
         seat.save(&db.conn).await.unwrap();
         seat.emit(SeatTaken { by: "nobody".into() });
         assert_eq!(seat.delete(&db.conn).await.unwrap().events[0].aggregate_sequence, 2);
-        assert!(matches!(seat.delete(&db.conn).await, Err(SaveError::Deleted { aggregate: "seat" })));
+        assert!(matches!(seat.delete(&db.conn).await, Err(SaveError::Deleted { aggregate: "seat", .. })));
         assert_eq!(db.stored("seats").await, [0, 2, 2, 1]);
         assert_eq!(Seat::take("hamlet", 7, "zed").save(&db.conn).await.unwrap().events[0].aggregate_sequence, 3);
         assert_eq!(db.stored("seats").await, [1, 3, 3, 1]);
@@ -85,7 +85,7 @@ each_database! {
         assert_eq!(db.log().await[0].payload, serde_json::json!({ "id": id, "name": "Ana" }));
         customer.emit_with(|row| crate::fixtures::customer::CustomerRegistered { id: row.id, name: "x".into() });
         let result = customer.delete(&db.conn).await;
-        assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered" })));
+        assert!(matches!(result, Err(SaveError::NoRow { event_type: "customer.registered", .. })));
         assert_eq!(db.stored("customers").await, [1, 1, 1, 1]);
         // The root is still usable.
         customer.save(&db.conn).await.unwrap();

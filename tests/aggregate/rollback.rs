@@ -136,7 +136,7 @@ each_database! {
         assert!(matches!(result, Err(SaveError::Tx(TxError::Rejected(_)))), "{result:?}");
         assert_eq!(db.stored("orders").await, [0; 4]);
         let mut order = kept.into_inner().unwrap().unwrap();
-        assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { aggregate: "order" })));
+        assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { aggregate: "order", .. })));
         order.pay(Uuid::now_v7()).unwrap();
         assert!(matches!(order.save(&db.conn).await, Err(SaveError::Spent { .. })));
         assert!(matches!(order.delete(&db.conn).await, Err(SaveError::Spent { .. })));

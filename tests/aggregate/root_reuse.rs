@@ -11,7 +11,7 @@ use crate::{
 };
 
 fn is_spent<T: std::fmt::Debug>(outcome: Result<T, SaveError>) -> bool {
-    matches!(outcome, Err(SaveError::Spent { aggregate: "tally" }))
+    matches!(outcome, Err(SaveError::Spent { aggregate: "tally", .. }))
 }
 
 each_database! {
@@ -56,7 +56,7 @@ each_database! {
             // `outer` still has the pending event from its rejected save.
             outer.save(tx).await?;
             outer.delete(tx).await?;
-            assert!(matches!(outer.save(tx).await, Err(SaveError::Deleted { aggregate: "tally" })));
+            assert!(matches!(outer.save(tx).await, Err(SaveError::Deleted { aggregate: "tally", .. })));
             inner.discard();
             Ok(())
         })

@@ -11,7 +11,7 @@ use crate::{
 };
 
 fn is_savepoint_open_error<T>(outcome: Result<T, SaveError>) -> bool {
-    matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally" }))
+    matches!(outcome, Err(SaveError::SavepointOpen { aggregate: "tally", .. }))
 }
 
 each_database! {
@@ -72,7 +72,7 @@ each_database! {
         transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
             let savepoint = tx.begin().await?;
             let result = Tally::load(tx, 1).await;
-            assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally" })), "{result:?}");
+            assert!(matches!(result, Err(LoadError::SavepointOpen { aggregate: "tally", .. })), "{result:?}");
             assert!(matches!(Tally::find(tx, 1).await, Err(LoadError::SavepointOpen { .. })));
             let _ = Tally::load(&savepoint, 1).await?;
             // `Account` uses optimistic locking, so loading it takes no lock.

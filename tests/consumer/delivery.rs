@@ -141,7 +141,7 @@ each_database! {
             broker.settle(delivery).await;
         }
         assert_eq!(parked(&db.conn, "a").await, ["1 sequence_conflict 0", "3 behind_parked 0", "4 behind_parked 0"]);
-        let audit = Audit { actor: "ada", reason: "restored" };
+        let audit = Audit::new("ada", "restored");
         repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, Change::Skip, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3, 4]);
@@ -165,7 +165,7 @@ each_database! {
         }
         until(&mut status, |status| status.applied == 3 && status.overdue_gaps >= 1).await;
         db.until("SELECT count(*) FROM consumer_parked WHERE reason = 'gap' AND retry_at IS NULL", 1).await;
-        let audit = Audit { actor: "ada", reason: "lost" };
+        let audit = Audit::new("ada", "lost");
         repair::apply(&db.conn, Target::Consumer("billing"), late.context.event_id, None, Change::AcceptGap, audit).await.unwrap();
         until(&mut status, |status| status.applied == 4).await;
         assert_eq!(effects(&db.conn, "a").await, [7, 8, 9, 11]);

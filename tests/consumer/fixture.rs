@@ -26,13 +26,11 @@ impl<const NEWEST: u16> EventSet for Added<NEWEST> {
         match &*raw.event_type {
             "ledger.nothing" => Ok(Vec::new()),
             "ledger.added_twice" => Ok(vec![Self { amount: 1 }, Self { amount: 2 }]),
-            TYPE if raw.version > NEWEST => {
-                Err(DecodeError::NewerVersion { event_type: TYPE, found: raw.version, known: NEWEST })
-            }
-            TYPE => serde_json::from_value(raw.payload["amount"].clone()).map(|amount| vec![Self { amount }]).map_err(
-                |source| DecodeError::Payload { event_type: TYPE, version: raw.version, path: "amount".into(), source },
-            ),
-            other => Err(DecodeError::UnknownType { event_type: other.to_owned() }),
+            TYPE if raw.version > NEWEST => Err(DecodeError::newer_version(TYPE, raw.version, NEWEST)),
+            TYPE => serde_json::from_value(raw.payload["amount"].clone())
+                .map(|amount| vec![Self { amount }])
+                .map_err(|source| DecodeError::payload(TYPE, raw.version, "amount", source)),
+            other => Err(DecodeError::unknown_type(other)),
         }
     }
 }

@@ -129,7 +129,7 @@ each_database! {
         let running = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source));
         let skipped = foreign("skipped");
         broker.settle(&skipped).await;
-        let audit = Audit { actor: "ada", reason: "sent by mistake" };
+        let audit = Audit::new("ada", "sent by mistake");
         repair::apply(&db.conn, BILLING, skipped.context.event_id, None, Change::Skip, audit).await.unwrap();
         for id in ["1", "2", "1", "skipped"] {
             broker.settle(&foreign(id)).await;
@@ -157,7 +157,7 @@ each_database! {
         db.run("DELETE FROM processed_events").await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-        let Err(ReplayError::OtherProducer { producer_id }) = &result else { panic!("{result:?}") };
+        let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
         assert_eq!(producer_id, "outbox:foreign");
     }
 }

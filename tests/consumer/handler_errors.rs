@@ -17,11 +17,7 @@ struct Closed;
 
 impl EventSet for Closed {
     fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
-        if raw.event_type == "ledger.closed" {
-            Ok(vec![Self])
-        } else {
-            Err(DecodeError::UnknownType { event_type: raw.event_type.clone() })
-        }
+        if raw.event_type == "ledger.closed" { Ok(vec![Self]) } else { Err(DecodeError::unknown_type(&raw.event_type)) }
     }
 }
 

@@ -36,7 +36,7 @@ each_database! {
         assert_eq!((snapshot.quarantined, snapshot.overdue_gaps, snapshot.applied), (1, 1, 1));
         assert_eq!(parked(&db.conn, "a").await, ["3 quarantined 0", "4 behind_parked 0", "6 behind_parked 0"]);
         assert_eq!(last_errors(&db.conn, "a").await[0], "received sequence 3, but sequence 2 is missing");
-        let audit = Audit { actor: "ada", reason: "lost" };
+        let audit = Audit::new("ada", "lost");
         let result = repair::apply(&db.conn, Target::Consumer("billing"), three.context.event_id, None, Change::Skip, audit).await;
         assert!(matches!(result, Err(AdminError::BlockedByGap { missing: 2, .. })), "{result:?}");
         // A retry is rejected again while the gap remains.

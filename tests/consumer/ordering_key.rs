@@ -15,7 +15,7 @@ use super::{
 use crate::support::{TestDb, each_database, publisher::Recorder};
 
 const BILLING: Target<'static> = Target::Consumer("billing");
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "invalid" };
+const AUDIT: Audit<'static> = Audit::new("ada", "invalid");
 
 fn start(db: &TestDb, batch: usize) -> (Broker, watch::Receiver<ConsumerStatus>) {
     let consumer = Consumer::builder(db.conn.clone(), "billing").batch(batch).on(add::<1>).on(book);
@@ -167,7 +167,7 @@ each_database! {
         broker.settle(&from_producer("warehouse", event("a", 1))).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         let result = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await;
-        let Err(ReplayError::OtherProducer { producer_id }) = &result else { panic!("{result:?}") };
+        let Err(ReplayError::OtherProducer { producer_id, .. }) = &result else { panic!("{result:?}") };
         assert_eq!(producer_id, "warehouse");
         broker.settle(&live[1]).await;
         assert_eq!(booked(&db, ids[0]).await, ["live 1", "live 2"]);

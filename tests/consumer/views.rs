@@ -17,7 +17,7 @@ use crate::{
 };
 
 const TYPE: &str = "view.paid";
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "wrong amount" };
+const AUDIT: Audit<'static> = Audit::new("ada", "wrong amount");
 
 /// The producer's event. Readers of version 2 can read it.
 #[derive(Debug, Default, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -114,7 +114,7 @@ async fn consumer_startup_error_stops_the_relay() {
         .relay(Relay::builder(db.conn.clone(), bus));
     let error = within(builder.start()).await.unwrap_err();
     assert!(
-        matches!(&error, ServiceError::Consumer { name, source: ConsumeError::Tables(_) } if name == "billing"),
+        matches!(&error, ServiceError::Consumer { name, source: ConsumeError::Tables(_), .. } if name == "billing"),
         "{error:?}"
     );
     assert_eq!(db.rows("outbox_relays").await, 0);

@@ -39,7 +39,7 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);
-const AUDIT: Audit<'_> = Audit { actor: "ada", reason: "test repair" };
+const AUDIT: Audit<'_> = Audit::new("ada", "test repair");
 
 /// A broker that can be unavailable or reject the events of selected orders.
 #[derive(Clone)]

@@ -109,7 +109,9 @@ each_database! {
     async fn searches_and_replays_see_the_real_aggregates(db: TestDb) {
         fill(&db).await;
         let search = async |aggregate_type, aggregate_id| {
-            let filter = EventFilter { aggregate_type, aggregate_id, ..EventFilter::default() };
+            let mut filter = EventFilter::default();
+            filter.aggregate_type = aggregate_type;
+            filter.aggregate_id = aggregate_id;
             let found = events::list(&db.conn, &filter, 10).await.unwrap().into_iter().rev();
             let found = found.map(|event| format!("{} {} #{}", event.aggregate_type, event.aggregate_id, event.aggregate_sequence));
             found.collect::<Vec<_>>()
@@ -147,12 +149,13 @@ each_database! {
         db.until("SELECT count(*) FROM outbox_pending", 3).await;
         let stuck = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap();
         assert_eq!((&*stuck[0].aggregate_type, &*stuck[0].aggregate_id), ("wallet", "2"));
-        let filter = RepairFilter { aggregate_type: Some("wallet"), event_type: None };
+        let mut filter = RepairFilter::default();
+        filter.aggregate_type = Some("wallet");
         assert_eq!(repair::count_quarantined(&db.conn, Target::Outbox, &filter).await.unwrap(), 1);
         assert_eq!(db.count("SELECT count(*) FROM outbox_status WHERE state = 'waiting'").await, 2);
 
         is_broken.store(false, Ordering::SeqCst);
-        repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit { actor: "ada", reason: "poison" }).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit::new("ada", "poison")).await.unwrap();
         within(recorder.wait_for(5)).await;
         let published = recorder.log();
         let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.stream.ledger");

@@ -46,9 +46,9 @@ fn invalid_values() -> Vec<(Inner, &'static str, &'static str)> {
 
 fn kind_and_path(error: &PayloadError) -> (&'static str, String) {
     match error {
-        PayloadError::NotFinite { path } => ("NotFinite", path.clone()),
-        PayloadError::Nul { path } => ("Nul", path.clone()),
-        PayloadError::TooDeep { path } => ("TooDeep", path.clone()),
+        PayloadError::NotFinite { path, .. } => ("NotFinite", path.clone()),
+        PayloadError::Nul { path, .. } => ("Nul", path.clone()),
+        PayloadError::TooDeep { path, .. } => ("TooDeep", path.clone()),
         PayloadError::Serialize { path, .. } => ("Serialize", path.clone()),
         other => panic!("{other:?}"),
     }
@@ -84,7 +84,7 @@ each_database! {
                 root.delete(&tx).await.unwrap_err(),
             ] {
                 match error {
-                    SaveError::Payload { event_type: "odd.found", event_id, source } => {
+                    SaveError::Payload { event_type: "odd.found", event_id, source, .. } => {
                         assert_eq!((event_id, kind_and_path(&source).0), (bad, kind));
                     }
                     other => panic!("{other:?}"),
@@ -143,7 +143,7 @@ each_database! {
         let result = parcel.save(&db.conn).await;
         assert!(matches!(
             &result,
-            Err(SaveError::Payload { source: PayloadError::Nul { path }, event_id, .. })
+            Err(SaveError::Payload { source: PayloadError::Nul { path, .. }, event_id, .. })
                 if path == "text" && *event_id == bad
         ));
         assert_eq!(db.stored("parcels").await, [0; 4]);

@@ -94,7 +94,7 @@ each_database! {
             till.emit(event);
             let Err(SaveError::Payload { source, .. }) = till.save(&db.conn).await else { panic!("saved {expected}") };
             match &source {
-                PayloadError::DuplicateKey { path } if is_duplicate => assert_eq!(path, expected),
+                PayloadError::DuplicateKey { path, .. } if is_duplicate => assert_eq!(path, expected),
                 PayloadError::Unreadable { path, .. } if !is_duplicate => assert_eq!(path, expected),
                 other => panic!("{expected}: {other}"),
             }

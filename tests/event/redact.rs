@@ -185,7 +185,7 @@ async fn consumer_redacts_logs_and_errors_but_not_handler_input() {
     assert_no_secrets(&[last_errors(&db.conn, "a").await.concat(), format!("{found:?}"), logs]);
 
     // A payload copied from redacted output must not overwrite the real values.
-    let audit = Audit { actor: "ada", reason: "wrong field type" };
+    let audit = Audit::new("ada", "wrong field type");
     let id = event.context.event_id;
     let version = EventDescriptor::find("passport.shown").unwrap().latest_version;
     let result =

@@ -166,11 +166,11 @@ async fn missing_or_duplicate_step_fails_at_startup() {
     let db = TestDb::new(Kind::Sqlite).await;
     let consumer = || Consumer::builder(db.conn.clone(), "billing");
     let error = startup_error(consumer().on(add_toll).on(add_reading)).await;
-    assert_eq!(error, UpcasterError::Missing { event_type: "toll.charged", from: 1 });
+    assert!(matches!(error, UpcasterError::Missing { event_type: "toll.charged", from: 1, .. }), "{error:?}");
 
     let effects = consumer().effects(async |_: Toll, _: Delivery, _: Effects| Ok(()));
     let error = startup_error(effects.json_upcaster::<Toll, 1>(|old, _| Ok(old))).await;
-    assert_eq!(error, UpcasterError::Missing { event_type: "toll.charged", from: 3 });
+    assert!(matches!(error, UpcasterError::Missing { event_type: "toll.charged", from: 3, .. }), "{error:?}");
 
     let text = startup_error(consumer().on(async |_: Gong, _: Delivery, _: &Tx| Ok(()))).await.to_string();
     for part in ["first_gong", "second_gong", "`gong.struck` from version 1 to version 2"] {
@@ -206,7 +206,7 @@ each_database! {
         }
         rewrite_log(&db, "meter.read", json!({ "value": i64::MAX })).await;
         let error = within(replay().run()).await.unwrap_err();
-        let ReplayError::Undecodable { event } = &error else { panic!("{error:?}") };
+        let ReplayError::Undecodable { event, .. } = &error else { panic!("{error:?}") };
         assert!(event.problem.contains("reading is too large"), "{error}");
     }
 }

@@ -21,7 +21,7 @@ use crate::{
     support::{TestDb, each_database, publisher::Recorder},
 };
 
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "the amount was wrong" };
+const AUDIT: Audit<'static> = Audit::new("ada", "the amount was wrong");
 
 type Response = Result<(), PublishError>;
 

@@ -161,7 +161,7 @@ async fn server_aborts_frozen_repair() {
     let event_id = repair::list(&db.conn, Target::Outbox, None, 1).await.unwrap()[0].event_id;
     let (tap, pool) = Wiretap::on(&db).await;
     tap.block(Some("INSERT INTO outbox_repairs"));
-    let audit = Audit { actor: "ada", reason: "not wanted" };
+    let audit = Audit::new("ada", "not wanted");
     let frozen =
         tokio::spawn(async move { repair::apply(&pool, Target::Outbox, event_id, None, Change::Skip, audit).await });
     tap.wait_until(|statements| statements.iter().any(|sql| sql.contains("INSERT INTO outbox_repairs"))).await;

@@ -87,7 +87,7 @@ each_database! {
         }
         let second = save_uncommitted(&db, ids[2]).await;
         is_bad.store(false, Ordering::SeqCst);
-        let audit = Audit { actor: "ada", reason: "not wanted" };
+        let audit = Audit::new("ada", "not wanted");
         for (aggregate, event) in events {
             if aggregate == ids[3].to_string() {
                 with_timeout("skip", repair::apply(&db.conn, Target::Outbox, event, None, Change::Skip, audit)).await.unwrap();

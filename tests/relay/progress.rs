@@ -144,7 +144,7 @@ each_database! {
         assert!(event.error.unwrap().contains("404 Not Found"));
         assert_eq!(db.count("SELECT count(*) FROM outbox_holds WHERE attempt_count > 0").await, 0);
 
-        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, Audit { actor: "ada", reason: "obsolete" }).await.unwrap();
+        repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, Audit::new("ada", "obsolete")).await.unwrap();
         publisher.recorder.wait_for(3).await;
         assert_eq!(publisher.recorder.sequences(&id.to_string()), [1, 2, 3]);
         relay.stop().await.unwrap();
@@ -171,7 +171,7 @@ each_database! {
         for event_id in failed.ids().into_iter().collect::<BTreeSet<_>>() {
             let (event, _) = events::find(&db.conn, event_id).await.unwrap().unwrap();
             assert!(event.error.unwrap().contains("404 Not Found"));
-            repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, Audit { actor: "ada", reason: "obsolete" }).await.unwrap();
+            repair::apply(&db.conn, Target::Outbox, event_id, None, Change::Skip, Audit::new("ada", "obsolete")).await.unwrap();
         }
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         relay.stop().await.unwrap();

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "not wanted" };
+const AUDIT: Audit<'static> = Audit::new("ada", "not wanted");
 
 async fn with_timeout<F: Future>(step: &str, future: F) -> F::Output {
     tokio::time::timeout(Duration::from_secs(25), future)

@@ -224,7 +224,7 @@ each_database! {
         assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
         assert_eq!(outcome.sent, 3);
         // After the repair, a replay sends the replacement.
-        let audit = Audit { actor: "ada", reason: "unlucky" };
+        let audit = Audit::new("ada", "unlucky");
         repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit).await.unwrap();
         let after_repair = Recorder::new();
         let outcome =
@@ -338,7 +338,7 @@ each_database! {
         let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone());
         let id = replay.id();
         let stopped = replay.run().await.unwrap_err();
-        let ReplayError::Undecodable { event } = &stopped else { panic!("{stopped:?}") };
+        let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
         assert_eq!((&*event.event_type, event.schema_version, event.aggregate_sequence), ("order.raised", 1, 77));
         assert_eq!((event.path.as_deref(), &*event.aggregate_id), (Some("by_cents"), &*bad.to_string()));
         let text = stopped.to_string();

@@ -217,7 +217,7 @@ each_database! {
             let expected: Vec<String> = ["replay 1", "replay 2", "live 3", "live 4"].map(String::from).into();
             assert_eq!(booked(&db, *id).await, expected);
         }
-        let audit = Audit { actor: "ada", reason: "twice" };
+        let audit = Audit::new("ada", "twice");
         let error =
             repair::apply(&db.conn, Target::Consumer("billing"), first_order_event.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
         assert!(matches!(error, AdminError::NotParked { .. }), "{error:?}");

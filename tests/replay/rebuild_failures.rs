@@ -68,7 +68,7 @@ each_database! {
         broker.settle(&live[11]).await;
         let last = &live[11].context;
         assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
-        let audit = Audit { actor: "ada", reason: "twice" };
+        let audit = Audit::new("ada", "twice");
         let result = repair::apply(&db.conn, Target::Consumer("billing"), last.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
         assert!(matches!(result, AdminError::BeingRebuilt { .. }), "{result:?}");
         // Other replays fail with the ID of the lock holder.
@@ -252,7 +252,7 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&live[0]).await;
         let result = Replay::rebuild(db.conn.clone(), Selection::of("invoice"), billing!(db), unbook).run().await;
-        let Err(ReplayError::NotCovered { aggregate_type }) = &result else { panic!("{result:?}") };
+        let Err(ReplayError::NotCovered { aggregate_type, .. }) = &result else { panic!("{result:?}") };
         assert_eq!(aggregate_type, "order");
         // A failed reset is rolled back, and the consumer keeps running.
         let reset = async |tx: &Tx| {
@@ -338,7 +338,7 @@ each_database! {
         // The logged event is applied. Later events stay blocked until the conflicting event is repaired.
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
         until(&mut status, |status| status.conflicts == 2).await;
-        let audit = Audit { actor: "ada", reason: "restored" };
+        let audit = Audit::new("ada", "restored");
         repair::apply(&db.conn, Target::Consumer("billing"), conflicting.context.event_id, None, repair::Change::Skip, audit).await.unwrap();
         db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));

@@ -173,7 +173,7 @@ each_database! {
         for event in &live {
             broker.settle(event).await;
         }
-        let audit = Audit { actor: "ada", reason: "twice" };
+        let audit = Audit::new("ada", "twice");
         until(&mut status, |status| status.quarantined == 1).await;
         repair::apply(&db.conn, Target::Consumer("billing"), live[1].context.event_id, None, repair::Change::Skip, audit).await.unwrap();
         until(&mut status, |status| status.quarantined == 2).await;

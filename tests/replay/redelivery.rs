@@ -80,7 +80,7 @@ each_database! {
         let replay = Replay::redeliver(db.conn.clone(), Selection::all(), consumer);
         let id = replay.id();
         let failed = within(replay.run()).await.unwrap_err();
-        let ReplayError::Failed { event, source } = &failed else { panic!("{failed:?}") };
+        let ReplayError::Failed { event, source, .. } = &failed else { panic!("{failed:?}") };
         assert_eq!((event.aggregate_sequence, source.to_string()), (2, "no good".to_owned()));
         assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
         let resume = |sequence, consumer: &str| {

@@ -18,7 +18,7 @@ use crate::{
     support::{Kind, TestDb, each_database},
 };
 
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "ticket 7" };
+const AUDIT: Audit<'static> = Audit::new("ada", "ticket 7");
 
 fn words(command: &str) -> Vec<&str> {
     command.split(' ').collect()
@@ -80,7 +80,7 @@ each_database! {
         shop.fail_refund(1).await;
         shop.stop().await;
         let seen = find(&db.conn, 1).await;
-        let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit { reason: " ", ..AUDIT }).await;
+        let blank = sagas::repair(&db.conn, &seen, Repair::Resolve, Audit::new(AUDIT.actor, " ")).await;
         assert!(matches!(blank, Err(AdminError::InvalidAudit)));
         sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await.unwrap();
         assert!(matches!(sagas::repair(&db.conn, &seen, Repair::Resolve, AUDIT).await, Err(AdminError::SagaChanged { .. })));

@@ -199,7 +199,7 @@ each_database! {
         }
         // A repair that this release cannot carry out must not block another.
         for repair in [Repair::Retry, Repair::Resolve] {
-            let audit = repair::Audit { actor: "ada", reason: "the step was removed" };
+            let audit = repair::Audit::new("ada", "the step was removed");
             sagas::repair(&db.conn, &find(&db.conn, 3).await, repair, audit).await.unwrap();
         }
         old.stop().await;
@@ -237,7 +237,8 @@ each_database! {
         assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("unlucky"));
         db.until("SELECT count(*) FROM consumer_sagas WHERE stuck_reason LIKE '%cannot be decoded%'", 1).await;
         // One corrupt row must not hide the others from an operator.
-        let stuck = sagas::SagaFilter { stuck: true, ..Default::default() };
+        let mut stuck = sagas::SagaFilter::default();
+        stuck.stuck = true;
         assert_eq!(sagas::list(&db.conn, &stuck, 10).await.unwrap().len(), 2);
         shop.stop().await;
 

@@ -164,7 +164,7 @@ each_database! {
 async fn assert_conflict(db: &TestDb, expected: &str) {
     let before = library_tables(db).await;
     let error = migrate(&db.conn).await.unwrap_err();
-    assert!(matches!(error, MigrateError::NameConflict { name } if name == expected), "{error:?}");
+    assert!(matches!(error, MigrateError::NameConflict { name, .. } if name == expected), "{error:?}");
     let message = DbErr::from(error).to_string();
     assert!(message.contains(expected) && message.contains("rename"), "{message}");
     assert_eq!(library_tables(db).await, before);
@@ -316,7 +316,7 @@ each_database! {
             db.run(&format!("DELETE FROM {meta}")).await;
             if !matches!(db.kind, Kind::MariaDb) {
                 let error = migrate(&db.conn).await.unwrap_err();
-                assert!(matches!(error, MigrateError::MissingVersion { table } if table == meta), "{error:?}");
+                assert!(matches!(error, MigrateError::MissingVersion { table, .. } if table == meta), "{error:?}");
             }
         }
         // MySQL resumes it like an interrupted migration.
@@ -328,7 +328,7 @@ each_database! {
     async fn existing_sequences_never_get_a_new_producer_id(db: TestDb) {
         db.run("INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ('order', '1', 1)").await;
         db.run("DELETE FROM outbox_meta").await;
-        assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta" })));
+        assert!(matches!(migrate(&db.conn).await, Err(MigrateError::MissingVersion { table: "outbox_meta", .. })));
     }
 }
 

@@ -29,7 +29,7 @@ pub fn block_on(test: futures_util::future::LocalBoxFuture<'_, ()>) {
 
 /// The audit entry of retries whose actor and reason do not matter to the test.
 pub const RETRY: outbox_runtime::admin::repair::Audit<'static> =
-    outbox_runtime::admin::repair::Audit { actor: "ada", reason: "try again" };
+    outbox_runtime::admin::repair::Audit::new("ada", "try again");
 
 /// Returns the repair that replaces a payload with `event`.
 pub fn replace(event: &impl outbox_runtime::DomainEvent) -> Change {

@@ -60,7 +60,7 @@ fn event_set_decodes_its_members() -> Result<(), DecodeError> {
 #[test]
 fn event_set_rejects_unknown_type_and_invalid_payload() {
     let unknown = CustomerEvent::decode(&raw("bill.sent", json!({})));
-    assert!(matches!(unknown, Err(DecodeError::UnknownType { event_type }) if event_type == "bill.sent"));
+    assert!(matches!(unknown, Err(DecodeError::UnknownType { event_type, .. }) if event_type == "bill.sent"));
     let broken = CustomerEvent::decode(&raw("customer.moved", json!({"address": 5})));
     assert!(matches!(broken, Err(DecodeError::Payload { path, .. }) if path == "address"));
 }

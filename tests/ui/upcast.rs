@@ -56,7 +56,7 @@ fn versions_without_struct_upcast_as_json() -> Result<(), DecodeError> {
         assert_eq!((parcel.weight.grams, parcel.fragile), (2_000, false), "version {version}");
     }
     let missing_field = load::<CrateSent>(1, json!({ "pounds": 4 }));
-    let Err(DecodeError::Upcast { event_type: "crate.sent", from: 1, source }) = missing_field else {
+    let Err(DecodeError::Upcast { event_type: "crate.sent", from: 1, source, .. }) = missing_field else {
         panic!("{missing_field:?}")
     };
     assert_eq!(source.to_string(), "no weight");
@@ -79,7 +79,7 @@ fn renamed_event_decodes_under_former_names() -> Result<(), DecodeError> {
     }
     let other = RawEvent::new("bag.sent", 1, json!({}));
     assert!(
-        matches!(History::decode(&other), Err(DecodeError::UnknownType { event_type }) if event_type == "bag.sent")
+        matches!(History::decode(&other), Err(DecodeError::UnknownType { event_type, .. }) if event_type == "bag.sent")
     );
     Ok(())
 }

@@ -12,7 +12,9 @@ use serde_json::json;
 
 /// Prints the latest event of customer 1. It comes from the log, so an earlier run may have stored it.
 pub async fn print_stored_event(db: &DatabaseConnection) -> Result<()> {
-    let filter = EventFilter { aggregate_type: Some("customer"), aggregate_id: Some("1"), ..EventFilter::default() };
+    let mut filter = EventFilter::default();
+    filter.aggregate_type = Some("customer");
+    filter.aggregate_id = Some("1");
     let latest = events::list(db, &filter, 1).await?.pop().context("the log has no events for customer 1")?;
     let (event, stored) = events::find(db, latest.event_id).await?.context("the event was deleted from the log")?;
     println!("event ID:  {}", event.event_id);

@@ -54,9 +54,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::DecodeError> {
                 #(#decode_arms)*
                 #(#splits)*
-                ::core::result::Result::Err(#krate::DecodeError::UnknownType {
-                    event_type: ::core::clone::Clone::clone(&raw.event_type),
-                })
+                ::core::result::Result::Err(#krate::DecodeError::unknown_type(&raw.event_type))
             }
         }
         #(#from_impls)*
@@ -133,11 +131,7 @@ fn split_arm(Split { old, with }: &Split, krate: &TokenStream) -> TokenStream {
         if #krate::__private::has_type(raw, <#old as #krate::Payload>::TYPE, <#old as #krate::Payload>::FORMERLY) {
             #binding
             return split(<#old as #krate::Payload>::load(raw)?, &raw.context).map_err(|source| {
-                #krate::DecodeError::Upcast {
-                    event_type: <#old as #krate::Payload>::TYPE,
-                    from: raw.version,
-                    source,
-                }
+                #krate::DecodeError::upcast(<#old as #krate::Payload>::TYPE, raw.version, source)
             });
         }
     }

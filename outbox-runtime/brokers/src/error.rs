@@ -10,6 +10,7 @@ use outbox_runtime::BoxError;
 pub enum BrokerError {
     /// A client setting would break the delivery or ordering guarantees.
     #[error("invalid value `{value}` for `{name}`: {reason}")]
+    #[non_exhaustive]
     InvalidConfig {
         /// The name of the setting.
         name: &'static str,
@@ -20,6 +21,7 @@ pub enum BrokerError {
     },
     /// A file named in a [`TlsConfig`](crate::TlsConfig) is unreadable or not in PEM format.
     #[error("cannot load TLS file `{}`", path.display())]
+    #[non_exhaustive]
     TlsFile {
         /// The path of the file.
         path: PathBuf,
@@ -29,6 +31,7 @@ pub enum BrokerError {
     },
     /// The client library rejected the configuration.
     #[error("invalid broker client configuration")]
+    #[non_exhaustive]
     Client {
         /// The underlying error.
         #[source]

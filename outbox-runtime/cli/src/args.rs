@@ -349,7 +349,7 @@ pub(super) struct RepairArgs {
 
 impl RepairArgs {
     pub(super) fn audit(&self) -> Audit<'_> {
-        Audit { actor: &self.actor, reason: &self.reason }
+        Audit::new(&self.actor, &self.reason)
     }
 }
 

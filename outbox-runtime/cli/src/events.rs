@@ -30,15 +30,13 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
                 UnpublishedState::Scheduled => EventState::Scheduled,
                 UnpublishedState::Quarantined => EventState::Quarantined,
             });
-            let filter = EventFilter {
-                aggregate_type: aggregate_type.as_deref(),
-                aggregate_id: aggregate_id.as_deref(),
-                event_type: event_type.as_deref(),
-                only_unpublished: *unpublished,
-                state: state.as_ref(),
-                after: page.after,
-                ..EventFilter::default()
-            };
+            let mut filter = EventFilter::default();
+            filter.aggregate_type = aggregate_type.as_deref();
+            filter.aggregate_id = aggregate_id.as_deref();
+            filter.event_type = event_type.as_deref();
+            filter.only_unpublished = *unpublished;
+            filter.state = state.as_ref();
+            filter.after = page.after;
             let found = events::list(db, &filter, page.limit).await?;
             if found.is_empty() {
                 names::check_aggregate_type(db, Target::Outbox, aggregate_type.as_deref()).await?;

@@ -20,7 +20,8 @@ pub(super) async fn check_aggregate_type(
     let known = if target == Target::Outbox {
         let known = admin::aggregate_types(db, Schema::Outbox).await?;
         // The new name of a renamed aggregate appears only in its events.
-        let filter = EventFilter { aggregate_type: Some(name), ..EventFilter::default() };
+        let mut filter = EventFilter::default();
+        filter.aggregate_type = Some(name);
         if !known.contains(name) && !admin::events::list(db, &filter, 1).await?.is_empty() {
             return Ok(());
         }

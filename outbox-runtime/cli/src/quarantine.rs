@@ -30,11 +30,13 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
         QuarantineCommand::List { page, .. } => list(db, target, *page).await,
         QuarantineCommand::Show { event_id, display, .. } => show(db, target, *event_id, display).await,
         QuarantineCommand::Retry { event_id: Some(id), actor, reason, mode, .. } => {
-            retry(db, target, *id, Audit { actor, reason }, mode.dry_run).await
+            retry(db, target, *id, Audit::new(actor, reason), mode.dry_run).await
         }
         QuarantineCommand::Retry { all: true, aggregate_type, event_type, actor, reason, mode, .. } => {
-            let filter = RepairFilter { aggregate_type: aggregate_type.as_deref(), event_type: event_type.as_deref() };
-            retry_all(db, target, &filter, Audit { actor, reason }, mode.dry_run).await
+            let mut filter = RepairFilter::default();
+            filter.aggregate_type = aggregate_type.as_deref();
+            filter.event_type = event_type.as_deref();
+            retry_all(db, target, &filter, Audit::new(actor, reason), mode.dry_run).await
         }
         QuarantineCommand::Retry { .. } => Err(CliError::Usage("specify an event ID or --all".into())),
         QuarantineCommand::Replace { event_id, payload, schemas, args, .. } => {

@@ -20,9 +20,12 @@ use outbox_runtime::{
 pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Result<Output, CliError> {
     match command {
         SagaCommand::List { name, phase, stuck, limit, after } => {
-            let after = after.as_deref().map(|after| after.split_once('/').unwrap_or((after, "")));
-            list(db, &SagaFilter { name: name.as_deref(), phase: phase.map(to_phase), stuck: *stuck, after }, *limit)
-                .await
+            let mut filter = SagaFilter::default();
+            filter.name = name.as_deref();
+            filter.phase = phase.map(to_phase);
+            filter.stuck = *stuck;
+            filter.after = after.as_deref().map(|after| after.split_once('/').unwrap_or((after, "")));
+            list(db, &filter, *limit).await
         }
         SagaCommand::Show { instance, display } => show(&find(db, instance).await?, display),
         SagaCommand::Retry { instance, args } => repair(db, &find(db, instance).await?, Repair::Retry, args).await,
@@ -56,8 +59,10 @@ async fn list(db: &DatabaseConnection, filter: &SagaFilter<'_>, limit: u32) -> R
     let instances = sagas::list(db, filter, limit).await?;
     let Some(last) = instances.last() else {
         // A misspelt name must not look like a saga without problems.
+        let mut by_name = SagaFilter::default();
+        by_name.name = filter.name;
         if let Some(name) = filter.name
-            && sagas::list(db, &SagaFilter { name: filter.name, ..SagaFilter::default() }, 1).await?.is_empty()
+            && sagas::list(db, &by_name, 1).await?.is_empty()
         {
             return Ok(Output::new(format!("Saga `{name}` has no instances. Check its name."), json!([])));
         }

@@ -112,16 +112,15 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
             empty("This database has no outbox", "Events that its consumers have parked are under Dead letters.");
         return Ok(context.page("events", "Events", &body));
     }
-    let filter = EventFilter {
-        aggregate_type: Some(search.aggregate_type.trim()).filter(|text| !text.is_empty()),
-        aggregate_id: Some(&*search.aggregate_id).filter(|text| !text.is_empty()),
-        event_type: Some(search.event_type.trim()).filter(|text| !text.is_empty()),
-        only_unpublished: search.state == UNPUBLISHED,
-        state: STATES.iter().find(|state| state.to_string() == search.state),
-        from: parse_time(&search.from)?,
-        until: parse_time(&search.until)?,
-        after: search.after,
-    };
+    let mut filter = EventFilter::default();
+    filter.aggregate_type = Some(search.aggregate_type.trim()).filter(|text| !text.is_empty());
+    filter.aggregate_id = Some(&*search.aggregate_id).filter(|text| !text.is_empty());
+    filter.event_type = Some(search.event_type.trim()).filter(|text| !text.is_empty());
+    filter.only_unpublished = search.state == UNPUBLISHED;
+    filter.state = STATES.iter().find(|state| state.to_string() == search.state);
+    filter.from = parse_time(&search.from)?;
+    filter.until = parse_time(&search.until)?;
+    filter.after = search.after;
     let page = events::search(&context.db, &filter, PAGE_SIZE).await?;
     let is_partial = page.next.is_some() && page.events.len() < PAGE_SIZE as usize;
     let rows = html! {

@@ -58,7 +58,7 @@ impl Context {
 
     /// Returns the audit entry for a form, or the problem with the form.
     pub(super) fn audit<'a>(&'a self, reason: &'a str, is_confirmed: bool) -> Result<Audit<'a>, String> {
-        let audit = Audit { actor: self.access.user().unwrap_or_default(), reason: reason.trim() };
+        let audit = Audit::new(self.access.user().unwrap_or_default(), reason.trim());
         if audit.validate().is_err() {
             Err("Enter a reason for the audit log.".into())
         } else if is_confirmed {

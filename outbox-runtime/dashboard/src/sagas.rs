@@ -15,7 +15,7 @@ use super::{
 };
 use outbox_runtime::{
     admin::{
-        AdminError, Schema,
+        Schema,
         sagas::{self, SagaFilter, SagaInstance},
     },
     saga::{Phase, Progress, Repair},
@@ -62,12 +62,11 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(search): 
     if !search.key.is_empty() {
         return Ok(Redirect::to(&saga_url(search.name.trim(), &search.key)).into_response());
     }
-    let filter = SagaFilter {
-        name: Some(search.name.trim()).filter(|name| !name.is_empty()),
-        phase: PHASES.into_iter().find(|phase| phase.to_string() == search.phase),
-        stuck: search.phase == STUCK,
-        after: Some((&search.after_name, &search.after_key)),
-    };
+    let mut filter = SagaFilter::default();
+    filter.name = Some(search.name.trim()).filter(|name| !name.is_empty());
+    filter.phase = PHASES.into_iter().find(|phase| phase.to_string() == search.phase);
+    filter.stuck = search.phase == STUCK;
+    filter.after = Some((&search.after_name, &search.after_key));
     let instances = if context.has(Schema::Inbox).await? {
         sagas::list(&context.db, &filter, PAGE_SIZE).await?
     } else {
@@ -205,7 +204,8 @@ pub(super) async fn repair(
         context.audit(&form.reason, form.confirm || form.repair == Repair::Retry).map_err(PageError::Invalid)?;
     let instance = find(&context, &name, &key).await?;
     if version(&instance) != form.version {
-        return Err(AdminError::SagaChanged { name, key }.into());
+        let message = format!("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again");
+        return Err(PageError::Conflict(message));
     }
     sagas::repair(&context.db, &instance, form.repair, audit).await?;
     Ok(Redirect::to(&saga_url(&name, &key)).into_response())

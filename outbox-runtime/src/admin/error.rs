@@ -18,6 +18,7 @@ pub enum AdminError {
     NotHeld(Uuid),
     /// The consumer has not parked the event, or an earlier parked event blocks it.
     #[error("cannot repair event {event_id}: consumer `{consumer}` has not parked it, or an earlier event blocks it")]
+    #[non_exhaustive]
     NotParked {
         /// The name of the consumer.
         consumer: String,
@@ -29,6 +30,7 @@ pub enum AdminError {
     Changed(Uuid),
     /// The replacement has a different event type than the original.
     #[error("cannot replace event {event_id}: its type is `{stored}`, but the replacement is `{given}`")]
+    #[non_exhaustive]
     TypeMismatch {
         /// The ID of the event.
         event_id: Uuid,
@@ -61,6 +63,7 @@ pub enum AdminError {
     Corrupt(Uuid),
     /// The consumer is being rebuilt, which passes its parked events to the handlers again.
     #[error("cannot repair events while consumer `{consumer}` is being rebuilt; wait for the rebuild to finish")]
+    #[non_exhaustive]
     BeingRebuilt {
         /// The name of the consumer.
         consumer: String,
@@ -73,6 +76,7 @@ pub enum AdminError {
         "cannot skip event {event_id}: sequence {missing} of its aggregate is missing; replay that event or accept \
          the gap"
     )]
+    #[non_exhaustive]
     BlockedByGap {
         /// The ID of the event.
         event_id: Uuid,
@@ -90,6 +94,7 @@ pub enum AdminError {
     UnsupportedFilter,
     /// The saga instance has changed or was deleted since it was read.
     #[error("cannot repair saga `{name}` with key `{key}`: it has changed; inspect it again")]
+    #[non_exhaustive]
     SagaChanged {
         /// The name of the saga.
         name: String,
@@ -98,6 +103,7 @@ pub enum AdminError {
     },
     /// The saga instance's phase or step does not allow the repair.
     #[error("cannot {repair} saga `{name}` with key `{key}`: {reason}")]
+    #[non_exhaustive]
     SagaRepairNotAllowed {
         /// The name of the saga.
         name: String,
@@ -116,6 +122,7 @@ pub enum AdminError {
         "cannot change the producer ID: events were stored under `{current}`, and consumers would see a gap in each of \
          their sequences"
     )]
+    #[non_exhaustive]
     ProducerIdInUse {
         /// The ID that remains in effect.
         current: String,

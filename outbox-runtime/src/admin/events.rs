@@ -4,7 +4,8 @@
 //! use outbox_runtime::{StoreError, admin::events::{self, EventFilter}};
 //!
 //! async fn print_unpublished(db: &sea_orm::DatabaseConnection) -> Result<(), StoreError> {
-//!     let filter = EventFilter { only_unpublished: true, ..EventFilter::default() };
+//!     let mut filter = EventFilter::default();
+//!     filter.only_unpublished = true;
 //!     for event in events::list(db, &filter, 20).await? {
 //!         println!("{} {} {}: {:?}", event.event_id, event.event_type, event.state, event.error);
 //!     }

@@ -4,8 +4,10 @@
 //! use outbox_runtime::{admin::{AdminError, repair::Audit, sagas::{self, SagaFilter}}, saga::Repair};
 //!
 //! async fn retry_stuck_checkouts(db: &sea_orm::DatabaseConnection) -> Result<(), AdminError> {
-//!     let filter = SagaFilter { name: Some("checkout"), stuck: true, ..SagaFilter::default() };
-//!     let audit = Audit { actor: "ada", reason: "the payment service is back" };
+//!     let mut filter = SagaFilter::default();
+//!     filter.name = Some("checkout");
+//!     filter.stuck = true;
+//!     let audit = Audit::new("ada", "the payment service is back");
 //!     for instance in sagas::list(db, &filter, 100).await? {
 //!         sagas::repair(db, &instance, Repair::Retry, audit).await?;
 //!     }

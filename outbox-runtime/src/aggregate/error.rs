@@ -32,6 +32,7 @@ use crate::{
 pub enum SaveError {
     /// A statement, deferred constraint or entity hook failed, or the database was unreachable.
     #[error("failed to save aggregate `{aggregate}`{}{}", reason(.source), hint(.source))]
+    #[non_exhaustive]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -48,6 +49,7 @@ pub enum SaveError {
     Tx(#[from] TxError),
     /// An event's payload is invalid. Remove the event with `retract(event_id)` and emit a valid one.
     #[error("invalid payload in event `{event_type}` ({event_id})")]
+    #[non_exhaustive]
     Payload {
         /// The event's type.
         event_type: &'static str,
@@ -60,6 +62,7 @@ pub enum SaveError {
     /// A header of an event or of the current scope is invalid. Unless only the scope around the save is at fault,
     /// remove the event with `retract(event_id)` and emit it again.
     #[error("invalid headers in event `{event_type}` ({event_id})")]
+    #[non_exhaustive]
     Header {
         /// The event's type.
         event_type: &'static str,
@@ -74,6 +77,7 @@ pub enum SaveError {
         "aggregate `{aggregate}` not found: its row was deleted or never inserted; to insert one, use `{root}::new` \
          with a `Set` or `NotSet` key"
     )]
+    #[non_exhaustive]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -84,6 +88,7 @@ pub enum SaveError {
     /// `transact` retries on this error, unless the previous attempt expected the same version.
     #[error("aggregate `{aggregate}` was modified by another transaction; reload it, or use `transact` to retry")]
     #[doc(alias("optimistic locking", "optimistic concurrency"))]
+    #[non_exhaustive]
     Conflict {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -93,12 +98,14 @@ pub enum SaveError {
         "version column of aggregate `{aggregate}` is not set or would overflow; load the root from the database, or \
          use a wider integer type"
     )]
+    #[non_exhaustive]
     Version {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.
     #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
+    #[non_exhaustive]
     Spent {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -109,6 +116,7 @@ pub enum SaveError {
         "cannot save aggregate `{aggregate}` on a transaction with an open savepoint; save on the savepoint, or end \
          it first"
     )]
+    #[non_exhaustive]
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -119,6 +127,7 @@ pub enum SaveError {
         "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on MySQL and \
          MariaDB; use `transact`"
     )]
+    #[non_exhaustive]
     PlainTransaction {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -129,6 +138,7 @@ pub enum SaveError {
     /// A lock taken with a plain query is not recorded, so such a save also fails if its statements take more than 10
     /// seconds. Nothing is saved.
     #[error("cannot save aggregate `{aggregate}` outside the enclosing transaction, which blocks it; pass `tx`")]
+    #[non_exhaustive]
     OutsideTransaction {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -139,6 +149,7 @@ pub enum SaveError {
     /// Only a `skip_hooks` save on a `DatabaseConnection` can fail this way, because it commits before it returns the
     /// row.
     #[error("aggregate `{aggregate}` was committed with its events, but its row cannot be decoded")]
+    #[non_exhaustive]
     CommittedUndecodable {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -148,6 +159,7 @@ pub enum SaveError {
     },
     /// The root was deleted.
     #[error("cannot save aggregate `{aggregate}` after it was deleted")]
+    #[non_exhaustive]
     Deleted {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -159,6 +171,7 @@ pub enum SaveError {
     /// [`SaveError::Db`]. In a joined transaction, it means that at least one is stored. A [`Tx`](crate::Tx) then
     /// refuses to commit, and you must roll back a `DatabaseTransaction` yourself.
     #[error("events of aggregate `{aggregate}` are already stored (first event: {event_id}); reload the aggregate")]
+    #[non_exhaustive]
     AlreadyCommitted {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -167,6 +180,7 @@ pub enum SaveError {
     },
     /// `delete` cannot store an event from `emit_with`, which requires the saved row.
     #[error("cannot store event `{event_type}` on `delete`: `emit_with` requires the saved row; use `emit` instead")]
+    #[non_exhaustive]
     NoRow {
         /// The event's type.
         event_type: &'static str,
@@ -176,6 +190,7 @@ pub enum SaveError {
     #[error(
         "cannot schedule event `{event_type}` ({event_id}) in a stream; emit it from an aggregate outside the stream"
     )]
+    #[non_exhaustive]
     ScheduledInStream {
         /// The event's type.
         event_type: &'static str,
@@ -184,12 +199,14 @@ pub enum SaveError {
     },
     /// An aggregate used `emit_at`, but [Debezium](crate::admin::debezium) publishes this outbox.
     #[error("cannot schedule an event of aggregate `{aggregate}`: Debezium would publish it immediately; use `emit`")]
+    #[non_exhaustive]
     ScheduledWithDebezium {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The primary key cannot be encoded as an aggregate ID.
     #[error("cannot use the primary key of aggregate `{aggregate}` as an aggregate ID: {problem}")]
+    #[non_exhaustive]
     Key {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -198,6 +215,7 @@ pub enum SaveError {
     },
     /// Two aggregates have the same `name` but different original names, so `append` would start a second sequence.
     #[error("cannot append to aggregate `{aggregate}`: `{other}` has the same `name`; give both the same `formerly`")]
+    #[non_exhaustive]
     AmbiguousName {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -248,6 +266,7 @@ fn hint(error: &DbErr) -> &'static str {
 pub enum LoadError {
     /// No row has the given primary key.
     #[error("aggregate `{aggregate}` not found")]
+    #[non_exhaustive]
     NotFound {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -258,6 +277,7 @@ pub enum LoadError {
         "cannot lock aggregate `{aggregate}` on a transaction with an open savepoint; load it on the savepoint, or \
          end the savepoint first"
     )]
+    #[non_exhaustive]
     SavepointOpen {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -265,12 +285,14 @@ pub enum LoadError {
     /// An enclosing `transact` closure or handler has locked the aggregate or its stream in another transaction. The
     /// load would wait forever.
     #[error("cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
+    #[non_exhaustive]
     OutsideTransaction {
         /// The aggregate's name.
         aggregate: &'static str,
     },
     /// The query failed, or the database was unreachable.
     #[error("failed to load aggregate `{aggregate}`")]
+    #[non_exhaustive]
     Db {
         /// The aggregate's name.
         aggregate: &'static str,

@@ -183,6 +183,7 @@ impl<E: From<DbErr>> From<DbErr> for WorkError<E> {
 pub enum IdempotencyError {
     /// The key was already used for a request with a different fingerprint.
     #[error("idempotency key `{key}` was already used for a different request; use a new key")]
+    #[non_exhaustive]
     Reused {
         /// The idempotency key.
         key: String,
@@ -192,6 +193,7 @@ pub enum IdempotencyError {
         "invalid idempotency key of length {characters}: expected 1 to {MAX_IDEMPOTENCY_KEY} characters other than \
          U+0000"
     )]
+    #[non_exhaustive]
     Key {
         /// The length of the key.
         characters: usize,
@@ -201,6 +203,7 @@ pub enum IdempotencyError {
         "cannot store the response: {bytes} bytes of JSON exceed the limit of {MAX_STORED_RESPONSE}; return a smaller \
          value, such as an ID"
     )]
+    #[non_exhaustive]
     TooLarge {
         /// The size of the serialized response.
         bytes: usize,
@@ -213,6 +216,7 @@ pub enum IdempotencyError {
         "failed to deserialize the stored response for idempotency key `{key}`; if its type has new fields, mark them \
          `#[serde(default)]`"
     )]
+    #[non_exhaustive]
     Changed {
         /// The idempotency key.
         key: String,

@@ -151,6 +151,7 @@ pub struct Gap {
 
 /// How to proceed with an event that follows a [`Gap`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum GapAction {
     /// Applies the event in the same transaction. Missing events that arrive later are sequence conflicts.
     Apply,

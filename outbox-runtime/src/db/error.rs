@@ -34,6 +34,7 @@ pub enum StoreError {
         "{schema} schema version is {found}, but this build requires version {expected}; {}",
         schema_remedy(*.found, *.expected)
     )]
+    #[non_exhaustive]
     SchemaVersion {
         /// The affected schema: `outbox` or `inbox`.
         schema: &'static str,
@@ -53,12 +54,14 @@ pub enum StoreError {
         "an expected row of `{table}` is missing; application code must not end the transaction or leave another \
          `search_path` or database selected. If the row was deleted, restart this process"
     )]
+    #[non_exhaustive]
     RowMissing {
         /// The name of the table.
         table: &'static str,
     },
     /// A database setting would make work stall or disappear without an error.
     #[error("{problem}; {remedy}")]
+    #[non_exhaustive]
     Setting {
         /// The setting and its effect.
         problem: String,
@@ -67,6 +70,7 @@ pub enum StoreError {
     },
     /// A row contains a value that is invalid for this version of the library.
     #[error("invalid data in table `{table}`: {found}")]
+    #[non_exhaustive]
     Corrupt {
         /// The name of the table.
         table: &'static str,

@@ -10,6 +10,7 @@
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct AggregateDescriptor {
     /// The aggregate type stored with each event.
     pub name: &'static str,
@@ -22,6 +23,11 @@ pub struct AggregateDescriptor {
 inventory::collect!(AggregateDescriptor);
 
 impl AggregateDescriptor {
+    #[doc(hidden)]
+    pub const fn __new(name: &'static str, sequence_name: &'static str, rust_path: &'static str) -> Self {
+        Self { name, sequence_name, rust_path }
+    }
+
     /// Returns all aggregates linked into the program, in unspecified order.
     pub fn all() -> impl Iterator<Item = &'static Self> {
         inventory::iter::<Self>.into_iter()

@@ -88,6 +88,7 @@ pub struct CloudEventMessage {
 pub enum CloudEventError {
     /// An attribute is missing or malformed.
     #[error("CloudEvents attribute `{name}` is {problem}; check the producer of this message")]
+    #[non_exhaustive]
     Attribute {
         /// The attribute name, without the protocol binding's prefix.
         name: &'static str,
@@ -96,6 +97,7 @@ pub enum CloudEventError {
     },
     /// The body is not valid JSON or, in structured mode, not a JSON object.
     #[error("failed to parse message body as JSON")]
+    #[non_exhaustive]
     Body {
         /// The parse error.
         #[source]

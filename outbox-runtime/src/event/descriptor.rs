@@ -28,6 +28,7 @@ use super::{
 /// let found = EventDescriptor::all().find(|event| event.event_type == "stock.counted");
 /// assert!(found.is_some_and(|event| event.latest_version == 1 && !event.retired));
 /// ```
+#[non_exhaustive]
 pub struct EventDescriptor {
     /// The event type, such as `order.placed`.
     pub event_type: &'static str,
@@ -65,6 +66,26 @@ pub struct EventDescriptor {
 inventory::collect!(EventDescriptor);
 
 impl EventDescriptor {
+    /// The value whose fields generated code overwrites, because another crate cannot use a struct literal.
+    #[doc(hidden)]
+    pub const __EMPTY: Self = Self {
+        event_type: "",
+        formerly: &[],
+        oldest_version: 1,
+        latest_version: 1,
+        compatible_version: 1,
+        rust_path: "",
+        retired: false,
+        redactions: &[],
+        #[cfg(feature = "_schemas")]
+        schemas: &[],
+        #[cfg(feature = "_schemas")]
+        show: &[],
+        #[cfg(feature = "_schemas")]
+        upcast: |_| Ok(None),
+        check: |_| Ok(()),
+    };
+
     /// Returns whether `event_type` is the current or a former name of this event type.
     pub fn matches_type(&self, event_type: &str) -> bool {
         self.event_type == event_type || self.formerly.contains(&event_type)

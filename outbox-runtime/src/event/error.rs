@@ -21,12 +21,14 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 pub enum DecodeError {
     /// The event type does not match the payload type or any event in the set.
     #[error("unknown event type `{event_type}`")]
+    #[non_exhaustive]
     UnknownType {
         /// The stored event type.
         event_type: String,
     },
     /// The event has a newer schema version than this program supports. Upgrade the consumer to decode it.
     #[error("`{event_type}` version {found} is newer than the latest supported version {known}; upgrade the consumer")]
+    #[non_exhaustive]
     NewerVersion {
         /// The event type.
         event_type: &'static str,
@@ -40,6 +42,7 @@ pub enum DecodeError {
         "`{event_type}` version {found} is older than the oldest supported version {oldest}; lower `since`, or skip \
          such events with `OlderVersions::Skip`"
     )]
+    #[non_exhaustive]
     OlderVersion {
         /// The event type.
         event_type: &'static str,
@@ -50,6 +53,7 @@ pub enum DecodeError {
     },
     /// The schema version is 0. Versions start at 1.
     #[error("invalid version {found} of `{event_type}`: versions start at 1")]
+    #[non_exhaustive]
     BadVersion {
         /// The event type.
         event_type: &'static str,
@@ -58,6 +62,7 @@ pub enum DecodeError {
     },
     /// The payload does not match its schema. The error omits the contents of redacted fields.
     #[error("`{event_type}` version {version} does not match its schema at `{path}`")]
+    #[non_exhaustive]
     Payload {
         /// The event type.
         event_type: &'static str,
@@ -71,6 +76,7 @@ pub enum DecodeError {
     },
     /// Upcasting from an older version failed.
     #[error("failed to upcast `{event_type}` from version {from}")]
+    #[non_exhaustive]
     Upcast {
         /// The event type.
         event_type: &'static str,
@@ -80,6 +86,29 @@ pub enum DecodeError {
         #[source]
         source: BoxError,
     },
+}
+
+/// Constructors for handwritten decoders.
+impl DecodeError {
+    /// Creates [`DecodeError::UnknownType`].
+    pub fn unknown_type(event_type: &str) -> Self {
+        Self::UnknownType { event_type: event_type.to_owned() }
+    }
+
+    /// Creates [`DecodeError::NewerVersion`].
+    pub fn newer_version(event_type: &'static str, found: u16, known: u16) -> Self {
+        Self::NewerVersion { event_type, found, known }
+    }
+
+    /// Creates [`DecodeError::Payload`]. `source` is logged and stored, so it must not quote a redacted field.
+    pub fn payload(event_type: &'static str, version: u16, path: &str, source: serde_json::Error) -> Self {
+        Self::Payload { event_type, version, path: path.to_owned(), source }
+    }
+
+    /// Creates [`DecodeError::Upcast`].
+    pub fn upcast(event_type: &'static str, from: u16, source: BoxError) -> Self {
+        Self::Upcast { event_type, from, source }
+    }
 }
 
 const MAX_CHAIN_CHARS: usize = 2_000;

@@ -28,6 +28,7 @@ const MAX_TOTAL_BYTES: usize = 4096;
 pub enum HeaderError {
     /// The name is empty, is too long or contains an unsupported character.
     #[error("invalid header name {name:?}: expected 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-`, `_` or `.`")]
+    #[non_exhaustive]
     InvalidName {
         /// The header's name.
         name: String,
@@ -35,12 +36,14 @@ pub enum HeaderError {
     /// Ignoring case, the name is a [CloudEvents attribute](crate::CloudEvents), is a correlation, causation or trace
     /// header, or starts with `outbox-`.
     #[error("header name `{name}` is reserved; choose another name")]
+    #[non_exhaustive]
     Reserved {
         /// The header's name.
         name: String,
     },
     /// The value exceeds 1,024 bytes.
     #[error("value of header `{name}` has {bytes} bytes, but the limit is {MAX_VALUE_BYTES}; move it to the payload")]
+    #[non_exhaustive]
     ValueTooLarge {
         /// The header's name.
         name: String,
@@ -49,12 +52,14 @@ pub enum HeaderError {
     },
     /// The value contains U+0000, which PostgreSQL cannot store.
     #[error("value of header `{name}` contains U+0000")]
+    #[non_exhaustive]
     Nul {
         /// The header's name.
         name: String,
     },
     /// The event has more than 32 custom headers, or their names and values exceed 4,096 bytes.
     #[error("{count} custom headers with {bytes} bytes exceed the limit of {MAX_COUNT} or {MAX_TOTAL_BYTES} bytes")]
+    #[non_exhaustive]
     TooLarge {
         /// The number of custom headers.
         count: usize,

@@ -24,6 +24,7 @@ pub enum UpcasterError {
          that it is linked",
         .from.saturating_add(1)
     )]
+    #[non_exhaustive]
     Missing {
         /// The event type.
         event_type: &'static str,
@@ -35,6 +36,7 @@ pub enum UpcasterError {
         "both `{first}` and `{second}` convert `{event_type}` from version {from} to version {}; remove one",
         .from.saturating_add(1)
     )]
+    #[non_exhaustive]
     Duplicate {
         /// The event type.
         event_type: &'static str,

@@ -27,24 +27,28 @@ pub const MAX_PAYLOAD_DEPTH: usize = 100;
 pub enum PayloadError {
     /// A float is NaN or infinite, which JSON cannot represent.
     #[error("`{path}` is NaN or infinite, which JSON cannot represent; use an `Option` or check it before `emit`")]
+    #[non_exhaustive]
     NotFinite {
         /// The path of the float.
         path: String,
     },
     /// A string or key contains U+0000, which PostgreSQL's `jsonb` rejects.
     #[error("`{path}` contains the character U+0000, which PostgreSQL cannot store; remove it from the event")]
+    #[non_exhaustive]
     Nul {
         /// The path of the string, or of the object that contains the key.
         path: String,
     },
     /// The payload is nested deeper than [`MAX_PAYLOAD_DEPTH`].
     #[error("`{path}` is nested deeper than {MAX_PAYLOAD_DEPTH} levels; flatten the payload")]
+    #[non_exhaustive]
     TooDeep {
         /// The path of the first value that exceeds the limit.
         path: String,
     },
     /// Serialization failed, for example because of an unsupported map key or an integer that exceeds 64 bits.
     #[error("failed to serialize `{path}` as JSON: {message}")]
+    #[non_exhaustive]
     Serialize {
         /// The path of the value that failed to serialize.
         path: String,
@@ -53,12 +57,14 @@ pub enum PayloadError {
     },
     /// An object has the same key twice, or a key of a flattened map would be read as a field.
     #[error("the key `{path}` is used twice, so a value would be lost; remove it from the map or rename the field")]
+    #[non_exhaustive]
     DuplicateKey {
         /// The path of the key.
         path: String,
     },
     /// The event's own type fails to deserialize the payload, or drops one of its fields or a `Some`.
     #[error("`{path}` cannot be deserialized again: {message}")]
+    #[non_exhaustive]
     Unreadable {
         /// The path of the value that failed to deserialize, or of an enum or struct that contains it.
         path: String,

@@ -66,6 +66,7 @@ pub enum CdcError {
         "role `{role}` cannot open a replication connection; run `ALTER ROLE \"{role}\" REPLICATION` and check \
          pg_hba.conf, or pass another role to `listen_on` or `--listen-url`"
     )]
+    #[non_exhaustive]
     Privilege {
         /// The name of the role.
         role: String,

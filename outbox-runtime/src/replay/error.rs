@@ -32,6 +32,7 @@ pub enum ReplayError {
         "history gap: sequence {expected} of {sequence_name} {sequence_id} is missing from the log (next available: \
          {}); restore the events or use `Gaps::Accept`", found.map_or_else(|| "none".to_owned(), |n| n.to_string())
     )]
+    #[non_exhaustive]
     HistoryGap {
         /// The name in the event's [`OrderingKey`](crate::OrderingKey): the aggregate's original name.
         sequence_name: String,
@@ -44,12 +45,14 @@ pub enum ReplayError {
     },
     /// An event could not be decoded.
     #[error("failed to decode {event}: {}; fix the event type or use `OnBadEvent::Continue`", event.problem)]
+    #[non_exhaustive]
     Undecodable {
         /// The undecodable event.
         event: Box<ReportedEvent>,
     },
     /// The publisher rejected an event.
     #[error("{event} was rejected; fix the cause and resume, or use `OnBadEvent::Continue`")]
+    #[non_exhaustive]
     Rejected {
         /// The rejected event.
         event: Box<ReportedEvent>,
@@ -59,6 +62,7 @@ pub enum ReplayError {
     },
     /// A handler failed, or the consumer's database rejected an event. The event's transaction was rolled back.
     #[error("failed to apply {event}; fix the cause and resume, or use `OnBadEvent::Continue`")]
+    #[non_exhaustive]
     Failed {
         /// The event that was not applied.
         event: Box<ReportedEvent>,
@@ -68,6 +72,7 @@ pub enum ReplayError {
     },
     /// The replay to resume or replace was started with a different target.
     #[error("replay {replay_id} is a {stored}, not a {given}; use the original target")]
+    #[non_exhaustive]
     TargetMismatch {
         /// The ID of the existing replay.
         replay_id: Uuid,
@@ -83,6 +88,7 @@ pub enum ReplayError {
     #[error(
         "cannot rebuild: the selection omits the consumer's aggregate type `{aggregate_type}`; use `Selection::all()`"
     )]
+    #[non_exhaustive]
     NotCovered {
         /// The omitted aggregate type.
         aggregate_type: String,
@@ -93,6 +99,7 @@ pub enum ReplayError {
         "cannot rebuild: the consumer has processed events of another producer, `{producer_id}`; redeliver each \
          producer's log to a new consumer instead"
     )]
+    #[non_exhaustive]
     OtherProducer {
         /// The [ID](crate::EventContext::producer_id) of the other producer.
         producer_id: String,

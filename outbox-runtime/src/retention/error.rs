@@ -21,6 +21,7 @@ pub enum CleanupError {
     ArchiveRequired,
     /// [Debezium](crate::admin::debezium) publishes the outbox and may still need the events. Nothing was deleted.
     #[error("cleanup is paused because Debezium's slot `{slot}` {problem}")]
+    #[non_exhaustive]
     Paused {
         /// The name of the connector's replication slot.
         slot: String,

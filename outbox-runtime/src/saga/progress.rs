@@ -12,6 +12,7 @@ use crate::event::RawEvent;
 /// The direction or outcome of a saga instance. A stuck instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum Phase {
     /// The instance is waiting for the reply to a step.
     Running,

@@ -23,18 +23,21 @@ const EXIT_PANICKED: i32 = 101;
 pub enum CrashError {
     /// The program finished without reaching the fault point.
     #[error("program finished without reaching fault point {point}; remove the point or extend the program")]
+    #[non_exhaustive]
     NotReached {
         /// The point that was not reached.
         point: FaultPoint,
     },
     /// The test binary has no test with the given path.
     #[error("test `{test}` not found in this binary; use the path shown by `cargo test -- --list`")]
+    #[non_exhaustive]
     TestNotFound {
         /// The path that was passed to [`crash_test`].
         test: String,
     },
     /// The program failed for a reason other than the injected crash. See its output for the cause.
     #[error("program failed unexpectedly {when} ({status})")]
+    #[non_exhaustive]
     Failed {
         /// The exit status of the child process.
         status: ExitStatus,

@@ -11,6 +11,7 @@ pub enum PublishError {
     /// The failure is not specific to the event: for example a lost connection, a denied permission or a missing
     /// destination. The relay retries indefinitely and does not count the attempt.
     #[error("the broker is unavailable")]
+    #[non_exhaustive]
     Unavailable {
         /// The minimum delay before a retry. If `None`, the relay uses only its own backoff.
         retry_after: Option<Duration>,
@@ -20,6 +21,7 @@ pub enum PublishError {
     },
     /// The broker rejected this event. Other aggregates are not affected.
     #[error("the broker rejected the event")]
+    #[non_exhaustive]
     Rejected {
         /// Whether a retry may succeed.
         retryable: bool,
@@ -76,6 +78,7 @@ impl PublishError {
 pub enum SourceError {
     /// A temporary failure. The consumer retries the read with backoff.
     #[error("the source is unavailable")]
+    #[non_exhaustive]
     Unavailable {
         /// The underlying error.
         #[source]
@@ -83,6 +86,7 @@ pub enum SourceError {
     },
     /// A permanent failure, such as a deleted subscription. If a read returns it, the consumer stops.
     #[error("the source failed permanently")]
+    #[non_exhaustive]
     Fatal {
         /// The underlying error.
         #[source]

@@ -24,7 +24,7 @@ use crate::{
 };
 
 const HOUR: Duration = Duration::from_hours(1);
-const AUDIT: Audit<'static> = Audit { actor: "ada", reason: "it brings bad luck" };
+const AUDIT: Audit<'static> = Audit::new("ada", "it brings bad luck");
 
 /// Exercises outbox repairs and the inspection queries.
 async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
@@ -86,7 +86,8 @@ async fn inspect(db: &DatabaseConnection) {
     assert!(admin::aggregate_types(db, admin::Schema::Outbox).await.unwrap().contains("order"));
     let listed = events::list(db, &events::EventFilter::default(), 1).await.unwrap();
     assert!(events::find(db, listed[0].event_id).await.unwrap().is_some());
-    let orders = events::EventFilter { aggregate_type: Some("order"), ..events::EventFilter::default() };
+    let mut orders = events::EventFilter::default();
+    orders.aggregate_type = Some("order");
     assert_eq!(events::list(db, &orders, 1).await.unwrap().len(), 1);
     let findings = admin::examine(db).await.unwrap();
     // MySQL hides some tables from this role, which must not be mistaken for an outdated schema.

@@ -71,11 +71,11 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { root, name, sequence_name, krate, .. } = aggregate;
     quote! {
         #krate::__private::inventory::submit! {
-            #krate::AggregateDescriptor {
-                name: #name,
-                sequence_name: #sequence_name,
-                rust_path: ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#root)),
-            }
+            #krate::AggregateDescriptor::__new(
+                #name,
+                #sequence_name,
+                ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#root)),
+            )
         }
     }
 }

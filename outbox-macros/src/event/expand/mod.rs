@@ -111,9 +111,7 @@ pub(super) fn fallback(event: &EventDefinition) -> TokenStream {
             // Version 0 disables the assertion in a newer event that references this one with `from`.
             const VERSION: u16 = 0;
             fn load(raw: &#krate::RawEvent) -> ::core::result::Result<Self, #krate::DecodeError> {
-                ::core::result::Result::Err(#krate::DecodeError::UnknownType {
-                    event_type: ::core::clone::Clone::clone(&raw.event_type),
-                })
+                ::core::result::Result::Err(#krate::DecodeError::unknown_type(&raw.event_type))
             }
         }
     };

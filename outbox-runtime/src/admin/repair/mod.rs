@@ -17,7 +17,7 @@
 //!     for event in repair::list(db, target, None, 100).await? {
 //!         println!("{} ({}): {:?}", event.event_id, event.reason, event.error);
 //!     }
-//!     let audit = Audit { actor: "ada", reason: "the handler is fixed" };
+//!     let audit = Audit::new("ada", "the handler is fixed");
 //!     repair::retry_all(db, target, &RepairFilter::default(), audit).await
 //! }
 //! ```
@@ -94,7 +94,7 @@ pub async fn find(
 ///
 /// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &StuckEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
-///     let audit = Audit { actor: "ada", reason: "the total was negative" };
+///     let audit = Audit::new("ada", "the total was negative");
 ///     repair::apply(db, Target::Outbox, event.event_id, Some(event.revision), change, audit).await
 /// }
 /// ```

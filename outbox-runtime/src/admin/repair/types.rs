@@ -25,6 +25,7 @@ pub enum Target<'a> {
 
 /// The actor and reason of a repair, stored permanently in `outbox_audit` or `consumer_repairs`.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct Audit<'a> {
     /// The person or process that makes the repair.
     pub actor: &'a str,
@@ -32,7 +33,12 @@ pub struct Audit<'a> {
     pub reason: &'a str,
 }
 
-impl Audit<'_> {
+impl<'a> Audit<'a> {
+    /// Creates an audit entry.
+    pub const fn new(actor: &'a str, reason: &'a str) -> Self {
+        Self { actor, reason }
+    }
+
     /// Checks that both fields can be stored. Repairs do this automatically.
     ///
     /// # Errors
@@ -154,6 +160,7 @@ impl Replacement {
 
 /// Selects quarantined events for [`retry_all`](super::retry_all). The default matches all of them.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct RepairFilter<'a> {
     /// Matches [`StuckEvent::aggregate_type`].
     pub aggregate_type: Option<&'a str>,

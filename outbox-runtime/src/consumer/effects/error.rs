@@ -70,6 +70,7 @@ impl fmt::Display for CallError {
 pub enum EffectError {
     /// The call had no effect. The next attempt repeats it with the same key.
     #[error("step `{step}` was rejected and had no effect")]
+    #[non_exhaustive]
     Rejected {
         /// The name of the step.
         step: String,
@@ -79,6 +80,7 @@ pub enum EffectError {
     },
     /// The call may have taken effect. The next attempt repeats it with the same key, or queries its status first.
     #[error("outcome of step `{step}` is unknown; the next attempt will repeat or reconcile it")]
+    #[non_exhaustive]
     Unknown {
         /// The name of the step.
         step: String,
@@ -89,6 +91,7 @@ pub enum EffectError {
     /// The call succeeded and is not repeated, but its response could not be serialized, was rejected by the database
     /// or exceeded [`MAX_EFFECT_RESPONSE`](crate::MAX_EFFECT_RESPONSE). Retrying does not recover the response.
     #[error("step `{step}` succeeded and will not be repeated, but its response was not stored: {reason}")]
+    #[non_exhaustive]
     ResponseNotStored {
         /// The name of the step.
         step: String,
@@ -97,6 +100,7 @@ pub enum EffectError {
     },
     /// The call succeeded and is not repeated, but its response cannot be deserialized as the requested type.
     #[error("step `{step}` succeeded and will not be repeated, but its response does not match the requested type")]
+    #[non_exhaustive]
     InvalidResponse {
         /// The name of the step.
         step: String,
@@ -106,6 +110,7 @@ pub enum EffectError {
     },
     /// The step's name is malformed or was already used for this event.
     #[error("invalid step name `{step}`: {reason}")]
+    #[non_exhaustive]
     InvalidName {
         /// The name of the step.
         step: String,
@@ -115,6 +120,7 @@ pub enum EffectError {
     /// Another instance is making the call, or the journal could not be accessed. The consumer ignores the closure's
     /// result and processes the event again without counting an attempt.
     #[error("step `{step}` was interrupted; the event will be retried")]
+    #[non_exhaustive]
     Interrupted {
         /// The name of the step.
         step: String,

@@ -51,6 +51,7 @@ pub enum LockProblem {
         "`{event_type}` version {version} is declared by both `{first}` and `{second}`; change the `type` of one, or \
          reference the older struct with `from` in a `#[changed(…)]` attribute"
     )]
+    #[non_exhaustive]
     DuplicateVersion {
         /// The event type.
         event_type: String,
@@ -66,6 +67,7 @@ pub enum LockProblem {
         "`{first}` and `{second}` differ only in case, so their lock files collide on case-insensitive file systems; \
          rename the event type that has never been stored"
     )]
+    #[non_exhaustive]
     CaseCollision {
         /// The first event type.
         first: String,
@@ -80,6 +82,7 @@ pub enum LockProblem {
          note: this change is {compatibility}",
         .differences.join("\n  "), .version.saturating_add(1)
     )]
+    #[non_exhaustive]
     Changed {
         /// The event type.
         event_type: String,
@@ -103,6 +106,7 @@ pub enum LockProblem {
          note: {}",
         location_suffix(.field_path), .differences.join("\n  "), provenance_note(*.from_changelog)
     )]
+    #[non_exhaustive]
     ChangelogMismatch {
         /// The event type.
         event_type: String,
@@ -124,6 +128,7 @@ pub enum LockProblem {
          help: remove `compatible` from the `#[changed(…)]` attribute of this change, and deploy consumers first",
         location_suffix(.field_path), .differences.join("\n  ")
     )]
+    #[non_exhaustive]
     NotCompatible {
         /// The event type.
         event_type: String,
@@ -141,6 +146,7 @@ pub enum LockProblem {
         "`{event_type}` version {version} is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {}{}",
         .path.display(), compatibility_note(*.compatibility)
     )]
+    #[non_exhaustive]
     NotLocked {
         /// The event type.
         event_type: String,
@@ -157,6 +163,7 @@ pub enum LockProblem {
          restore it and revert the change in a new version {}",
         .locked.saturating_add(1)
     )]
+    #[non_exhaustive]
     VersionDecreased {
         /// The event type.
         event_type: String,
@@ -170,6 +177,7 @@ pub enum LockProblem {
         "`{event_type}` version {version} is locked and may have stored events, but `since = {since}` excludes it\n\
          help: lower `since` to {version}, and describe each later version with `#[changed(…)]`"
     )]
+    #[non_exhaustive]
     VersionExcluded {
         /// The event type.
         event_type: String,
@@ -183,6 +191,7 @@ pub enum LockProblem {
         "`{event_type}` is locked and may have stored events, but is no longer declared; mark the struct `retired` \
          instead of deleting it, or add `formerly = \"{event_type}\"` if the type was renamed"
     )]
+    #[non_exhaustive]
     Deleted {
         /// The event type.
         event_type: String,
@@ -195,6 +204,7 @@ pub enum LockProblem {
          `\"examples\": […]` in {}",
         crate::event::chain(.source), .path.display()
     )]
+    #[non_exhaustive]
     ExampleFailed {
         /// The event type.
         event_type: String,
@@ -218,6 +228,7 @@ pub enum LockProblem {
          cargo test`",
         .path.display()
     )]
+    #[non_exhaustive]
     MissingExample {
         /// The event type.
         event_type: String,
@@ -232,6 +243,7 @@ pub enum LockProblem {
          help: {}",
         unreadable_help(.reason)
     )]
+    #[non_exhaustive]
     Unreadable {
         /// The path of the event struct.
         rust_path: &'static str,
@@ -249,6 +261,7 @@ pub enum LockProblem {
          its schema, as with `#[schemars(pattern(…))]`",
         location_suffix(.field_path)
     )]
+    #[non_exhaustive]
     HiddenVariant {
         /// The path of the event struct.
         rust_path: &'static str,
@@ -262,6 +275,7 @@ pub enum LockProblem {
          help: make serialization and deserialization agree or, if serialization normalizes the value on purpose, run \
          `OUTBOX_LOCK_ACCEPT={event_type} cargo test`"
     )]
+    #[non_exhaustive]
     ValueNotPreserved {
         /// The event type.
         event_type: String,
@@ -285,6 +299,7 @@ pub enum LockProblem {
             "revert the change, or convert the value in a new version"
         }
     )]
+    #[non_exhaustive]
     ValueChanged {
         /// The event type.
         event_type: String,
@@ -308,6 +323,7 @@ pub enum LockProblem {
          `OUTBOX_LOCK_ACCEPT={event_type} cargo test`",
         .fields.join("`, `")
     )]
+    #[non_exhaustive]
     RedactionRemoved {
         /// The event type.
         event_type: String,
@@ -321,6 +337,7 @@ pub enum LockProblem {
         "`{event_type}` version {version} differs from its lock in `{revision}`; locked versions must not change, so \
          restore it from that revision"
     )]
+    #[non_exhaustive]
     Overwritten {
         /// The event type.
         event_type: String,
@@ -334,6 +351,7 @@ pub enum LockProblem {
         "`{event_type}` version {version} is locked in `{revision}` but missing from the working tree; restore it \
          from that revision"
     )]
+    #[non_exhaustive]
     Removed {
         /// The event type.
         event_type: String,
@@ -349,6 +367,7 @@ pub enum LockProblem {
          from {}",
         .path.display()
     )]
+    #[non_exhaustive]
     AggregateRenamed {
         /// The sequence name.
         name: String,
@@ -360,6 +379,7 @@ pub enum LockProblem {
         "aggregate name `{name}` is not locked yet; run `OUTBOX_LOCK=add cargo test` and commit {}",
         .path.display()
     )]
+    #[non_exhaustive]
     AggregateNotLocked {
         /// The sequence name.
         name: String,
@@ -376,6 +396,7 @@ pub enum LockProblem {
          separate lines",
         .roots.join("` and `"), .path.display()
     )]
+    #[non_exhaustive]
     AggregatesShareName {
         /// The sequence name.
         name: String,
@@ -386,6 +407,7 @@ pub enum LockProblem {
     },
     /// The lock files of the base revision could not be read.
     #[error("failed to read the lock files of `{revision}`: {message}")]
+    #[non_exhaustive]
     Git {
         /// The base git revision.
         revision: String,
@@ -394,6 +416,7 @@ pub enum LockProblem {
     },
     /// A lock file could not be read, parsed or written.
     #[error("failed to load or save {}: {source}", .path.display())]
+    #[non_exhaustive]
     Io {
         /// The path of the file or directory.
         path: PathBuf,

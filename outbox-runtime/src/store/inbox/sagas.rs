@@ -50,6 +50,7 @@ struct Record<P, H> {
 
 /// Selects the instances that [`list`](crate::admin::sagas::list) returns. The default selects all.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct SagaFilter<'a> {
     /// Selects the instances of this saga.
     pub name: Option<&'a str>,

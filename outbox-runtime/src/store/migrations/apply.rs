@@ -27,6 +27,7 @@ const MYSQL_LOCK: &str = "CONCAT('outbox_migrate.', CRC32(COALESCE(DATABASE(), '
 pub enum MigrateError {
     /// An unrelated table, view, type or function has a name that the library needs. Nothing was changed.
     #[error("cannot migrate: `{name}` already exists and was not created by outbox-runtime; rename it and try again")]
+    #[non_exhaustive]
     NameConflict {
         /// The name of the table, view or type, or the signature of the function.
         name: &'static str,
@@ -37,6 +38,7 @@ pub enum MigrateError {
         "cannot migrate: `{table}` is empty, as after restoring a schema-only dump; restore the data too, or drop \
          the empty tables of outbox-runtime and try again"
     )]
+    #[non_exhaustive]
     MissingVersion {
         /// The name of the meta table.
         table: &'static str,
@@ -46,6 +48,7 @@ pub enum MigrateError {
         "cannot declare aggregate `{aggregate}`: its original name is `{declared}` in `outbox_aggregates`, but \
          `{sequence_name}` in this program; correct `formerly` or `stream`, or delete the row if it is wrong"
     )]
+    #[non_exhaustive]
     AggregateConflict {
         /// The aggregate's name.
         aggregate: &'static str,
@@ -56,6 +59,7 @@ pub enum MigrateError {
     },
     /// The number of lanes is out of range.
     #[error("lane count must be between 1 and {max}, got {lanes}", max = MAX_LANES)]
+    #[non_exhaustive]
     InvalidLanes {
         /// The requested number.
         lanes: u16,

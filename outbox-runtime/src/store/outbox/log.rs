@@ -116,6 +116,7 @@ impl fmt::Display for EventState {
 
 /// Selects events from the log. The default matches all events.
 #[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
 pub struct EventFilter<'a> {
     /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names,
     /// unless the aggregate is in a stream. Searching for an aggregate in a stream may scan the log.
