@@ -81,7 +81,7 @@ pub use admin::migrations::{MigrateOptions, migrate};
 #[cfg(feature = "_database")]
 pub use aggregate::{
     Aggregate, Append, Deleted, FromTxError, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
-    MAX_STORED_RESPONSE, NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, RootState, SaveError, Saved,
+    MAX_STORED_RESPONSE, NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, SaveError, Saved,
     StoredEvent, TxPolicy, find_cause, save_all, transact, transact_once,
 };
 #[cfg(feature = "_database")]

@@ -22,7 +22,7 @@ pub use connection::{NotCancelSafe, OutboxConnection, OutboxTransaction};
 pub use error::{LoadError, SaveError, find_cause};
 pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX_STORED_RESPONSE, transact_once};
 pub use pending::PendingEvent;
-pub use root::{Aggregate, RootState};
+pub use root::Aggregate;
 pub use save::{Deleted, Saved, StoredEvent, save_all};
 pub use transact::{FromTxError, TxPolicy, transact};
 
@@ -31,7 +31,7 @@ pub(crate) mod generated {
     pub use super::{
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
-        root::LoadFuture,
+        root::{LoadFuture, RootState},
         root_row::{RootRow, WithoutEvents},
         row::{
             DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,

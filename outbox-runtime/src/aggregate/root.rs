@@ -21,7 +21,8 @@ use crate::{
     label = "not an aggregate root",
     note = "add `#[aggregate(entity = …, events(…))]` to a unit struct to make it a root"
 )]
-#[doc(alias("aggregate root", "AggregateRoot"))]
+#[doc(alias("aggregate root", "AggregateRoot", "raise", "register_event", "add_domain_event"))]
+#[doc(alias("schedule", "delayed message"))]
 pub trait Aggregate: From<Self::Model> + Sized + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
@@ -114,14 +115,12 @@ impl<M> RootState<M> {
     }
 
     /// Queues an event of the root `R`.
-    #[doc(alias("raise", "register_event", "add_domain_event"))]
     pub fn emit<R, E: EventOf<R>>(&mut self, event: &E) {
         self.save_attempted = false;
         self.pending.push(PendingEvent::ready(event));
     }
 
     /// Queues an event of the root `R` that is not published before `instant`.
-    #[doc(alias("schedule", "delayed message"))]
     pub fn emit_at<R, E: EventOf<R>>(&mut self, instant: DateTime<Utc>, event: &E) {
         self.save_attempted = false;
         self.pending.push(PendingEvent::ready(event).not_before(instant));

@@ -15,7 +15,7 @@ pub(super) fn example_payload(schema: &Value) -> Option<Value> {
     Generator { root: schema, rng: None }.value(schema, 0)
 }
 
-/// Generates a random payload for a locked schema, for use in property tests. Equal seeds give equal payloads.
+/// Generates a random payload for a locked schema. Equal seeds give equal payloads.
 ///
 /// Returns `None` if generation fails, for example because the schema requires unbounded recursion. Generated strings
 /// may not satisfy a `pattern` constraint.

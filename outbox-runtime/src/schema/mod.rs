@@ -44,6 +44,8 @@ mod suggest;
 mod value;
 
 pub use compatibility::Compatibility;
+// Only for the tests that check the generator against a JSON Schema validator.
+#[doc(hidden)]
 pub use generate::random_payload;
 pub use lock::{LockError, LockProblem, LockReport, LockedVersion, SchemaLock};
 

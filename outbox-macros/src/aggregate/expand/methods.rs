@@ -19,7 +19,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
                 Self {
                     __outbox_row: #krate::__private::RootRow::new(row.into()),
-                    __outbox_state: #krate::RootState::fresh(),
+                    __outbox_state: #krate::__private::RootState::fresh(),
                 }
             }
 

@@ -24,7 +24,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
         #vis struct #root {
             __outbox_row: #krate::__private::RootRow<#row>,
-            __outbox_state: #krate::RootState<#saved>,
+            __outbox_state: #krate::__private::RootState<#saved>,
         }
 
         #[automatically_derived]
@@ -53,10 +53,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             type Model = #module Model;
             type Row = #row;
             type SavedModel = #saved;
-            fn __parts(&self) -> (&Self::Row, &#krate::RootState<Self::SavedModel>) {
+            fn __parts(&self) -> (&Self::Row, &#krate::__private::RootState<Self::SavedModel>) {
                 (&*self.__outbox_row, &self.__outbox_state)
             }
-            fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::RootState<Self::SavedModel>) {
+            fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::__private::RootState<Self::SavedModel>) {
                 (&mut *self.__outbox_row, &mut self.__outbox_state)
             }
             #load
@@ -99,7 +99,7 @@ fn from_impls(aggregate: &Aggregate) -> TokenStream {
                 fn from(model: #source) -> Self {
                     Self {
                         __outbox_row: #krate::__private::RootRow::new(#row),
-                        __outbox_state: #krate::RootState::loaded(),
+                        __outbox_state: #krate::__private::RootState::loaded(),
                     }
                 }
             }
