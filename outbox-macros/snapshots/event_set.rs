@@ -128,7 +128,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
                 .map_err(|source| {
                     ::outbox_runtime::DecodeError::Upcast {
                         event_type: <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
-                        from: raw.version,
+                        from: raw.schema_version,
                         source,
                     }
                 });

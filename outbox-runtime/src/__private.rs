@@ -81,7 +81,7 @@ where
 {
     View::try_from(P::load(raw)?).map_err(|error| DecodeError::Upcast {
         event_type: P::TYPE,
-        from: raw.version,
+        from: raw.schema_version,
         source: error.into(),
     })
 }
@@ -92,7 +92,7 @@ pub fn from_json<P: Payload + DeserializeOwned>(json: &Json) -> Result<P, BoxErr
 }
 
 fn is_older<P: Payload>(raw: &RawEvent) -> bool {
-    event::has_type_of::<P>(raw) && (1..P::VERSION).contains(&raw.version)
+    event::has_type_of::<P>(raw) && (1..P::VERSION).contains(&raw.schema_version)
 }
 
 fn upcast<P, Old>(raw: &RawEvent) -> Result<P, DecodeError>

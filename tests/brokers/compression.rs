@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_brokers::KafkaPublisher;
-use outbox_runtime::{Envelope, Publisher as _, RawEvent, Source as _, testing::conformance::Broker as _};
+use outbox_runtime::{Envelope, Publisher as _, Source as _, testing::conformance::Broker as _};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -18,9 +18,8 @@ async fn kafka_supports_all_standard_codecs() {
     let mut source = kafka.source("billing").await.unwrap();
     for codec in ["gzip", "snappy", "lz4", "zstd"] {
         // librdkafka sends a batch uncompressed unless compression makes it smaller.
-        let mut raw = RawEvent::new("ledger.noted", 1, json!({ "note": codec.repeat(1_000) }));
-        raw.context = event(codec, 1).context;
-        let sent: Envelope = raw.into();
+        let mut sent = Envelope::new("ledger.noted", 1, json!({ "note": codec.repeat(1_000) }));
+        sent.context = event(codec, 1).context;
         let mut config = kafka.config();
         config.set("compression.type", codec);
         KafkaPublisher::new(config).unwrap().publish(&sent).await.unwrap();

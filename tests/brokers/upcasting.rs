@@ -32,7 +32,7 @@ async fn v6_consumer_upcasts_event_from_broker() {
     event.context.aggregate_type = "item".into();
     event.context.aggregate_id = "7".into();
     event.context.aggregate_sequence = 1;
-    nats.publisher().await.unwrap().publish(&event.into()).await.unwrap();
+    nats.publisher().await.unwrap().publish(&event).await.unwrap();
 
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let consumer =

@@ -26,10 +26,10 @@ impl<const NEWEST: u16> EventSet for Added<NEWEST> {
         match &*raw.event_type {
             "ledger.nothing" => Ok(Vec::new()),
             "ledger.added_twice" => Ok(vec![Self { amount: 1 }, Self { amount: 2 }]),
-            TYPE if raw.version > NEWEST => Err(DecodeError::newer_version(TYPE, raw.version, NEWEST)),
+            TYPE if raw.schema_version > NEWEST => Err(DecodeError::newer_version(TYPE, raw.schema_version, NEWEST)),
             TYPE => serde_json::from_value(raw.payload["amount"].clone())
                 .map(|amount| vec![Self { amount }])
-                .map_err(|source| DecodeError::payload(TYPE, raw.version, "amount", source)),
+                .map_err(|source| DecodeError::payload(TYPE, raw.schema_version, "amount", source)),
             other => Err(DecodeError::unknown_type(other)),
         }
     }
@@ -45,7 +45,7 @@ pub fn event_of(ty: &str, version: u16, aggregate: &str, sequence: i64) -> Envel
     raw.context.aggregate_type = "ledger".into();
     raw.context.aggregate_id = aggregate.into();
     raw.context.aggregate_sequence = sequence;
-    raw.into()
+    raw
 }
 
 /// Delivers events on demand and records the consumer's acknowledgements.

@@ -86,7 +86,7 @@ fn mapping_reads_every_version_of_the_producer() {
 
 #[test]
 fn changelog_starts_at_since() {
-    let load = |version| Noted::load(&event_of(TYPE, version, "a", 7).into_raw());
+    let load = |version| Noted::load(&event_of(TYPE, version, "a", 7));
     assert!(matches!(load(1), Err(DecodeError::OlderVersion { found: 1, oldest: 2, .. })));
     assert_eq!((load(2).unwrap().amount, load(3).unwrap().amount), (7, 7));
 }
@@ -96,13 +96,13 @@ fn compatible_version_survives_encoding() {
     for codec in [CloudEvents::default(), CloudEvents::default().structured()] {
         let message = codec.encode(&compatible_with("2", event_of(TYPE, 4, "a", 7)));
         let event = CloudEvents::decode(message.attributes, &message.content_type, &message.body).unwrap();
-        assert_eq!(Recent::load(&event.into_raw()).unwrap().amount, 7);
+        assert_eq!(Recent::load(&event).unwrap().amount, 7);
     }
 }
 
 #[test]
 fn false_claim_needs_upgrade_and_reveals_no_values() {
-    let mut raw = compatible_with("2", event_of(TYPE, 5, "a", 1)).into_raw();
+    let mut raw = compatible_with("2", event_of(TYPE, 5, "a", 1));
     raw.payload = json!({ "amount": "secret", "card": "secret" });
     let error = Recent::load(&raw).unwrap_err();
     assert!(matches!(error, DecodeError::NewerVersion { found: 5, known: 2, .. }), "{error:?}");

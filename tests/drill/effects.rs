@@ -52,11 +52,10 @@ async fn assert_charged_once(kind: Kind) {
     let db = TestDb::new(kind).await;
     let gateway = Gateway::start().await;
     for (aggregate, kill_during_call, orders) in [("a", true, 2), ("b", false, 3)] {
-        let mut raw = RawEvent::new("order.placed", 1, serde_json::json!({}));
-        raw.context.event_id = Uuid::now_v7();
-        (raw.context.aggregate_type, raw.context.aggregate_id) = ("order".into(), aggregate.into());
-        raw.context.aggregate_sequence = 1;
-        let event = Envelope::from(raw);
+        let mut event = RawEvent::new("order.placed", 1, serde_json::json!({}));
+        event.context.event_id = Uuid::now_v7();
+        (event.context.aggregate_type, event.context.aggregate_id) = ("order".into(), aggregate.into());
+        event.context.aggregate_sequence = 1;
         let text = serde_json::to_string(&event).unwrap();
         if kill_during_call {
             gateway.inject(Fault::Hangs);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, LocalBus, NotCancelSafe, Publisher as _, RawEvent, Relay, Tx, TxPolicy, transact,
+    Consumer, Delivery, Envelope, LocalBus, NotCancelSafe, Publisher as _, Relay, Tx, TxPolicy, transact,
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
 use serde_json::json;
@@ -64,7 +64,7 @@ async fn resumes_on_new_primary(kind: Kind) {
     }
     let health = relay.status().wait_for(|status| !status.health().ready).await.unwrap().health();
     assert!(health.reason.as_ref().unwrap().contains("read-only"), "{health:?}");
-    let mut waiting: Envelope = RawEvent::new("order.placed", 1, json!({ "total_cents": 1 })).into();
+    let mut waiting = Envelope::new("order.placed", 1, json!({ "total_cents": 1 }));
     waiting.context.aggregate_sequence = 1;
     let delivery = tokio::spawn(async move { bus.publish(&waiting).await });
     let health = consumed.wait_for(|status| !status.health().ready).await.unwrap().health();

@@ -53,7 +53,7 @@ prop_compose! {
         (context.aggregate_type, context.aggregate_id) = (aggregate_type, aggregate_id);
         (context.aggregate_sequence, context.occurred_at) = (aggregate_sequence, occurred_at);
         context.headers = headers;
-        event.into()
+        event
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
-    DecodeError, Envelope, EventDescriptor, RawEvent,
+    DecodeError, EventDescriptor, RawEvent,
     admin::{
         AdminError,
         repair::{self, Audit, Target},
@@ -90,7 +90,7 @@ proptest! {
         }
         let read = EventDescriptor::find(ty).map_or(Ok(()), |known| (known.check)(&raw));
         let message = read.err().map_or_else(String::new, |error| error_chain(&error));
-        assert_no_secrets(&[shown.to_string(), format!("{raw:?}"), message, format!("{:#?}", Envelope::from(raw))]);
+        assert_no_secrets(&[shown.to_string(), format!("{raw:?}"), message, format!("{raw:#?}")]);
     }
 }
 

@@ -107,7 +107,7 @@ each_database! {
             // Also round-trip the envelope through JSON, as publishers send it.
             let sent = serde_json::to_string(&envelope).unwrap();
             let received: Envelope = serde_json::from_str(&sent).unwrap();
-            match ParcelEvent::decode(&received.into_raw()).unwrap().remove(0) {
+            match ParcelEvent::decode(&received).unwrap().remove(0) {
                 ParcelEvent::Everything(read) => assert_eq!(read, sample),
                 other => panic!("{other:?}"),
             }
@@ -134,7 +134,7 @@ each_database! {
         let received: Envelope = serde_json::from_str(&sent).unwrap();
         assert_eq!(received, recorder.log()[0]);
         assert!(matches!(
-            &ParcelEvent::decode(&received.into_raw()).unwrap()[..],
+            &ParcelEvent::decode(&received).unwrap()[..],
             [ParcelEvent::Everything(read)] if *read == deepest
         ));
     }

@@ -158,7 +158,7 @@ async fn closures_apply_only_to_their_consumer() {
         broker.settle(&event).await;
         assert_eq!(db.count(&format!("SELECT amount FROM ledger WHERE consumer = '{name}'")).await, 2 * rate);
     }
-    assert!(Toll::load(&event.into_raw()).is_err());
+    assert!(Toll::load(&event).is_err());
 }
 
 #[tokio::test]

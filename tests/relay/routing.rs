@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher as _, RawEvent, Router, SKIPPED_EVENT,
+    Envelope, PublishError, Publisher as _, Router, SKIPPED_EVENT,
     admin::repair::{self, Audit, Change, Target},
     save_all,
 };
@@ -113,7 +113,7 @@ each_database! {
 }
 
 fn event_of(aggregate_type: &str, event_type: &str) -> Envelope {
-    let mut event: Envelope = RawEvent::new(event_type, 1, json!({})).into();
+    let mut event = Envelope::new(event_type, 1, json!({}));
     event.context.aggregate_type = aggregate_type.into();
     event
 }

@@ -47,7 +47,7 @@ pub fn envelope<E: DomainEvent>(event: &E) -> Envelope {
     raw.context.aggregate_id = raw.context.event_id.to_string();
     raw.context.aggregate_sequence = 1;
     raw.context.occurred_at = chrono::Utc::now();
-    raw.into()
+    raw
 }
 
 pub struct Orchestrator {

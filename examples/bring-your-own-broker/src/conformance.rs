@@ -60,7 +60,7 @@ async fn spool_passes_conformance_suite() -> Result<(), BoxError> {
 async fn standby_source_takes_over_unacknowledged_event() -> Result<(), BoxError> {
     let broker = TestBroker::new()?;
     let spool = broker.spool();
-    spool.publish(&RawEvent::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" })).into()).await?;
+    spool.publish(&RawEvent::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" }))).await?;
     let (mut first, mut second) = (spool.source(), spool.source());
     let unacked = first.next().await?;
     assert!(unacked.is_some());

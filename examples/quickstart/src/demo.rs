@@ -41,7 +41,7 @@ pub struct PurchaseRefunded {
 pub fn print_upcast() -> Result<()> {
     let old = RawEvent::new(PurchaseRefunded::TYPE, 1, json!({ "amount": 2_648, "customer": 1 }));
     let current = PurchaseRefunded::load(&old)?;
-    println!("version {}: {}", old.version, old.payload);
+    println!("version {}: {}", old.schema_version, old.payload);
     println!("changes:   renamed `amount` to `cents`, added `currency`");
     println!("version {}: {current:?}", PurchaseRefunded::VERSION);
     Ok(())

@@ -131,7 +131,7 @@ fn split_arm(Split { old, with }: &Split, krate: &TokenStream) -> TokenStream {
         if #krate::__private::has_type(raw, <#old as #krate::Payload>::TYPE, <#old as #krate::Payload>::FORMERLY) {
             #binding
             return split(<#old as #krate::Payload>::load(raw)?, &raw.context).map_err(|source| {
-                #krate::DecodeError::upcast(<#old as #krate::Payload>::TYPE, raw.version, source)
+                #krate::DecodeError::upcast(<#old as #krate::Payload>::TYPE, raw.schema_version, source)
             });
         }
     }

@@ -84,7 +84,7 @@ fn show(instance: &SagaInstance, display: &DisplayArgs) -> Result<Output, CliErr
     let SagaInstance { name, key, progress, .. } = instance;
     let state = progress
         .state()
-        .map(|state| locked_schema::visible_payload(&state.event_type, state.version, &state.payload, display));
+        .map(|state| locked_schema::visible_payload(&state.event_type, state.schema_version, &state.payload, display));
     let state = state.transpose()?;
     let fields = [
         ("saga", Some(format!("{name} {key}"))),

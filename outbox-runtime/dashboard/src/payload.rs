@@ -49,22 +49,23 @@ pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> M
     let is_revealed = visibility == Visibility::Revealed;
     let upcast = catalogue::upcast(event);
     // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
-    let has_redacted_fields = !redacted(&event.event_type, event.version, &Value::Null).is_null();
+    let has_redacted_fields = !redacted(&event.event_type, event.schema_version, &Value::Null).is_null();
     let rules = if upcast.is_err() && has_redacted_fields { "" } else { &event.event_type };
-    let stored = if is_revealed { event.payload.clone() } else { redacted(rules, event.version, &event.payload) };
+    let stored =
+        if is_revealed { event.payload.clone() } else { redacted(rules, event.schema_version, &event.payload) };
     let latest = EventDescriptor::find(&event.event_type).map(|descriptor| descriptor.latest_version);
     html! {
         div.columns {
             figure {
-                figcaption { (title) ", version " (event.version) }
+                figcaption { (title) ", version " (event.schema_version) }
                 (json(&stored))
                 @if latest.is_none() && stored != event.payload {
                     p.muted { "This program does not know the event type, so all values are redacted." }
                 }
             }
             @match upcast {
-                Ok(Some(upcast)) if upcast.version != event.version => figure {
-                    figcaption { "Upcast to version " (upcast.version) }
+                Ok(Some(upcast)) if upcast.schema_version != event.schema_version => figure {
+                    figcaption { "Upcast to version " (upcast.schema_version) }
                     (json(&if is_revealed { upcast.payload } else { redact_upcast(&upcast, &stored, &event.payload) }))
                 },
                 Ok(_) => {},
@@ -77,7 +78,7 @@ pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> M
 /// An upcaster can move a redacted value into any field. If the stored payload has one, only the fields that are the
 /// same in its `visible` form are safe to show.
 fn redact_upcast(upcast: &RawEvent, visible: &Value, stored: &Value) -> Value {
-    let mut payload = redacted(&upcast.event_type, upcast.version, &upcast.payload);
+    let mut payload = redacted(&upcast.event_type, upcast.schema_version, &upcast.payload);
     if visible != stored {
         let Value::Object(fields) = &mut payload else { return "[redacted]".into() };
         for (_, value) in fields.iter_mut().filter(|(name, value)| visible.get(name) != Some(value)) {

@@ -113,7 +113,7 @@ impl Delivery {
 
     /// Returns the event's schema version before upcasting.
     pub fn schema_version(&self) -> u16 {
-        self.event.version
+        self.event.schema_version
     }
 
     /// Returns the time of `emit`, by the producer's clock.

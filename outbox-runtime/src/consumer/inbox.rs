@@ -478,7 +478,7 @@ impl<'a> InboxTx<'a> {
     }
 
     async fn park(self, event: &Arc<RawEvent>, state: ParkState) -> Result<Outcome, DbErr> {
-        let envelope = Envelope::from(RawEvent::clone(event));
+        let envelope = Envelope::clone(event);
         if !self.retry_if_duplicate(self.store.parked.insert(self.tx, &envelope, &state).await)? {
             return Ok(Outcome::DUPLICATE);
         }
@@ -576,7 +576,7 @@ impl<'a> InboxTx<'a> {
         let attempt = entry.attempts.saturating_add(1);
         let info = AttemptInfo::parked(&entry, attempt);
         let (size, event) = match entry.envelope {
-            Ok(envelope) => (envelope.memory_size(), Arc::new(envelope.into_raw())),
+            Ok(envelope) => (envelope.memory_size(), Arc::new(envelope)),
             Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
         };
         let ready = ReadyEvent { event, attempt, position, via: ReadyVia::Parked };
@@ -737,7 +737,7 @@ fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
 
 /// Returns `replacement`, or else the event from the log, with the replay header set if `replay` is given.
 fn rebuilt_event(logged: &RawEvent, replacement: Option<Envelope>, replay: Option<Uuid>) -> Arc<RawEvent> {
-    let mut event = replacement.map_or_else(|| logged.clone(), Envelope::into_raw);
+    let mut event = replacement.unwrap_or_else(|| logged.clone());
     if let Some(replay) = replay {
         event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());
     }

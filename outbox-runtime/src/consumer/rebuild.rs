@@ -129,7 +129,7 @@ impl ReplayConsumer {
         stop_on: StopOn,
     ) -> Result<ReplayOutcome, Halt> {
         let instance = self.processor.instance();
-        let item = WorkItem::Delivery(Arc::new(event.into_raw()), origin);
+        let item = WorkItem::Delivery(Arc::new(event), origin);
         let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
         let outcome = loop {
             let result = self.processor.process(&item, &mut prior, &mut retry).await;
@@ -166,7 +166,7 @@ impl ReplayConsumer {
     #[cfg(feature = "testing")]
     pub(crate) async fn apply(&self, event: Envelope) -> Result<(), BoxError> {
         let (instance, event_id) = (self.processor.instance(), event.context.event_id);
-        let item = WorkItem::Delivery(Arc::new(event.into_raw()), DeliveryOrigin::Source);
+        let item = WorkItem::Delivery(Arc::new(event), DeliveryOrigin::Source);
         let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
         let outcome = loop {
             let result = self.processor.process(&item, &mut prior, &mut retry).await;

@@ -131,7 +131,7 @@ impl Scheduler {
                 return;
             }
         }
-        let event = Arc::new(envelope.into_raw());
+        let event = Arc::new(envelope);
         let batch_key = match &self.batch_key {
             // A batch detects duplicates by their sequence.
             _ if event.context.is_foreign() => None,

@@ -55,9 +55,9 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `headers` | All other event headers, as a JSON object |
 ///
 /// ```
-/// use outbox_runtime::{CloudEvents, Envelope, RawEvent};
+/// use outbox_runtime::{CloudEvents, Envelope};
 ///
-/// let event: Envelope = RawEvent::new("order.paid", 1, serde_json::json!({ "cents": 4_200 })).into();
+/// let event = Envelope::new("order.paid", 1, serde_json::json!({ "cents": 4_200 }));
 /// let message = CloudEvents::default().encode(&event);
 /// assert_eq!(message.body, br#"{"cents":4200}"#);
 /// assert_eq!(CloudEvents::decode(message.attributes, &message.content_type, &message.body)?, event);

@@ -52,26 +52,26 @@ pub(crate) fn check_type_and_version<P: Payload>(raw: &RawEvent) -> Result<(), D
     if !has_type_of::<P>(raw) {
         return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
     }
-    if raw.version == 0 {
-        return Err(DecodeError::BadVersion { event_type: P::TYPE, found: raw.version });
+    if raw.schema_version == 0 {
+        return Err(DecodeError::BadVersion { event_type: P::TYPE, found: raw.schema_version });
     }
-    if raw.version < P::VERSION {
-        return Err(DecodeError::OlderVersion { event_type: P::TYPE, found: raw.version, oldest: P::VERSION });
+    if raw.schema_version < P::VERSION {
+        return Err(DecodeError::OlderVersion { event_type: P::TYPE, found: raw.schema_version, oldest: P::VERSION });
     }
-    if raw.version > P::VERSION && raw.compatible_version() > P::VERSION {
+    if raw.schema_version > P::VERSION && raw.compatible_version() > P::VERSION {
         return Err(newer_version::<P>(raw));
     }
     Ok(())
 }
 
 fn newer_version<P: Payload>(raw: &RawEvent) -> DecodeError {
-    DecodeError::NewerVersion { event_type: P::TYPE, found: raw.version, known: P::VERSION }
+    DecodeError::NewerVersion { event_type: P::TYPE, found: raw.schema_version, known: P::VERSION }
 }
 
 /// Deserializes `raw` as version `P::VERSION`, without upcasting.
 pub(crate) fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
     check_type_and_version::<P>(raw)?;
-    if raw.version > P::VERSION {
+    if raw.schema_version > P::VERSION {
         // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is
         // dropped, because it may quote a field that the newer version redacts.
         return P::deserialize(&raw.payload).map_err(|_| newer_version::<P>(raw));

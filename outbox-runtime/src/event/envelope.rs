@@ -61,7 +61,7 @@ pub const COMPATIBLE_VERSION_HEADER: &str = "compatibleversion";
 #[doc(alias = "metadata")]
 pub type Headers = BTreeMap<String, String>;
 
-/// The metadata of an event. Part of every [`Envelope`] and [`RawEvent`], and passed to upcasters.
+/// The metadata of an event. Part of every [`Envelope`], and passed to upcasters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct EventContext {
@@ -155,37 +155,10 @@ impl fmt::Display for OrderingKey<'_> {
     }
 }
 
-/// A stored event whose payload has not been decoded.
-///
-/// The `Debug` output masks the payload with [`redacted`](crate::redacted).
-#[derive(Clone, PartialEq)]
-#[non_exhaustive]
-pub struct RawEvent {
-    /// The event type, such as `order.placed`.
-    pub event_type: String,
-    /// The schema version of the payload.
-    pub version: u16,
-    /// The JSON payload.
-    pub payload: serde_json::Value,
-    /// The event's metadata.
-    pub context: EventContext,
-}
+/// An event whose payload has not been decoded.
+pub type RawEvent = Envelope;
 
-impl RawEvent {
-    /// Creates an event with a default context. Useful for testing upcasters and event sets.
-    pub fn new(event_type: impl Into<String>, version: u16, payload: serde_json::Value) -> Self {
-        Self { event_type: event_type.into(), version, payload, context: EventContext::default() }
-    }
-
-    /// Returns the oldest schema version whose readers can read the payload. This is the event's own version, unless
-    /// it has a valid [`COMPATIBLE_VERSION_HEADER`].
-    pub fn compatible_version(&self) -> u16 {
-        let declared = self.context.headers.get(COMPATIBLE_VERSION_HEADER).and_then(|value| value.parse::<u16>().ok());
-        declared.filter(|version| (1..self.version).contains(version)).unwrap_or(self.version)
-    }
-}
-
-/// An event as sent by a publisher and received by a consumer.
+/// An event with its JSON payload, as sent by a publisher and received by a consumer.
 ///
 /// Duplicates have the same `event_id` and `aggregate_sequence` as the original. The `Debug` output masks the payload
 /// with [`redacted`](crate::redacted).
@@ -219,6 +192,18 @@ pub struct Envelope {
 }
 
 impl Envelope {
+    /// Creates an event with a default context. Useful for testing upcasters and event sets.
+    pub fn new(event_type: impl Into<String>, schema_version: u16, payload: serde_json::Value) -> Self {
+        Self { context: EventContext::default(), event_type: event_type.into(), schema_version, payload }
+    }
+
+    /// Returns the oldest schema version whose readers can read the payload. This is the event's own version, unless
+    /// it has a valid [`COMPATIBLE_VERSION_HEADER`].
+    pub fn compatible_version(&self) -> u16 {
+        let declared = self.context.headers.get(COMPATIBLE_VERSION_HEADER).and_then(|value| value.parse::<u16>().ok());
+        declared.filter(|version| (1..self.schema_version).contains(version)).unwrap_or(self.schema_version)
+    }
+
     /// Returns the ID to use for broker-side deduplication.
     ///
     /// This is the event ID, or `<event ID>:<replay ID>` for a replayed event, so that the broker does not discard the
@@ -268,22 +253,6 @@ impl Envelope {
             "schema_version": self.schema_version,
             "reason": reason,
         })
-    }
-
-    /// Converts the envelope into a [`RawEvent`] for decoding.
-    pub fn into_raw(self) -> RawEvent {
-        RawEvent {
-            event_type: self.event_type,
-            version: self.schema_version,
-            payload: self.payload,
-            context: self.context,
-        }
-    }
-}
-
-impl From<RawEvent> for Envelope {
-    fn from(raw: RawEvent) -> Self {
-        Self { context: raw.context, event_type: raw.event_type, schema_version: raw.version, payload: raw.payload }
     }
 }
 

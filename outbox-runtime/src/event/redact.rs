@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::{
     descriptor::{EventDescriptor, Redaction},
-    envelope::{Envelope, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT},
+    envelope::{Envelope, SKIPPED_EVENT, UNREADABLE_EVENT},
 };
 
 /// The placeholder that replaces a redacted value.
@@ -36,19 +36,7 @@ pub fn redacted(event_type: &str, version: u16, payload: &Value) -> Value {
     Redactor::new(event_type, version).redact(payload)
 }
 
-// These impls are here because redaction depends on the event registry, which depends on `RawEvent`.
-impl fmt::Debug for RawEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { event_type, version, payload, context } = self;
-        f.debug_struct("RawEvent")
-            .field("event_type", event_type)
-            .field("version", version)
-            .field("payload", &format_args!("{}", redacted(event_type, *version, payload)))
-            .field("context", context)
-            .finish()
-    }
-}
-
+// This impl is here because redaction depends on the event registry, which depends on `Envelope`.
 impl fmt::Debug for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { context, event_type, schema_version, payload } = self;

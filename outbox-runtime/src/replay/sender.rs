@@ -208,7 +208,7 @@ fn check_payload(event: &Envelope) -> Result<(), DecodeError> {
     if event.event_type == SKIPPED_EVENT {
         return Ok(());
     }
-    match event::check_decodable(&event.clone().into_raw()) {
+    match event::check_decodable(event) {
         // Another binary wrote the event, and its consumers may be able to decode it.
         Err(DecodeError::NewerVersion { .. } | DecodeError::OlderVersion { .. } | DecodeError::UnknownType { .. }) => {
             Ok(())

@@ -101,12 +101,12 @@ fn validation_error(envelope: &Envelope) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::{RawEvent, UNREADABLE_EVENT};
+    use crate::event::UNREADABLE_EVENT;
 
     #[test]
     fn invalid_ordering_key_is_unreadable() {
         let decoded_type = |name: &str, value: &str| {
-            let mut sent: Envelope = RawEvent::new("order.paid", 1, json!({})).into();
+            let mut sent = Envelope::new("order.paid", 1, json!({}));
             sent.context.aggregate_sequence = 1;
             let message = CloudEvents::default().encode(&sent);
             let mut attributes: BTreeMap<String, String> =
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn sequence_below_one_is_unreadable() {
         let decoded_type = |sequence: i64| {
-            let mut sent: Envelope = RawEvent::new("order.paid", 1, json!({})).into();
+            let mut sent = Envelope::new("order.paid", 1, json!({}));
             sent.context.aggregate_sequence = sequence;
             let message = CloudEvents::default().encode(&sent);
             let attributes = message.attributes.into_iter().map(|(name, value)| (name.into_owned(), value)).collect();

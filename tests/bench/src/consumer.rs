@@ -163,7 +163,7 @@ pub(crate) fn generate_events(events: u32, aggregates: u32) -> Result<Vec<Envelo
         event.context.aggregate_id = (index % aggregates).to_string();
         event.context.aggregate_sequence = (index / aggregates + 1).into();
         event.context.occurred_at = chrono::Utc::now();
-        Ok(event.into())
+        Ok(event)
     };
     (0..events).map(event).collect()
 }

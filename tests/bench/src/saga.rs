@@ -169,7 +169,7 @@ fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<
         event.context.aggregate_id = id.to_string();
         event.context.aggregate_sequence = sequence;
         event.context.occurred_at = chrono::Utc::now();
-        event.into()
+        event
     };
     ids.iter().map(event).collect()
 }

@@ -43,7 +43,7 @@ impl<'b, B: Broker> Session<'b, B> {
         event.context.aggregate_type.clone_from(&self.name);
         aggregate.clone_into(&mut event.context.aggregate_id);
         event.context.aggregate_sequence = sequence;
-        event.into()
+        event
     }
 
     /// Publishes an event, retrying like a relay while the broker is unavailable.

@@ -131,7 +131,7 @@ async fn run_pipeline<H: BrokerHarness>(
         let publisher = harness.publisher().await?;
         // Warm up with an event type that the consumer does not handle. Retry, because some brokers reject messages
         // until the consumer has subscribed.
-        let warmup = RawEvent::new("bench.hello", 1, serde_json::Value::Null).into();
+        let warmup = RawEvent::new("bench.hello", 1, serde_json::Value::Null);
         while publisher.publish(&warmup).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -142,7 +142,7 @@ impl Row {
     fn new(context: EventContext, event_type: String, version: i32, payload: serde_json::Value) -> Self {
         let mut event = RawEvent::new(event_type, u16::try_from(version).unwrap_or_default(), payload);
         event.context = context;
-        Self(event.into())
+        Self(event)
     }
 }
 

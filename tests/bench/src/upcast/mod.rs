@@ -32,7 +32,7 @@ enum Variant {
 pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
     let old = RawEvent::new(Shipped::TYPE, 1, shipment::version_1());
     let new = RawEvent::new(Shipped::TYPE, Shipped::VERSION, shipment::version_5());
-    let (ours, baseline) = (Shipped::load(&old)?, shipment::handwritten(old.version, old.payload.clone())?);
+    let (ours, baseline) = (Shipped::load(&old)?, shipment::handwritten(old.schema_version, old.payload.clone())?);
     ensure!(
         serde_json::to_value(&ours)? == serde_json::to_value(&baseline)?,
         "results differ: {ours:?} and {baseline:?}"
@@ -44,7 +44,7 @@ pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
         Variant::Old => nanos_per_decode(payloads, &old, |event| Ok(Shipped::load(&event)?)),
         Variant::New => nanos_per_decode(payloads, &new, |event| Ok(Shipped::load(&event)?)),
         Variant::Handwritten => {
-            nanos_per_decode(payloads, &old, |event| Ok(shipment::handwritten(event.version, event.payload)?))
+            nanos_per_decode(payloads, &old, |event| Ok(shipment::handwritten(event.schema_version, event.payload)?))
         }
     };
     case.measure(options, run_once).await?;
