@@ -27,7 +27,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -63,7 +63,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV2 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV1>(raw)
     }
@@ -99,7 +99,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV3 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV2>(raw)
     }
@@ -133,7 +133,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV4 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV3>(raw)
     }
@@ -145,7 +145,7 @@ impl ::outbox_runtime::Payload for PurchasePlaced {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV4>(raw)
     }
@@ -300,7 +300,7 @@ impl ::outbox_runtime::Payload for GuestRegisteredV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -336,7 +336,7 @@ impl ::outbox_runtime::Payload for GuestRegisteredV2 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, GuestRegisteredV1>(raw)
     }
@@ -348,7 +348,7 @@ impl ::outbox_runtime::Payload for GuestRegistered {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, GuestRegisteredV2>(raw)
     }
@@ -448,7 +448,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -461,7 +461,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV2 {
     const RETIRED: bool = true;
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV1>(raw)
     }
@@ -527,7 +527,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV3 {
     }
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV2>(raw)
     }
@@ -544,7 +544,7 @@ impl ::outbox_runtime::Payload for InvoiceSent {
     }
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV3>(raw)
     }
@@ -629,7 +629,7 @@ impl ::outbox_runtime::Payload for CrateSentV1 {
     const FORMERLY: &'static [&'static str] = &["package.sent", "box.sent"];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::json::<Self>(raw).map(Self)
     }
@@ -650,7 +650,7 @@ impl ::outbox_runtime::Payload for CrateSentV2 {
     const FORMERLY: &'static [&'static str] = &["package.sent", "box.sent"];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::json_or_upcast::<Self, CrateSentV1>(raw, Self)
     }
@@ -680,7 +680,7 @@ impl ::outbox_runtime::Payload for CrateSentV3 {
     const FORMERLY: &'static [&'static str] = &["package.sent", "box.sent"];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CrateSentV2>(raw)
     }
@@ -692,7 +692,7 @@ impl ::outbox_runtime::Payload for CrateSent {
     const FORMERLY: &'static [&'static str] = &["package.sent", "box.sent"];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CrateSentV3>(raw)
     }
@@ -775,7 +775,7 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     const RETIRED: bool = true;
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -804,7 +804,7 @@ impl ::outbox_runtime::Payload for SeatTaken {
     }
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SeatTakenV1>(raw)
     }
@@ -874,7 +874,7 @@ impl ::outbox_runtime::Payload for WireFormedV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -918,7 +918,7 @@ impl ::outbox_runtime::Payload for WireFormedV2 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, WireFormedV1>(raw)
     }
@@ -930,7 +930,7 @@ impl ::outbox_runtime::Payload for WireFormed {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, WireFormedV2>(raw)
     }
@@ -1053,7 +1053,7 @@ impl ::outbox_runtime::Payload for TimerStartedV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -1065,7 +1065,7 @@ impl ::outbox_runtime::Payload for TimerStarted {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, TimerStartedV1>(raw)
     }
@@ -1132,7 +1132,7 @@ impl ::outbox_runtime::Payload for FlatLaidV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -1144,7 +1144,7 @@ impl ::outbox_runtime::Payload for FlatLaid {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, FlatLaidV1>(raw)
     }
@@ -1214,7 +1214,7 @@ impl ::outbox_runtime::Payload for BadgePrintedV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -1226,7 +1226,7 @@ impl ::outbox_runtime::Payload for BadgePrinted {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, BadgePrintedV1>(raw)
     }
@@ -1301,7 +1301,7 @@ impl ::outbox_runtime::Payload for CoinMintedV1 {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -1313,7 +1313,7 @@ impl ::outbox_runtime::Payload for CoinMinted {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CoinMintedV1>(raw)
     }
@@ -1364,7 +1364,7 @@ impl ::outbox_runtime::EventSet for History {
     }
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,

@@ -5,7 +5,7 @@ impl ::outbox_runtime::Payload for CustomerRenamed {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -32,7 +32,7 @@ impl ::outbox_runtime::Payload for CustomerMoved {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -60,7 +60,7 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     const RETIRED: bool = true;
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -91,7 +91,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
     }
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
@@ -190,7 +190,7 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
     }
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
@@ -219,7 +219,7 @@ impl ::core::convert::From<CustomerMoved> for OnlyMoves {
 impl ::outbox_runtime::EventSet for Nothing {
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),

@@ -227,7 +227,7 @@ impl ::outbox_runtime::EventSet for CartLineEvent {
     }
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,

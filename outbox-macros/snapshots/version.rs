@@ -5,7 +5,7 @@ impl ::outbox_runtime::Payload for AccountDebited {
     const FORMERLY: &'static [&'static str] = &[];
     #[inline]
     fn load(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
@@ -277,7 +277,7 @@ impl ::outbox_runtime::EventSet for AccountEvent {
     }
     #[inline]
     fn decode(
-        raw: &::outbox_runtime::RawEvent,
+        raw: &::outbox_runtime::Envelope,
     ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,

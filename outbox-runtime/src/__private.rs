@@ -20,7 +20,7 @@ pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
 pub use crate::{aggregate::generated::*, db::ConnectionRef};
 use crate::{
     event,
-    event::{BoxError, DecodeError, Payload, RawEvent, UpcastFrom},
+    event::{BoxError, DecodeError, Envelope, Payload, UpcastFrom},
 };
 
 /// The payload of an old event version that no longer has a struct.
@@ -40,17 +40,17 @@ impl<T: OptionalField> OptionalField for Box<T> {}
 impl<T: OptionalField> OptionalField for Arc<T> {}
 
 /// Deserializes `raw`, which must have version `P::VERSION`.
-pub fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
+pub fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
     crate::event::parse(raw)
 }
 
 /// Returns whether the type of `raw` is `event_type` or one of its former names.
-pub fn has_type(raw: &RawEvent, event_type: &str, formerly: &[&str]) -> bool {
+pub fn has_type(raw: &Envelope, event_type: &str, formerly: &[&str]) -> bool {
     event::has_type(raw, event_type, formerly)
 }
 
 /// Deserializes `raw`, upcasting it if it is older than `P::VERSION`.
-pub fn parse_or_upcast<P, Old>(raw: &RawEvent) -> Result<P, DecodeError>
+pub fn parse_or_upcast<P, Old>(raw: &Envelope) -> Result<P, DecodeError>
 where
     P: Payload + DeserializeOwned + UpcastFrom<Old>,
     Old: Payload,
@@ -59,12 +59,12 @@ where
 }
 
 /// Returns the payload of `raw`, which must have version `P::VERSION`.
-pub fn json<P: Payload>(raw: &RawEvent) -> Result<Json, DecodeError> {
+pub fn json<P: Payload>(raw: &Envelope) -> Result<Json, DecodeError> {
     event::check_type_and_version::<P>(raw).map(|()| raw.payload.clone())
 }
 
 /// Decodes like [`parse_or_upcast`], for a version that is represented as [`Json`].
-pub fn json_or_upcast<P, Old>(raw: &RawEvent, new: fn(Json) -> P) -> Result<P, DecodeError>
+pub fn json_or_upcast<P, Old>(raw: &Envelope, new: fn(Json) -> P) -> Result<P, DecodeError>
 where
     P: Payload + UpcastFrom<Old>,
     Old: Payload,
@@ -73,7 +73,7 @@ where
 }
 
 /// Decodes `raw` as `P` and converts it to a consumer's own type.
-pub fn load_view<P, View>(raw: &RawEvent) -> Result<View, DecodeError>
+pub fn load_view<P, View>(raw: &Envelope) -> Result<View, DecodeError>
 where
     P: Payload,
     View: TryFrom<P>,
@@ -91,11 +91,11 @@ pub fn from_json<P: Payload + DeserializeOwned>(json: &Json) -> Result<P, BoxErr
     Ok(event::deserialize_payload(json)?)
 }
 
-fn is_older<P: Payload>(raw: &RawEvent) -> bool {
+fn is_older<P: Payload>(raw: &Envelope) -> bool {
     event::has_type_of::<P>(raw) && (1..P::VERSION).contains(&raw.schema_version)
 }
 
-fn upcast<P, Old>(raw: &RawEvent) -> Result<P, DecodeError>
+fn upcast<P, Old>(raw: &Envelope) -> Result<P, DecodeError>
 where
     P: Payload + UpcastFrom<Old>,
     Old: Payload,
@@ -104,7 +104,7 @@ where
     let old = if event::has_type_of::<Old>(raw) {
         Old::load(raw)?
     } else {
-        Old::load(&RawEvent { event_type: Old::TYPE.to_owned(), ..raw.clone() })?
+        Old::load(&Envelope { event_type: Old::TYPE.to_owned(), ..raw.clone() })?
     };
     P::upcast_from(old, &raw.context).map_err(|source| DecodeError::Upcast {
         event_type: P::TYPE,

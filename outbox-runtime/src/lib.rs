@@ -99,7 +99,7 @@ pub use event::{
     CloudEventMessage, CloudEvents, DecodeError, DomainEvent, DuplicateEventError, Envelope, EventContext,
     EventDescriptor, EventOf, EventSet, ExternalFrom, ExternalFromJson, HeaderError, Headers, MAX_AGGREGATE_ID,
     MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError,
-    REPLAY_HEADER, RawEvent, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, UpcasterError, redacted,
+    REPLAY_HEADER, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, UpcasterError, redacted,
 };
 #[cfg(feature = "cdc")]
 pub use notify::CdcError;
@@ -124,7 +124,7 @@ pub use outbox_macros::DomainEvent;
 /// Derives `EventSet` for an enum that lists the events a consumer handles.
 ///
 /// ```
-/// use outbox_runtime::{RawEvent, prelude::*};
+/// use outbox_runtime::{Envelope, prelude::*};
 ///
 /// #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "customer.moved", version = 1)]
@@ -135,7 +135,7 @@ pub use outbox_macros::DomainEvent;
 /// pub enum AddressBookEvent {
 ///     Moved(CustomerMoved),
 /// }
-/// let raw = RawEvent::new("customer.moved", 1, serde_json::json!({"city": "Pune"}));
+/// let raw = Envelope::new("customer.moved", 1, serde_json::json!({"city": "Pune"}));
 /// assert_eq!(AddressBookEvent::decode(&raw)?.len(), 1);
 /// # Ok::<(), outbox_runtime::DecodeError>(())
 /// ```

@@ -8,7 +8,7 @@ use outbox_brokers::rdkafka::{
     producer::{FutureProducer, FutureRecord},
 };
 use outbox_runtime::{
-    Append as _, Consumer, Delivery, RawEvent, Tx, TxPolicy,
+    Append as _, Consumer, Delivery, Envelope, Tx, TxPolicy,
     admin::{self, Cleanup, CleanupError, Severity},
     testing::conformance::Broker as _,
     transact, with_headers,
@@ -155,7 +155,7 @@ async fn consumer_applies_every_event_through_a_restart_and_a_lost_slot() {
 
     let (sender, mut applied) = mpsc::unbounded_channel();
     let consumer = Consumer::builder(TestDb::new(Kind::Postgres).await.conn, "audit")
-        .on(async move |event: RawEvent, _: Delivery, _: &Tx| Ok(sender.send(event)?));
+        .on(async move |event: Envelope, _: Delivery, _: &Tx| Ok(sender.send(event)?));
     let status = consumer.status();
     tokio::spawn(consumer.run(kafka.source("audit").await.unwrap()));
     let mut expect_applied = async |count: usize| {

@@ -4,7 +4,7 @@ use outbox_brokers::{
     KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource, async_nats::ConnectOptions,
     rdkafka::ClientConfig, redis::Client,
 };
-use outbox_runtime::{RawEvent, prelude::*, testing::conformance::Broker as _};
+use outbox_runtime::{Envelope, prelude::*, testing::conformance::Broker as _};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     support::{Kind, TestDb},
 };
 
-async fn accept(_: RawEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
+async fn accept(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Upcasting of events that an older producer published through a broker.
 
 use outbox_brokers::NatsSource;
-use outbox_runtime::{Consumer, Publisher as _, RawEvent, prelude::*, testing::conformance::Broker as _};
+use outbox_runtime::{Consumer, Envelope, Publisher as _, prelude::*, testing::conformance::Broker as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
@@ -27,7 +27,7 @@ enum PriceEvent {
 #[ignore = "requires a broker"]
 async fn v6_consumer_upcasts_event_from_broker() {
     let (db, nats) = (TestDb::new(Kind::Sqlite).await, Nats::start().await);
-    let mut event = RawEvent::new("price.set", 1, serde_json::json!({ "amount": 4_200 }));
+    let mut event = Envelope::new("price.set", 1, serde_json::json!({ "amount": 4_200 }));
     event.context.event_id = Uuid::now_v7();
     event.context.aggregate_type = "item".into();
     event.context.aggregate_id = "7".into();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    ConsumerStatus, DecodeError, Delivery, Envelope, EventSet, HandlerError, Incoming, RawEvent, RetryPolicy, Tx,
+    ConsumerStatus, DecodeError, Delivery, Envelope, EventSet, HandlerError, Incoming, RetryPolicy, Tx,
 };
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr};
 use tokio::sync::{mpsc, watch};
@@ -21,7 +21,7 @@ pub struct Added<const NEWEST: u16 = 1> {
 }
 
 impl<const NEWEST: u16> EventSet for Added<NEWEST> {
-    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
         const TYPE: &str = "ledger.added";
         match &*raw.event_type {
             "ledger.nothing" => Ok(Vec::new()),
@@ -40,7 +40,7 @@ pub fn event(aggregate: &str, sequence: i64) -> Envelope {
 }
 
 pub fn event_of(ty: &str, version: u16, aggregate: &str, sequence: i64) -> Envelope {
-    let mut raw = RawEvent::new(ty, version, serde_json::json!({ "amount": sequence }));
+    let mut raw = Envelope::new(ty, version, serde_json::json!({ "amount": sequence }));
     raw.context.event_id = Uuid::now_v7();
     raw.context.aggregate_type = "ledger".into();
     raw.context.aggregate_id = aggregate.into();

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use outbox_runtime::{Consumer, DecodeError, Delivery, EventSet, RawEvent, Tx, UnknownTypes};
+use outbox_runtime::{Consumer, DecodeError, Delivery, Envelope, EventSet, Tx, UnknownTypes};
 use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 
 use super::fixture::*;
@@ -16,7 +16,7 @@ use crate::support::{Kind, TestDb, each_database};
 struct Closed;
 
 impl EventSet for Closed {
-    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
         if raw.event_type == "ledger.closed" { Ok(vec![Self]) } else { Err(DecodeError::unknown_type(&raw.event_type)) }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use outbox_runtime::{
-    CallError, ConsumeError, Handled, Handler, Next, RawEvent, SKIPPED_EVENT, admin::repair, permanent, prelude::*,
+    CallError, ConsumeError, Envelope, Handled, Handler, Next, SKIPPED_EVENT, admin::repair, permanent, prelude::*,
 };
 use serde_json::json;
 
@@ -47,7 +47,7 @@ each_database! {
     async fn raw_handler_receives_everything_except_skip_markers(db: TestDb) {
         make_ledger(&db.conn).await;
         let consumer =
-            Consumer::builder(db.conn.clone(), "audit").on(async |raw: RawEvent, delivery: Delivery, tx: &Tx| {
+            Consumer::builder(db.conn.clone(), "audit").on(async |raw: Envelope, delivery: Delivery, tx: &Tx| {
                 let amount = raw.payload["amount"].as_i64().context("no amount")?;
                 add::<1>(Added { amount }, delivery, tx).await?;
                 Ok(())

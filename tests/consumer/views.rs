@@ -1,7 +1,7 @@
 //! Consumers whose types and versions differ from the producer's.
 
 use outbox_runtime::{
-    COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError, NotCancelSafe, OlderVersions, RawEvent, UnknownTypes,
+    COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError, Envelope, NotCancelSafe, OlderVersions, UnknownTypes,
     admin::repair::{self, Audit, Target},
     prelude::*,
 };
@@ -76,7 +76,7 @@ fn compatible_with(oldest: &str, mut event: Envelope) -> Envelope {
 
 #[test]
 fn mapping_reads_every_version_of_the_producer() {
-    let decode = |version, amount: i64| Billing::decode(&RawEvent::new(TYPE, version, json!({ "amount": amount })));
+    let decode = |version, amount: i64| Billing::decode(&Envelope::new(TYPE, version, json!({ "amount": amount })));
     for version in 1..=4 {
         assert_eq!(decode(version, 7).unwrap(), [Billing::Credit(Credit(7))]);
     }

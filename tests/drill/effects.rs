@@ -1,8 +1,6 @@
 //! A consumer is killed during or after a call to a payment gateway.
 
-use outbox_runtime::{
-    ConsumeError, Consumer, DecodeError, Delivery, Effects, Envelope, EventSet, Incoming, RawEvent, Tx,
-};
+use outbox_runtime::{ConsumeError, Consumer, DecodeError, Delivery, Effects, Envelope, EventSet, Incoming, Tx};
 use sea_orm::DatabaseConnection;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -15,7 +13,7 @@ use crate::support::{
 
 struct Order;
 impl EventSet for Order {
-    fn decode(_: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+    fn decode(_: &Envelope) -> Result<Vec<Self>, DecodeError> {
         Ok(vec![Self])
     }
 }
@@ -52,7 +50,7 @@ async fn assert_charged_once(kind: Kind) {
     let db = TestDb::new(kind).await;
     let gateway = Gateway::start().await;
     for (aggregate, kill_during_call, orders) in [("a", true, 2), ("b", false, 3)] {
-        let mut event = RawEvent::new("order.placed", 1, serde_json::json!({}));
+        let mut event = Envelope::new("order.placed", 1, serde_json::json!({}));
         event.context.event_id = Uuid::now_v7();
         (event.context.aggregate_type, event.context.aggregate_id) = ("order".into(), aggregate.into());
         event.context.aggregate_sequence = 1;

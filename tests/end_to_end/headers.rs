@@ -1,7 +1,7 @@
 //! Custom headers, from `emit` and `save` to a handler.
 
 use outbox_runtime::{
-    Consumer, Delivery, HeaderError, Headers, LocalBus, RawEvent, SaveError, Tx, correlated, with_headers,
+    Consumer, Delivery, Envelope, HeaderError, Headers, LocalBus, SaveError, Tx, correlated, with_headers,
 };
 
 use crate::{
@@ -36,7 +36,7 @@ each_database! {
         let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
         let consumer = Consumer::builder(db.conn.clone(), "audit")
             .on(forward_tenant)
-            .on(async move |_: RawEvent, delivery: Delivery, _: &Tx| Ok(sender.send(delivery.headers().clone())?));
+            .on(async move |_: Envelope, delivery: Delivery, _: &Tx| Ok(sender.send(delivery.headers().clone())?));
         tokio::spawn(consumer.run(bus.source("audit").unwrap()));
         let relay = fast_relay(&db.conn, bus).start().await.unwrap();
         let (tenant, request) = (("tenant", "acme"), ("correlationid", "request-17"));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
-use outbox_runtime::{CloudEvents, Envelope, EventDescriptor, RawEvent};
+use outbox_runtime::{CloudEvents, Envelope, EventDescriptor};
 use proptest::{collection::btree_map, prelude::*, sample::select};
 use serde_json::{Map, Value};
 
@@ -47,7 +47,7 @@ prop_compose! {
         payload in json(),
     ) -> Envelope {
         let (aggregate_type, aggregate_id, event_type) = names;
-        let mut event = RawEvent::new(event_type, schema_version, payload);
+        let mut event = Envelope::new(event_type, schema_version, payload);
         let context = &mut event.context;
         context.event_id = uuid::Uuid::from_u128(id);
         (context.aggregate_type, context.aggregate_id) = (aggregate_type, aggregate_id);
@@ -109,7 +109,7 @@ proptest! {
         version in prop_oneof![0..8_u16, any::<u16>()],
         payload in json(),
     ) {
-        let result = (event.check)(&RawEvent::new(event.event_type, version, payload));
+        let result = (event.check)(&Envelope::new(event.event_type, version, payload));
         prop_assert!(version <= event.latest_version || result.is_err());
     }
 }

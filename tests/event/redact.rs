@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
-    DecodeError, EventDescriptor, RawEvent,
+    DecodeError, Envelope, EventDescriptor,
     admin::{
         AdminError,
         repair::{self, Audit, Target},
@@ -83,7 +83,7 @@ proptest! {
         let fields = secret_names.iter().copied().zip(secrets.iter().cloned()).chain(visible);
         // Serde can also deserialize a struct from an array.
         let payload = if is_array { secrets.clone().into() } else { fields.collect() };
-        let raw = RawEvent::new(ty, version, payload);
+        let raw = Envelope::new(ty, version, payload);
         let shown = redacted(ty, version, &raw.payload);
         if !is_array {
             assert!(visible_names.iter().all(|name| shown[name] == "not secret"), "{shown}");
@@ -96,7 +96,7 @@ proptest! {
 
 #[test]
 fn decode_errors_keep_non_secret_details() {
-    let load = |payload| PassportShown::load(&RawEvent::new("passport.shown", 4, payload)).unwrap_err();
+    let load = |payload| PassportShown::load(&Envelope::new("passport.shown", 4, payload)).unwrap_err();
     let error = load(json!({ "documentNumber": "s3cr3t", "sort": "P", "country": 5 }));
     assert!(error_chain(&error).contains("invalid type: integer `5`"), "{error:?}");
     let error = load(json!({ "documentNumber": 987_654, "sort": "P", "country": "IN" }));

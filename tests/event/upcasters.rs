@@ -4,7 +4,7 @@
 use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
 use meter_upcasters as _;
 use outbox_runtime::{
-    ConsumeError, EventDescriptor, RawEvent, UpcasterError,
+    ConsumeError, Envelope, EventDescriptor, UpcasterError,
     admin::{AdminError, repair::Replacement},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
@@ -125,7 +125,7 @@ async fn startup_error(consumer: Consumer) -> UpcasterError {
 fn json_and_typed_upcasters_form_one_chain() {
     let payloads = [json!(["7"]), json!("7"), json!({ "amount": "7" }), json!({ "amount": 7 })];
     for (version, payload) in (1..).zip(payloads) {
-        assert_eq!(Fare::load(&RawEvent::new("fare.fixed", version, payload)).unwrap().amount, 7);
+        assert_eq!(Fare::load(&Envelope::new("fare.fixed", version, payload)).unwrap().amount, 7);
     }
 }
 

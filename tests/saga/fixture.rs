@@ -7,7 +7,7 @@ use checkout::{
     shop::{self, Checkout},
 };
 use outbox_runtime::{
-    ConsumeError, Consumer, ConsumerStatus, DomainEvent, Envelope, RawEvent,
+    ConsumeError, Consumer, ConsumerStatus, DomainEvent, Envelope,
     admin::sagas::{self, SagaInstance},
     saga::{Saga, SagaBuilder, StartPoint},
 };
@@ -41,7 +41,7 @@ pub fn charged(order: i32) -> Charged {
 
 /// Wraps `event` as the first event of a new aggregate.
 pub fn envelope<E: DomainEvent>(event: &E) -> Envelope {
-    let mut raw = RawEvent::new(E::TYPE, E::VERSION, serde_json::to_value(event).unwrap());
+    let mut raw = Envelope::new(E::TYPE, E::VERSION, serde_json::to_value(event).unwrap());
     raw.context.event_id = Uuid::now_v7();
     raw.context.aggregate_type = "participant".into();
     raw.context.aggregate_id = raw.context.event_id.to_string();

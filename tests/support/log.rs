@@ -1,6 +1,6 @@
 //! Helpers that inspect the outbox tables with plain SQL.
 
-use outbox_runtime::{EventSet, RawEvent};
+use outbox_runtime::{Envelope, EventSet};
 use sea_orm::{ConnectionTrait as _, Statement};
 
 use super::{Kind, TestDb, adapt_casts};
@@ -22,7 +22,7 @@ pub struct Logged {
 impl Logged {
     pub fn decode<S: EventSet>(&self) -> Vec<S> {
         let version = u16::try_from(self.version).unwrap();
-        S::decode(&RawEvent::new(self.event_type.clone(), version, self.payload.clone())).unwrap()
+        S::decode(&Envelope::new(self.event_type.clone(), version, self.payload.clone())).unwrap()
     }
 }
 

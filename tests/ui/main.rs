@@ -9,7 +9,7 @@ mod upcast;
 
 use std::{fs, path::Path};
 
-use outbox_runtime::{Aggregate, DecodeError, EventDescriptor, EventSet, RawEvent};
+use outbox_runtime::{Aggregate, DecodeError, Envelope, EventDescriptor, EventSet};
 use outbox_ui_tests::{
     event_set::CustomerEvent, formerly::Member, nested::Cart, new_format_above::Order, reads::BillEvent,
 };
@@ -42,8 +42,8 @@ fn every_passing_file_is_compiled() -> std::io::Result<()> {
     Ok(())
 }
 
-fn raw(ty: &str, payload: Value) -> RawEvent {
-    RawEvent::new(ty, 1, payload)
+fn raw(ty: &str, payload: Value) -> Envelope {
+    Envelope::new(ty, 1, payload)
 }
 
 #[test]

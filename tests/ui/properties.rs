@@ -5,7 +5,7 @@
 use std::{fs, path::Path};
 
 use outbox_runtime::{
-    DomainEvent, EventDescriptor, Payload, RawEvent,
+    DomainEvent, Envelope, EventDescriptor, Payload,
     schema::{SchemaLock, random_payload},
 };
 use outbox_ui_tests::{
@@ -73,18 +73,18 @@ fn generated_payloads_match_their_schemas() {
 #[test]
 fn every_version_of_long_changelog_decodes() {
     let first = json!({ "a": 1, "gone": null, "old": true });
-    let told = SagaTold::load(&RawEvent::new("saga.told", 1, first)).unwrap();
+    let told = SagaTold::load(&Envelope::new("saga.told", 1, first)).unwrap();
     assert_eq!(told, SagaTold { first: 1, second: 2, newest: true, text: "told".into() });
     let file: Value = serde_json::from_str(&fs::read_to_string(schema_dir().join("saga.told.json")).unwrap()).unwrap();
     for version in 1..=20_u16 {
         let payload = random_payload(&file[version.to_string()], version.into()).unwrap();
-        SagaTold::load(&RawEvent::new("saga.told", version, payload)).unwrap();
+        SagaTold::load(&Envelope::new("saga.told", version, payload)).unwrap();
     }
 }
 
 /// Asserts that `event` is unchanged after serializing and decoding it.
 fn round_trip<E: DomainEvent + PartialEq + std::fmt::Debug>(event: &E) -> Result<(), TestCaseError> {
-    let stored = RawEvent::new(E::TYPE, E::VERSION, serde_json::to_value(event).unwrap());
+    let stored = Envelope::new(E::TYPE, E::VERSION, serde_json::to_value(event).unwrap());
     prop_assert_eq!(&E::load(&stored).unwrap(), event);
     Ok(())
 }
@@ -114,7 +114,7 @@ proptest! {
         (id, amount, coupon) in (any::<u64>(), any::<i64>(), any::<Option<String>>()),
     ) {
         let stored = json!({ "order_id": id, "amount": amount, "coupon": coupon });
-        let load = || PurchasePlaced::load(&RawEvent::new("purchase.placed", 1, stored.clone())).unwrap();
+        let load = || PurchasePlaced::load(&Envelope::new("purchase.placed", 1, stored.clone())).unwrap();
         prop_assert_eq!(load(), load());
         prop_assert_eq!(
             load(),

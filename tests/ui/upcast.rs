@@ -2,7 +2,7 @@
 
 #![allow(clippy::panic, clippy::indexing_slicing)]
 
-use outbox_runtime::{DecodeError, EventDescriptor, EventSet, Payload, RawEvent};
+use outbox_runtime::{DecodeError, Envelope, EventDescriptor, EventSet, Payload};
 use outbox_ui_tests::changelog::{
     BadgePrinted, BadgeSize, CoinMinted, CrateSent, Currency, FlatLaid, GuestRegistered, History, InvoiceSent,
     InvoiceSentV2, Money, PurchasePlaced, SeatTaken, Shape, TimerStarted, WireFormed,
@@ -10,7 +10,7 @@ use outbox_ui_tests::changelog::{
 use serde_json::{Value, json};
 
 fn load<P: Payload>(version: u16, payload: Value) -> Result<P, DecodeError> {
-    P::load(&RawEvent::new(P::TYPE, version, payload))
+    P::load(&Envelope::new(P::TYPE, version, payload))
 }
 
 #[test]
@@ -71,13 +71,13 @@ fn versions_without_struct_upcast_as_json() -> Result<(), DecodeError> {
 fn renamed_event_decodes_under_former_names() -> Result<(), DecodeError> {
     for name in ["crate.sent", "package.sent", "box.sent"] {
         for (version, payload) in [(1, json!({ "kilograms": 1 })), (3, json!({ "weight": { "grams": 1_000 } }))] {
-            let raw = RawEvent::new(name, version, payload);
+            let raw = Envelope::new(name, version, payload);
             let events = History::decode(&raw)?;
             assert!(matches!(&events[..], [History::Crate(parcel)] if parcel.weight.grams == 1_000), "{events:?}");
         }
         assert!(EventDescriptor::find(name).is_some_and(|known| known.event_type == "crate.sent"));
     }
-    let other = RawEvent::new("bag.sent", 1, json!({}));
+    let other = Envelope::new("bag.sent", 1, json!({}));
     assert!(
         matches!(History::decode(&other), Err(DecodeError::UnknownType { event_type, .. }) if event_type == "bag.sent")
     );

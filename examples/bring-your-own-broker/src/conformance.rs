@@ -3,7 +3,7 @@
 use std::fs;
 
 use outbox_runtime::{
-    RawEvent, SourceError,
+    Envelope, SourceError,
     prelude::*,
     testing::conformance::{Broker, Case, check},
 };
@@ -60,7 +60,7 @@ async fn spool_passes_conformance_suite() -> Result<(), BoxError> {
 async fn standby_source_takes_over_unacknowledged_event() -> Result<(), BoxError> {
     let broker = TestBroker::new()?;
     let spool = broker.spool();
-    spool.publish(&RawEvent::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" }))).await?;
+    spool.publish(&Envelope::new("parcel.passed", 1, serde_json::json!({ "town": "Ghent" }))).await?;
     let (mut first, mut second) = (spool.source(), spool.source());
     let unacked = first.next().await?;
     assert!(unacked.is_some());

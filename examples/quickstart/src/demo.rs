@@ -3,7 +3,7 @@
 
 use anyhow::{Context as _, Result};
 use outbox_runtime::{
-    RawEvent,
+    Envelope,
     admin::events::{self, EventFilter},
     prelude::*,
 };
@@ -39,7 +39,7 @@ pub struct PurchaseRefunded {
 
 /// Decodes a version 1 payload into the current struct and prints both.
 pub fn print_upcast() -> Result<()> {
-    let old = RawEvent::new(PurchaseRefunded::TYPE, 1, json!({ "amount": 2_648, "customer": 1 }));
+    let old = Envelope::new(PurchaseRefunded::TYPE, 1, json!({ "amount": 2_648, "customer": 1 }));
     let current = PurchaseRefunded::load(&old)?;
     println!("version {}: {}", old.schema_version, old.payload);
     println!("changes:   renamed `amount` to `cents`, added `currency`");

@@ -12,7 +12,7 @@ pub mod renamed;
 pub mod retyped;
 pub mod split;
 
-use outbox_runtime::{BoxError, EventSet, RawEvent};
+use outbox_runtime::{BoxError, Envelope, EventSet};
 use serde_json::Value;
 
 /// Decodes a stored payload and upcasts it to the current version.
@@ -20,5 +20,5 @@ use serde_json::Value;
 /// # Errors
 /// Returns any error from [`EventSet::decode`].
 pub fn decode<E: EventSet>(event_type: &str, version: u16, payload: &Value) -> Result<Vec<E>, BoxError> {
-    Ok(E::decode(&RawEvent::new(event_type, version, payload.clone()))?)
+    Ok(E::decode(&Envelope::new(event_type, version, payload.clone()))?)
 }

@@ -50,7 +50,7 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             #required_upcasters
             #[inline]
             fn decode(
-                raw: &#krate::RawEvent,
+                raw: &#krate::Envelope,
             ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::DecodeError> {
                 #(#decode_arms)*
                 #(#splits)*

@@ -18,7 +18,7 @@ use super::{
     payload::{self, Visibility},
 };
 use outbox_runtime::{
-    EventDescriptor, RawEvent,
+    Envelope, EventDescriptor,
     admin::{
         self, AdminError, Schema, catalogue,
         repair::{self, Change, Reason, Replacement, StuckEvent},
@@ -142,8 +142,8 @@ fn reason_badge(reason: &Reason) -> Markup {
     badge(if resolves_itself { "warning" } else { "problem" }, reason)
 }
 
-fn raw_event(event: &StuckEvent) -> RawEvent {
-    let mut raw = RawEvent::new(&event.event_type, event.schema_version, event.payload.clone());
+fn raw_event(event: &StuckEvent) -> Envelope {
+    let mut raw = Envelope::new(&event.event_type, event.schema_version, event.payload.clone());
     let context = &mut raw.context;
     (context.event_id, context.aggregate_sequence) = (event.event_id, event.aggregate_sequence);
     (context.aggregate_type, context.aggregate_id) = (event.aggregate_type.clone(), event.aggregate_id.clone());

@@ -16,7 +16,7 @@ use super::{
     payload::{self, Visibility},
 };
 use outbox_runtime::{
-    ArchivedEvent, RawEvent,
+    ArchivedEvent, Envelope,
     admin::{
         self, Schema,
         events::{self, EventFilter, EventState, LoggedEvent},
@@ -218,8 +218,8 @@ pub(super) async fn show(
     Ok(context.page("events", &event.event_type, &body))
 }
 
-fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> RawEvent {
-    let mut event = RawEvent::new(&stored.event_type, u16::try_from(version).unwrap_or(0), payload.clone());
+fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> Envelope {
+    let mut event = Envelope::new(&stored.event_type, u16::try_from(version).unwrap_or(0), payload.clone());
     let context = &mut event.context;
     (context.event_id, context.occurred_at) = (stored.event_id, stored.occurred_at);
     (context.aggregate_type, context.aggregate_id) = (stored.aggregate_type.clone(), stored.aggregate_id.clone());

@@ -7,7 +7,7 @@ use super::{
     html::message,
     page::{Context, PageError, chain},
 };
-use outbox_runtime::{DecodeError, EventDescriptor, RawEvent, admin::catalogue, redacted};
+use outbox_runtime::{DecodeError, Envelope, EventDescriptor, admin::catalogue, redacted};
 
 /// Longer payloads are cut off, except in the editor.
 const MAX_DISPLAYED_CHARS: usize = 100_000;
@@ -45,7 +45,7 @@ impl Visibility {
 }
 
 /// Renders a payload, next to its upcast form if this program knows a newer version.
-pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> Markup {
+pub(super) fn panels(title: &str, event: &Envelope, visibility: Visibility) -> Markup {
     let is_revealed = visibility == Visibility::Revealed;
     let upcast = catalogue::upcast(event);
     // A payload of the wrong shape can have a redacted value under any key. An unknown type redacts them all.
@@ -77,7 +77,7 @@ pub(super) fn panels(title: &str, event: &RawEvent, visibility: Visibility) -> M
 
 /// An upcaster can move a redacted value into any field. If the stored payload has one, only the fields that are the
 /// same in its `visible` form are safe to show.
-fn redact_upcast(upcast: &RawEvent, visible: &Value, stored: &Value) -> Value {
+fn redact_upcast(upcast: &Envelope, visible: &Value, stored: &Value) -> Value {
     let mut payload = redacted(&upcast.event_type, upcast.schema_version, &upcast.payload);
     if visible != stored {
         let Value::Object(fields) = &mut payload else { return "[redacted]".into() };

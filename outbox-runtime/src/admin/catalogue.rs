@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::event::{DecodeError, EventDescriptor, RawEvent, diff::diff};
+use crate::event::{DecodeError, Envelope, EventDescriptor, diff::diff};
 
 /// An event type and its versions.
 #[derive(Clone, Debug)]
@@ -46,11 +46,11 @@ pub fn event_types() -> Vec<EventType> {
 ///
 /// # Errors
 /// Returns [`DecodeError`] if the payload does not match its version or an upcaster fails.
-pub fn upcast(event: &RawEvent) -> Result<Option<RawEvent>, DecodeError> {
+pub fn upcast(event: &Envelope) -> Result<Option<Envelope>, DecodeError> {
     let Some(descriptor) = EventDescriptor::find(&event.event_type) else { return Ok(None) };
-    Ok((descriptor.upcast)(event)?.map(|payload| RawEvent {
+    Ok((descriptor.upcast)(event)?.map(|payload| Envelope {
         context: event.context.clone(),
-        ..RawEvent::new(descriptor.event_type, descriptor.latest_version, payload)
+        ..Envelope::new(descriptor.event_type, descriptor.latest_version, payload)
     }))
 }
 

@@ -337,7 +337,7 @@ impl Consumer {
         self.status.subscribe()
     }
 
-    /// Adds a handler for `E`, which is an enum of events, a single event, or [`RawEvent`](crate::RawEvent) for all
+    /// Adds a handler for `E`, which is an enum of events, a single event, or [`Envelope`](crate::Envelope) for all
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
     /// [`permanent`](crate::permanent).
     ///
@@ -345,10 +345,10 @@ impl Consumer {
     /// The handler is cloned for each call.
     ///
     /// ```
-    /// use outbox_runtime::{RawEvent, prelude::*};
+    /// use outbox_runtime::{Envelope, prelude::*};
     ///
     /// fn audit(db: sea_orm::DatabaseConnection) -> Consumer {
-    ///     Consumer::builder(db, "audit").on(async |event: RawEvent, delivery: Delivery, _: &Tx| {
+    ///     Consumer::builder(db, "audit").on(async |event: Envelope, delivery: Delivery, _: &Tx| {
     ///         tracing::info!(event.event_type, aggregate = delivery.aggregate_id(), "received an event");
     ///         Ok(())
     ///     })

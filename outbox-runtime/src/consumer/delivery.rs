@@ -11,7 +11,7 @@ use super::{
     key::{FromAggregateId, KeyError},
 };
 use crate::{
-    event::{Headers, OrderingKey, REPLAY_HEADER, RawEvent},
+    event::{Envelope, Headers, OrderingKey, REPLAY_HEADER},
     store::inbox::effects::StoredResponse,
 };
 
@@ -25,7 +25,7 @@ use crate::{
 #[derive(Clone, Debug)]
 #[doc(alias("message context", "ConsumeContext"))]
 pub struct Delivery {
-    event: Arc<RawEvent>,
+    event: Arc<Envelope>,
     consumer: Arc<str>,
     attempt: u32,
     /// The index among the decoded events. An upcast can split one stored event into several.
@@ -35,7 +35,7 @@ pub struct Delivery {
 }
 
 impl Delivery {
-    pub(crate) fn new(event: Arc<RawEvent>, consumer: Arc<str>, attempt: u32) -> Self {
+    pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
         Self { event, consumer, attempt, part: 0, responses: Arc::default() }
     }
 
@@ -47,7 +47,7 @@ impl Delivery {
         Self { part, ..self.clone() }
     }
 
-    pub(super) fn event(&self) -> &Arc<RawEvent> {
+    pub(super) fn event(&self) -> &Arc<Envelope> {
         &self.event
     }
 

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     db::{StoreError, Tx},
-    event::{DecodeError, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, RawEvent, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -79,7 +79,7 @@ type HandlerCall = Box<dyn for<'t> FnOnce(Delivery, &'t Tx) -> Output<'t> + Send
 type EffectsCall = Box<dyn FnOnce(Delivery, Effects) -> Output<'static> + Send>;
 
 /// Decodes an event for one closure, and returns a call for each of its parts.
-type Prepare<C> = Box<dyn Fn(&Decoder, &RawEvent) -> Result<(Handling, Vec<C>), Failure> + Send + Sync>;
+type Prepare<C> = Box<dyn Fn(&Decoder, &Envelope) -> Result<(Handling, Vec<C>), Failure> + Send + Sync>;
 
 type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
 
@@ -131,7 +131,7 @@ struct EffectsClosure {
 }
 
 impl EffectsClosure {
-    fn is_suppressed(&self, event: &RawEvent) -> bool {
+    fn is_suppressed(&self, event: &Envelope) -> bool {
         !self.include_replays && event.context.headers.contains_key(REPLAY_HEADER)
     }
 }
@@ -191,7 +191,7 @@ impl Handlers {
     /// Returns the work that must precede [`dispatch`](Self::dispatch). Converts a panic of an upcast to a failure.
     ///
     /// Also fails for the placeholder of an unreadable message, which must not reach a handler.
-    pub(super) fn effect_mode(&self, decoder: &Decoder, event: &RawEvent) -> Result<EffectMode, Failure> {
+    pub(super) fn effect_mode(&self, decoder: &Decoder, event: &Envelope) -> Result<EffectMode, Failure> {
         if event.event_type == UNREADABLE_EVENT {
             let problem = event.payload.get("problem").and_then(|problem| problem.as_str()).unwrap_or_default();
             return Err(Failure::Unreadable(problem.to_owned()));
@@ -219,7 +219,7 @@ impl Handlers {
         delivery: &Delivery,
         context: &Arc<EffectContext>,
     ) -> Result<(), Failure> {
-        let event: &RawEvent = delivery.event();
+        let event: &Envelope = delivery.event();
         let future = async {
             for closure in &self.effects {
                 if closure.is_suppressed(event) {
@@ -245,7 +245,7 @@ impl Handlers {
         delivery: &Delivery,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
-        let event: &RawEvent = delivery.event();
+        let event: &Envelope = delivery.event();
         let context = &event.context;
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
@@ -301,7 +301,7 @@ fn prepare<E: EventSet, C>(bind: impl Fn(E) -> C + Send + Sync + 'static) -> Pre
 async fn check_still_recorded(
     instance: &Instance,
     tx: &Tx,
-    event: &RawEvent,
+    event: &Envelope,
     handling: Handling,
 ) -> Result<(), Failure> {
     let was_handled = handling == Handling::Accepted;
@@ -340,7 +340,7 @@ impl Decoder {
     }
 
     /// Decodes an event into its parts. There are none unless the set `E` accepts it.
-    fn decode<E: EventSet>(&self, event: &RawEvent) -> Result<(Handling, Vec<E>), Failure> {
+    fn decode<E: EventSet>(&self, event: &Envelope) -> Result<(Handling, Vec<E>), Failure> {
         match self.upcasters.scope(|| E::decode(event)) {
             Ok(parts) => Ok((Handling::Accepted, parts)),
             Err(DecodeError::UnknownType { .. }) => Ok((Handling::UnknownType, Vec::new())),

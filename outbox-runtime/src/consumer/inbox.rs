@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     db::{StoreError, Tx, default_options, is_outage},
-    event::{Envelope, EventContext, REPLAY_HEADER, RawEvent, SPLIT_HEADER},
+    event::{Envelope, EventContext, REPLAY_HEADER, SPLIT_HEADER},
     fault::{Mutation, is_mutated},
     store::{
         inbox::{
@@ -52,7 +52,7 @@ pub(super) enum Plan {
 
 /// An event that can be passed to the handlers after [`InboxTx::record`]. Its position is locked.
 pub(super) struct ReadyEvent {
-    pub(super) event: Arc<RawEvent>,
+    pub(super) event: Arc<Envelope>,
     pub(super) attempt: u32,
     /// The aggregate's position before this event.
     position: i64,
@@ -241,8 +241,8 @@ impl<'a> InboxTx<'a> {
 
     /// Records each group of consecutive events that continues its aggregate's sequence as processed, and clears the
     /// other groups. Clears all groups during a rebuild.
-    pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<RawEvent>>]) -> BoxFuture<'a, Result<(), StoreError>> {
-        let range = |events: &Vec<Arc<RawEvent>>| {
+    pub(super) fn record_batch(self, groups: &'a mut [Vec<Arc<Envelope>>]) -> BoxFuture<'a, Result<(), StoreError>> {
+        let range = |events: &Vec<Arc<Envelope>>| {
             let (first, last) = (events.first()?, events.last()?);
             Some(EventRange {
                 key: key_of(first),
@@ -271,7 +271,7 @@ impl<'a> InboxTx<'a> {
 
     async fn plan_delivery(
         self,
-        event: &Arc<RawEvent>,
+        event: &Arc<Envelope>,
         origin: DeliveryOrigin,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
@@ -294,7 +294,7 @@ impl<'a> InboxTx<'a> {
         }
     }
 
-    async fn try_fast_path(self, event: &Arc<RawEvent>) -> Result<Option<Plan>, DbErr> {
+    async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
         let (key, event_id, sequence) = identify(event);
         let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id).await? {
             FastPath::NotTaken => return Ok(None),
@@ -310,7 +310,7 @@ impl<'a> InboxTx<'a> {
 
     async fn plan_ordered_delivery(
         self,
-        event: &Arc<RawEvent>,
+        event: &Arc<Envelope>,
         origin: DeliveryOrigin,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
@@ -362,7 +362,7 @@ impl<'a> InboxTx<'a> {
 
     async fn plan_unordered_delivery(
         self,
-        event: &Arc<RawEvent>,
+        event: &Arc<Envelope>,
         origin: DeliveryOrigin,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
@@ -388,7 +388,7 @@ impl<'a> InboxTx<'a> {
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.
     async fn plan_rebuild(
         self,
-        event: &Arc<RawEvent>,
+        event: &Arc<Envelope>,
         rebuild: Uuid,
         accept_gaps: bool,
         failed: Option<&FailedAttempt>,
@@ -456,7 +456,7 @@ impl<'a> InboxTx<'a> {
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
     async fn first_attempt(
         self,
-        event: &Arc<RawEvent>,
+        event: &Arc<Envelope>,
         position: i64,
         has_blocked_events: bool,
         failed: Option<&FailedAttempt>,
@@ -477,7 +477,7 @@ impl<'a> InboxTx<'a> {
         Ok(())
     }
 
-    async fn park(self, event: &Arc<RawEvent>, state: ParkState) -> Result<Outcome, DbErr> {
+    async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, DbErr> {
         let envelope = Envelope::clone(event);
         if !self.retry_if_duplicate(self.store.parked.insert(self.tx, &envelope, &state).await)? {
             return Ok(Outcome::DUPLICATE);
@@ -717,7 +717,7 @@ impl<'a> InboxTx<'a> {
 }
 
 /// Returns an event's ordering key, ID and sequence.
-fn identify(event: &RawEvent) -> (AggregateKey, Uuid, i64) {
+fn identify(event: &Envelope) -> (AggregateKey, Uuid, i64) {
     (key_of(event), event.context.event_id, event.context.aggregate_sequence)
 }
 
@@ -736,7 +736,7 @@ fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
 }
 
 /// Returns `replacement`, or else the event from the log, with the replay header set if `replay` is given.
-fn rebuilt_event(logged: &RawEvent, replacement: Option<Envelope>, replay: Option<Uuid>) -> Arc<RawEvent> {
+fn rebuilt_event(logged: &Envelope, replacement: Option<Envelope>, replay: Option<Uuid>) -> Arc<Envelope> {
     let mut event = replacement.unwrap_or_else(|| logged.clone());
     if let Some(replay) = replay {
         event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{
     db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
-    event::{DecodeError, RawEvent, SKIPPED_EVENT},
+    event::{DecodeError, Envelope, SKIPPED_EVENT},
     fault::{FaultPoint, reach},
     telemetry::{chain, span},
 };
@@ -319,7 +319,7 @@ impl Processor {
     /// transaction failed. The caller must process all remaining events individually.
     ///
     /// Each group holds one or more events of one aggregate. The groups must be sorted by aggregate to avoid deadlocks.
-    pub(super) async fn process_batch(&self, groups: Vec<Vec<Arc<RawEvent>>>) -> Vec<Vec<Outcome>> {
+    pub(super) async fn process_batch(&self, groups: Vec<Vec<Arc<Envelope>>>) -> Vec<Vec<Outcome>> {
         let db = &self.instance.db;
         let _connection = tokio::select! {
             biased;
@@ -346,7 +346,7 @@ impl Processor {
         Vec::new()
     }
 
-    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<RawEvent>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
+    async fn apply_batch(&self, tx: &Tx, groups: &[Vec<Arc<Envelope>>]) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let mut prefixes: Vec<_> = groups.iter().map(|events| self.batchable_prefix(events)).collect();
         InboxTx::new(&self.instance, tx).record_batch(&mut prefixes).await.map_err(|_| BatchError::Failed)?;
         if prefixes.iter().all(Vec::is_empty) {
@@ -370,7 +370,7 @@ impl Processor {
         result
     }
 
-    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<RawEvent>>>) -> Result<Vec<Vec<Outcome>>, BatchError> {
+    async fn handle_batch(&self, tx: &Tx, groups: Vec<Vec<Arc<Envelope>>>) -> Result<Vec<Vec<Outcome>>, BatchError> {
         let mut outcomes = Vec::with_capacity(groups.len());
         for events in groups {
             let mut group = Vec::with_capacity(events.len());
@@ -388,9 +388,9 @@ impl Processor {
     }
 
     /// Returns the leading events that are consecutive and have no external effects.
-    fn batchable_prefix(&self, events: &[Arc<RawEvent>]) -> Vec<Arc<RawEvent>> {
+    fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
         let mut previous = None;
-        let is_batchable = |event: &&Arc<RawEvent>| {
+        let is_batchable = |event: &&Arc<Envelope>| {
             let sequence = event.context.aggregate_sequence;
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))

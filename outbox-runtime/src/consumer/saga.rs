@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options},
-    event::{CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Headers, LocalUpcasters, RawEvent},
+    event::{CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters},
     notify::signal,
     saga::{Machine, Message, Reply, Saga, StartPoint, Transition, TransitionError, Trigger},
     store::{
@@ -84,12 +84,12 @@ impl SagaRunner {
         Ok(())
     }
 
-    pub(super) fn is_triggered_by(&self, event: &RawEvent) -> bool {
+    pub(super) fn is_triggered_by(&self, event: &Envelope) -> bool {
         self.saga.trigger(event).is_some()
     }
 
     /// Applies a start event or a reply in the transaction that records it as processed.
-    pub(super) fn handle<'a>(&'a self, event: &'a RawEvent, tx: &'a Tx) -> BoxFuture<'a, Result<Handling, Failure>> {
+    pub(super) fn handle<'a>(&'a self, event: &'a Envelope, tx: &'a Tx) -> BoxFuture<'a, Result<Handling, Failure>> {
         Box::pin(async move {
             let result = match self.saga.trigger(event) {
                 None => return Ok(Handling::UnknownType),
@@ -125,7 +125,7 @@ impl SagaRunner {
         tx: &Tx,
         key: &str,
         transition: Transition,
-        event: &RawEvent,
+        event: &Envelope,
     ) -> Result<Option<Ignored>, Failure> {
         let headers = propagation::headers().headers().clone();
         let Transition { progress, message, timeout } = transition;
@@ -144,7 +144,7 @@ impl SagaRunner {
         Ok(None)
     }
 
-    async fn reply(&self, tx: &Tx, reply: &Reply, event: &RawEvent) -> Result<Option<Ignored>, Failure> {
+    async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
         let Some(key) = self.compute("", |_| reply.key(event))? else { return Ok(Some("unknown_key")) };
         let Some(SagaInstance { progress, headers, .. }) = self.store.lock(tx, &key).await.map_err(failed)? else {

@@ -15,14 +15,14 @@ use super::{
     types::{AggregateKey, Outcome},
 };
 use crate::{
-    event::{Envelope, RawEvent},
+    event::Envelope,
     telemetry::chain,
     transport::{Acknowledge, Incoming},
 };
 
 /// A delivery and the duplicates that arrived while it was queued. Dropping it leaves them all to be redelivered.
 pub(super) struct UnackedDelivery {
-    event: Arc<RawEvent>,
+    event: Arc<Envelope>,
     acknowledger: Box<dyn Acknowledge>,
     duplicates: Vec<Box<dyn Acknowledge>>,
     /// Deliveries with the same key can share a batch. Cleared when a batch fails to apply the delivery.
@@ -31,7 +31,7 @@ pub(super) struct UnackedDelivery {
 }
 
 impl UnackedDelivery {
-    pub(super) fn event(&self) -> Arc<RawEvent> {
+    pub(super) fn event(&self) -> Arc<Envelope> {
         Arc::clone(&self.event)
     }
 

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::error::{ConsumeError, HandlerError, into_boxed, is_permanent};
 use crate::{
     db::StoreError,
-    event::{BoxError, DecodeError, EventContext, REPLAY_HEADER, RawEvent},
+    event::{BoxError, DecodeError, Envelope, EventContext, REPLAY_HEADER},
     store::inbox::{ParkReason, ParkedEntry},
     telemetry::chain,
 };
@@ -16,14 +16,14 @@ use crate::{
 /// The displayed form of an [`OrderingKey`](crate::event::OrderingKey).
 pub(super) type AggregateKey = String;
 
-pub(super) fn key_of(event: &RawEvent) -> AggregateKey {
+pub(super) fn key_of(event: &Envelope) -> AggregateKey {
     event.context.ordering_key().to_string()
 }
 
 /// The work of one transaction.
 #[derive(Debug)]
 pub(super) enum WorkItem {
-    Delivery(Arc<RawEvent>, DeliveryOrigin),
+    Delivery(Arc<Envelope>, DeliveryOrigin),
     /// The next parked event of an aggregate.
     Parked(AggregateKey),
 }
@@ -65,11 +65,11 @@ pub(super) struct AttemptInfo {
     /// `None` for a replayed event, whose age does not indicate consumer lag.
     pub(super) occurred_at: Option<DateTime<Utc>>,
     /// The event's content, to detect that a repair has replaced it. `None` if only the parked row was examined.
-    event: Option<Arc<RawEvent>>,
+    event: Option<Arc<Envelope>>,
 }
 
 impl AttemptInfo {
-    pub(super) fn new(event: &Arc<RawEvent>, attempt: u32) -> Self {
+    pub(super) fn new(event: &Arc<Envelope>, attempt: u32) -> Self {
         let context = &event.context;
         Self {
             event_id: context.event_id,
@@ -98,7 +98,7 @@ impl AttemptInfo {
     }
 
     /// Returns whether this is the given attempt, and the event has not been repaired since.
-    pub(super) fn matches(&self, event: &RawEvent, attempt: u32) -> bool {
+    pub(super) fn matches(&self, event: &Envelope, attempt: u32) -> bool {
         self.attempt == attempt
             && self.event_id == event.context.event_id
             && self.event.as_deref().is_none_or(|attempted| attempted == event)
@@ -261,7 +261,7 @@ pub(super) enum PriorAttempt {
     /// The next transaction records this failure instead of calling the handlers again.
     Failed(FailedAttempt),
     /// The external effects of this event have completed.
-    EffectsCompleted(Arc<RawEvent>),
+    EffectsCompleted(Arc<Envelope>),
 }
 
 impl PriorAttempt {
@@ -269,7 +269,7 @@ impl PriorAttempt {
         if let Self::Failed(failed) = self { Some(failed) } else { None }
     }
 
-    pub(super) fn has_completed_effects(&self, event: &RawEvent) -> bool {
+    pub(super) fn has_completed_effects(&self, event: &Envelope) -> bool {
         matches!(self, Self::EffectsCompleted(completed) if **completed == *event)
     }
 }

@@ -4,7 +4,7 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 
 use super::{
-    envelope::{RawEvent, SKIPPED_EVENT},
+    envelope::{Envelope, SKIPPED_EVENT},
     error::DecodeError,
     payload::{EventSet, Payload},
     redact::Redactor,
@@ -14,7 +14,7 @@ use super::{
 /// The set that contains only this event.
 #[diagnostic::do_not_recommend]
 impl<P: Payload> EventSet for P {
-    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
         if !has_type_of::<P>(raw) {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
@@ -28,8 +28,8 @@ impl<P: Payload> EventSet for P {
 
 /// The set of all event types and versions, without upcasting. Excludes the [`SKIPPED_EVENT`] marker.
 #[diagnostic::do_not_recommend]
-impl EventSet for RawEvent {
-    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError> {
+impl EventSet for Envelope {
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError> {
         if raw.event_type == SKIPPED_EVENT {
             return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
         }
@@ -38,17 +38,17 @@ impl EventSet for RawEvent {
 }
 
 /// Returns whether the type of `raw` is `event_type` or one of its former names.
-pub(crate) fn has_type(raw: &RawEvent, event_type: &str, formerly: &[&str]) -> bool {
+pub(crate) fn has_type(raw: &Envelope, event_type: &str, formerly: &[&str]) -> bool {
     raw.event_type == event_type || formerly.contains(&&*raw.event_type)
 }
 
 /// Returns whether the type of `raw` is the current or a former type of `P`.
-pub(crate) fn has_type_of<P: Payload>(raw: &RawEvent) -> bool {
+pub(crate) fn has_type_of<P: Payload>(raw: &Envelope) -> bool {
     has_type(raw, P::TYPE, P::FORMERLY)
 }
 
 /// Checks that `raw` has the type of `P` and a version that `P` can read without upcasting.
-pub(crate) fn check_type_and_version<P: Payload>(raw: &RawEvent) -> Result<(), DecodeError> {
+pub(crate) fn check_type_and_version<P: Payload>(raw: &Envelope) -> Result<(), DecodeError> {
     if !has_type_of::<P>(raw) {
         return Err(DecodeError::UnknownType { event_type: raw.event_type.clone() });
     }
@@ -64,12 +64,12 @@ pub(crate) fn check_type_and_version<P: Payload>(raw: &RawEvent) -> Result<(), D
     Ok(())
 }
 
-fn newer_version<P: Payload>(raw: &RawEvent) -> DecodeError {
+fn newer_version<P: Payload>(raw: &Envelope) -> DecodeError {
     DecodeError::NewerVersion { event_type: P::TYPE, found: raw.schema_version, known: P::VERSION }
 }
 
 /// Deserializes `raw` as version `P::VERSION`, without upcasting.
-pub(crate) fn parse<P: Payload + DeserializeOwned>(raw: &RawEvent) -> Result<P, DecodeError> {
+pub(crate) fn parse<P: Payload + DeserializeOwned>(raw: &Envelope) -> Result<P, DecodeError> {
     check_type_and_version::<P>(raw)?;
     if raw.schema_version > P::VERSION {
         // If the claim of compatibility does not hold for this struct, an upgrade resolves it. Serde's error is

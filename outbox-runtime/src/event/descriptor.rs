@@ -9,7 +9,7 @@ use schemars::{
 };
 
 use super::{
-    envelope::{COMPATIBLE_VERSION_HEADER, Envelope, RawEvent},
+    envelope::{COMPATIBLE_VERSION_HEADER, Envelope},
     error::DecodeError,
 };
 
@@ -57,10 +57,10 @@ pub struct EventDescriptor {
     /// Decodes an event and serializes its latest version. Returns `None` for a retired event.
     #[cfg(feature = "_schemas")]
     #[doc(hidden)]
-    pub upcast: fn(&RawEvent) -> Result<Option<serde_json::Value>, DecodeError>,
+    pub upcast: fn(&Envelope) -> Result<Option<serde_json::Value>, DecodeError>,
     /// Decodes an event and discards the result.
     #[doc(hidden)]
-    pub check: fn(&RawEvent) -> Result<(), DecodeError>,
+    pub check: fn(&Envelope) -> Result<(), DecodeError>,
 }
 
 inventory::collect!(EventDescriptor);
@@ -161,7 +161,7 @@ impl Redaction {
 #[derive(Debug)]
 pub struct EventSetDescriptor {
     /// Decodes an event and discards the result.
-    pub check: fn(&RawEvent) -> Result<(), DecodeError>,
+    pub check: fn(&Envelope) -> Result<(), DecodeError>,
 }
 
 inventory::collect!(EventSetDescriptor);
@@ -181,7 +181,7 @@ pub(crate) fn reset_compatible_version(event: &mut Envelope) {
 
 /// Checks that at least one registered event set can decode and upcast `event`. If no set contains its type,
 /// uses the event's struct, which a handler can take directly.
-pub(crate) fn check_decodable(event: &RawEvent) -> Result<(), DecodeError> {
+pub(crate) fn check_decodable(event: &Envelope) -> Result<(), DecodeError> {
     let mut result = Err(DecodeError::UnknownType { event_type: event.event_type.clone() });
     for set in inventory::iter::<EventSetDescriptor> {
         match (set.check)(event) {

@@ -155,9 +155,6 @@ impl fmt::Display for OrderingKey<'_> {
     }
 }
 
-/// An event whose payload has not been decoded.
-pub type RawEvent = Envelope;
-
 /// An event with its JSON payload, as sent by a publisher and received by a consumer.
 ///
 /// Duplicates have the same `event_id` and `aggregate_sequence` as the original. The `Debug` output masks the payload

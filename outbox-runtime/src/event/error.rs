@@ -6,14 +6,14 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 /// An error returned when a stored event cannot be decoded.
 ///
 /// ```
-/// use outbox_runtime::{DecodeError, RawEvent, prelude::*};
+/// use outbox_runtime::{DecodeError, Envelope, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "order.paid", version = 1)]
 /// struct OrderPaid {
 ///     payment: u32,
 /// }
-/// let newer = RawEvent::new("order.paid", 2, serde_json::json!({}));
+/// let newer = Envelope::new("order.paid", 2, serde_json::json!({}));
 /// assert!(matches!(OrderPaid::load(&newer), Err(DecodeError::NewerVersion { found: 2, known: 1, .. })));
 /// ```
 #[derive(Debug, thiserror::Error)]

@@ -33,7 +33,7 @@ pub use emitted::{DuplicateEventError, EmittedEvent};
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
-    MAX_PRODUCER_ID, OrderingKey, REPLAY_HEADER, RawEvent, SKIPPED_EVENT, UNREADABLE_EVENT,
+    MAX_PRODUCER_ID, OrderingKey, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
 pub(crate) use envelope::{FOREIGN_PRODUCER, STREAM_ID, is_stream, sequence_id};
 pub(crate) use error::chain;

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 use super::{
-    envelope::{EventContext, RawEvent},
+    envelope::{Envelope, EventContext},
     error::{BoxError, DecodeError},
     upcaster::ExternalStep,
 };
@@ -47,7 +47,7 @@ pub trait Payload: Sized {
     /// # Errors
     /// Returns [`DecodeError::NewerVersion`] if the event's version exceeds [`VERSION`](Self::VERSION) and is not
     /// compatible with it, or another [`DecodeError`] if its type or payload does not match or an upcaster fails.
-    fn load(raw: &RawEvent) -> Result<Self, DecodeError>;
+    fn load(raw: &Envelope) -> Result<Self, DecodeError>;
 
     /// Appends the `external` steps that lead to this version.
     #[doc(hidden)]
@@ -57,7 +57,7 @@ pub trait Payload: Sized {
 /// Allows large events to be boxed in the variants of an [`EventSet`].
 ///
 /// ```
-/// use outbox_runtime::{RawEvent, prelude::*};
+/// use outbox_runtime::{Envelope, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "hall.measured", version = 1)]
@@ -68,7 +68,7 @@ pub trait Payload: Sized {
 /// enum HallEvent {
 ///     Measured(Box<HallMeasured>),
 /// }
-/// let raw = RawEvent::new("hall.measured", 1, serde_json::json!({ "metres": vec![7; 32] }));
+/// let raw = Envelope::new("hall.measured", 1, serde_json::json!({ "metres": vec![7; 32] }));
 /// let events = HallEvent::decode(&raw)?;
 /// assert!(matches!(&events[..], [HallEvent::Measured(hall)] if hall.metres[0] == 7));
 /// # Ok::<(), outbox_runtime::DecodeError>(())
@@ -80,7 +80,7 @@ impl<P: Payload> Payload for Box<P> {
     const COMPATIBLE_VERSION: u16 = P::COMPATIBLE_VERSION;
     const RETIRED: bool = P::RETIRED;
 
-    fn load(raw: &RawEvent) -> Result<Self, DecodeError> {
+    fn load(raw: &Envelope) -> Result<Self, DecodeError> {
         P::load(raw).map(Self::new)
     }
 
@@ -95,7 +95,7 @@ impl<P: Payload> Payload for Box<P> {
 /// `retired` event of the same type and reference it with `from`:
 ///
 /// ```
-/// use outbox_runtime::{BoxError, EventContext, RawEvent, UpcastFrom, prelude::*};
+/// use outbox_runtime::{BoxError, EventContext, Envelope, UpcastFrom, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "invoice.sent", version = 1, retired)]
@@ -116,7 +116,7 @@ impl<P: Payload> Payload for Box<P> {
 ///     }
 /// }
 ///
-/// let stored = RawEvent::new("invoice.sent", 1, serde_json::json!({"lines": "a;b"}));
+/// let stored = Envelope::new("invoice.sent", 1, serde_json::json!({"lines": "a;b"}));
 /// assert_eq!(InvoiceSent::load(&stored)?.lines, ["a", "b"]);
 /// # Ok::<(), outbox_runtime::DecodeError>(())
 /// ```
@@ -171,7 +171,7 @@ pub trait EventOf<Root>: DomainEvent {}
 /// A set of events, such as those that an aggregate emits or a consumer handles.
 ///
 /// `#[aggregate]` generates one set per root. Derive this trait on an enum to define your own. Each event struct is
-/// also a set by itself, and [`RawEvent`] is the set of all events.
+/// also a set by itself, and [`Envelope`] is the set of all events.
 ///
 /// ```
 /// use outbox_runtime::prelude::*;
@@ -185,7 +185,7 @@ pub trait EventOf<Root>: DomainEvent {}
 /// enum SeatEvent {
 ///     Taken(SeatTaken),
 /// }
-/// let raw = outbox_runtime::RawEvent::new("seat.taken", 1, serde_json::json!({"by": "Ada"}));
+/// let raw = outbox_runtime::Envelope::new("seat.taken", 1, serde_json::json!({"by": "Ada"}));
 /// let events = SeatEvent::decode(&raw)?;
 /// assert!(matches!(&events[..], [SeatEvent::Taken(taken)] if taken.by == "Ada"));
 /// # Ok::<(), outbox_runtime::DecodeError>(())
@@ -193,14 +193,14 @@ pub trait EventOf<Root>: DomainEvent {}
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event set",
     label = "not an event set",
-    note = "use an event struct, `RawEvent`, the enum that `#[aggregate]` generates, or `#[derive(EventSet)]`"
+    note = "use an event struct, `Envelope`, the enum that `#[aggregate]` generates, or `#[derive(EventSet)]`"
 )]
 pub trait EventSet: Sized {
     /// Decodes a stored event. An event declared with `split` can yield zero or more values.
     ///
     /// # Errors
     /// Returns [`DecodeError::UnknownType`] if the event is not in this set. Otherwise fails like [`Payload::load`].
-    fn decode(raw: &RawEvent) -> Result<Vec<Self>, DecodeError>;
+    fn decode(raw: &Envelope) -> Result<Vec<Self>, DecodeError>;
 
     /// Appends the `external` steps of all events in the set.
     #[doc(hidden)]

@@ -7,10 +7,10 @@ use std::{fmt::Debug, ops::Deref};
 
 use serde::Serialize;
 
-use super::{envelope::RawEvent, error::DecodeError};
+use super::{envelope::Envelope, error::DecodeError};
 
 /// Decodes an event as one version, and returns the name and value of each stored field.
-pub(crate) type ShowFields = fn(&RawEvent) -> Result<Vec<(&'static str, String)>, DecodeError>;
+pub(crate) type ShowFields = fn(&Envelope) -> Result<Vec<(&'static str, String)>, DecodeError>;
 
 /// Formats a field with `Debug`.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use std::{
 use serde::ser::{self, Serialize};
 use serde_json::Value;
 
-use super::{envelope::RawEvent, error::DecodeError, payload::DomainEvent, redact::Redactor};
+use super::{envelope::Envelope, error::DecodeError, payload::DomainEvent, redact::Redactor};
 
 /// The maximum nesting depth of objects and arrays in a payload.
 ///
@@ -102,7 +102,7 @@ pub(crate) fn to_validated_json<T: Serialize>(payload: &T) -> Result<Value, Payl
 pub(crate) fn to_payload<E: DomainEvent>(event: &E) -> Result<Value, PayloadError> {
     let (written, read) = (Trace::default(), Trace::default());
     let redacted = |error: PayloadError| error.redacted(E::TYPE, E::VERSION);
-    let raw = RawEvent::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
+    let raw = Envelope::new(E::TYPE, E::VERSION, serialize(event, &written).map_err(redacted)?);
     // Decoding errors are already redacted.
     let decoded = E::load(&raw).map_err(|error| match error {
         DecodeError::Payload { path, source, .. } => PayloadError::Unreadable { path, message: source.to_string() },

@@ -10,7 +10,7 @@ use super::{
     progress::{Cause, Phase, StoredState},
 };
 use crate::event::{
-    AggregateDescriptor, DomainEvent, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, RawEvent, is_stream, to_payload,
+    AggregateDescriptor, DomainEvent, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, is_stream, to_payload,
 };
 
 /// An invalid saga definition, returned by [`SagaBuilder::build`].
@@ -240,7 +240,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
     ) {
         let Some(step) = self.current_step() else { return };
         let phase = if matches!(step.undo, Some(Undo::Compensate(_))) { Phase::Compensating } else { Phase::Running };
-        let key = Box::new(move |event: &RawEvent| encode_key(&key(&load_event(event)?)));
+        let key = Box::new(move |event: &Envelope| encode_key(&key(&load_event(event)?)));
         let reply = Reply { step: step.name, phase, is_success, key, update };
         self.subscribe::<E>(Trigger::Reply(reply));
     }
@@ -355,7 +355,7 @@ fn load_state<S: Payload>(state: &StoredState) -> Result<S, TransitionError> {
     S::load(&state.to_event()).map_err(TransitionError::State)
 }
 
-fn load_event<E: Payload>(event: &RawEvent) -> Result<E, TransitionError> {
+fn load_event<E: Payload>(event: &Envelope) -> Result<E, TransitionError> {
     E::load(event).map_err(TransitionError::Event)
 }
 

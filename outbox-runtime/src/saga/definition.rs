@@ -6,7 +6,7 @@ use chrono::{DateTime, Utc};
 use serde_json::Value;
 
 use super::progress::{Cause, Phase, StoredState};
-use crate::event::{DecodeError, ExternalStep, MAX_AGGREGATE_ID, PayloadError, RawEvent, has_type};
+use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError, has_type};
 
 /// The time from which events start a saga. Events with an earlier `occurred_at` start nothing, even in a replay.
 ///
@@ -64,9 +64,9 @@ pub(crate) struct Message {
 type Fallible<T> = Result<T, TransitionError>;
 pub(super) type CommandFn = Box<dyn Fn(&StoredState) -> Fallible<Message> + Send + Sync>;
 pub(super) type CompensatedFn = Box<dyn Fn(&StoredState, &Cause) -> Fallible<Message> + Send + Sync>;
-pub(super) type UpdateFn = Box<dyn Fn(&StoredState, &RawEvent) -> Fallible<StoredState> + Send + Sync>;
-pub(super) type KeyFn = Box<dyn Fn(&RawEvent) -> Fallible<String> + Send + Sync>;
-pub(super) type StartFn = Box<dyn Fn(&RawEvent) -> Fallible<(String, StoredState)> + Send + Sync>;
+pub(super) type UpdateFn = Box<dyn Fn(&StoredState, &Envelope) -> Fallible<StoredState> + Send + Sync>;
+pub(super) type KeyFn = Box<dyn Fn(&Envelope) -> Fallible<String> + Send + Sync>;
+pub(super) type StartFn = Box<dyn Fn(&Envelope) -> Fallible<(String, StoredState)> + Send + Sync>;
 
 /// The command of a step or of its compensation.
 pub(super) struct Action {
@@ -100,7 +100,7 @@ pub(crate) struct Reply {
 
 impl Reply {
     /// Returns the key of the instance that `event` replies to, or `None` if no instance can have that key.
-    pub(crate) fn key(&self, event: &RawEvent) -> Fallible<Option<String>> {
+    pub(crate) fn key(&self, event: &Envelope) -> Fallible<Option<String>> {
         match (self.key)(event) {
             Err(TransitionError::InvalidKey) => Ok(None),
             result => result.map(Some),
@@ -212,7 +212,7 @@ impl Saga {
         &self.0.external_steps
     }
 
-    pub(crate) fn trigger(&self, event: &RawEvent) -> Option<&Trigger> {
+    pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
         let mut subscriptions = self.0.subscriptions.iter();
         subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
     }

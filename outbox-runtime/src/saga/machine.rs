@@ -8,7 +8,7 @@ use super::{
     definition::{Action, Definition, Message, Reply, Saga, StartFn, Step, TransitionError, Undo},
     progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
-use crate::event::RawEvent;
+use crate::event::Envelope;
 
 /// The changes to commit together.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl<'a> Machine<'a> {
     }
 
     /// Returns the key and the first transition of a new instance.
-    pub(crate) fn start(self, start: &StartFn, event: &RawEvent) -> Result<(String, Transition), TransitionError> {
+    pub(crate) fn start(self, start: &StartFn, event: &Envelope) -> Result<(String, Transition), TransitionError> {
         let (key, state) = start(event)?;
         let plan = self.definition.enabled_steps().map(|step| {
             let kind = match step.undo {
@@ -54,7 +54,7 @@ impl<'a> Machine<'a> {
         self,
         mut progress: Progress,
         reply: &Reply,
-        event: &RawEvent,
+        event: &Envelope,
     ) -> Result<Option<Transition>, TransitionError> {
         if (progress.phase, progress.step()) != (reply.phase, reply.step) {
             if !progress.phase.is_finished() {

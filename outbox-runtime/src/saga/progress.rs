@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::event::RawEvent;
+use crate::event::Envelope;
 
 /// The direction or outcome of a saga instance. A stuck instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,8 +162,8 @@ pub(crate) struct StoredState {
 
 impl StoredState {
     /// The event claims no compatibility with older readers, which would drop newer fields when they update the state.
-    pub(super) fn to_event(&self) -> RawEvent {
-        RawEvent::new(self.event_type.clone(), self.version, self.payload.clone())
+    pub(super) fn to_event(&self) -> Envelope {
+        Envelope::new(self.event_type.clone(), self.version, self.payload.clone())
     }
 }
 
@@ -255,7 +255,7 @@ impl Progress {
     }
 
     /// Returns the stored state, which [`Payload::load`](crate::Payload::load) decodes. A finished instance has none.
-    pub fn state(&self) -> Option<RawEvent> {
+    pub fn state(&self) -> Option<Envelope> {
         self.state.as_ref().map(StoredState::to_event)
     }
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::{
     aggregate::key,
     consumer::Delivery,
-    event::{BoxError, Payload, RawEvent},
+    event::{BoxError, Envelope, Payload},
 };
 
 /// Builds a [`Delivery`], so that a test can call a handler directly. [`transact`](crate::transact) supplies the `Tx`.
@@ -28,7 +28,7 @@ use crate::{
 #[derive(Debug)]
 #[must_use]
 pub struct DeliveryBuilder {
-    event: RawEvent,
+    event: Envelope,
     aggregate_type: &'static str,
     key: ValueTuple,
     consumer: String,
@@ -40,7 +40,7 @@ impl DeliveryBuilder {
     /// Starts the delivery of an event `E` from the aggregate with this `name` and primary `key`. A composite key is a
     /// tuple.
     pub fn new<E: Payload>(name: &'static str, key: impl Into<ValueTuple>) -> Self {
-        let mut event = RawEvent::new(E::TYPE, E::VERSION, serde_json::Value::Null);
+        let mut event = Envelope::new(E::TYPE, E::VERSION, serde_json::Value::Null);
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_sequence = 1;
         event.context.occurred_at = Utc::now();

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 
 use crate::{
     db::PROBE,
-    event::{EventContext, RawEvent, sequence_id},
+    event::{Envelope, EventContext, sequence_id},
 };
 
 /// Records the events that are saved or appended on a SeaORM [`MockDatabase`].
@@ -39,7 +39,7 @@ use crate::{
 /// ```
 #[derive(Clone, Debug)]
 pub struct MockOutbox {
-    committed: Arc<Mutex<Vec<RawEvent>>>,
+    committed: Arc<Mutex<Vec<Envelope>>>,
 }
 
 impl MockOutbox {
@@ -59,11 +59,11 @@ impl MockOutbox {
     }
 
     /// Returns the committed events in the order they were stored. Their time and producer ID are not set.
-    pub fn events(&self) -> Vec<RawEvent> {
+    pub fn events(&self) -> Vec<Envelope> {
         self.lock().clone()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<RawEvent>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<Envelope>> {
         self.committed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -90,7 +90,7 @@ struct Driver {
     /// The mock has returned an error in the current transaction or savepoint.
     failed: bool,
     /// The committed events, followed by those of the open transaction.
-    events: Vec<RawEvent>,
+    events: Vec<Envelope>,
     /// The number of events at the start of each open transaction or savepoint.
     levels: Vec<usize>,
     outbox: MockOutbox,
@@ -125,8 +125,8 @@ impl Driver {
             ("aggregate_sequence", context.aggregate_sequence.into()),
             ("last_sequence", context.aggregate_sequence.into()),
         ]);
-        let event = RawEvent::new(read::<String>(event_type)?, read(version)?, read_json(payload)?);
-        self.events.push(RawEvent { context, ..event });
+        let event = Envelope::new(read::<String>(event_type)?, read(version)?, read_json(payload)?);
+        self.events.push(Envelope { context, ..event });
         Ok(row)
     }
 

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::{
     db::dialect::millis,
-    event::{BoxError, DomainEvent, EventSet, Payload, RawEvent, to_payload},
+    event::{BoxError, DomainEvent, Envelope, EventSet, Payload, to_payload},
     saga::{Machine, Progress, Repair, Saga, Transition, Trigger},
 };
 
@@ -24,7 +24,7 @@ pub struct SagaTest {
     saga: Saga,
     now: DateTime<Utc>,
     instances: BTreeMap<String, (Progress, Option<DateTime<Utc>>)>,
-    sent: VecDeque<RawEvent>,
+    sent: VecDeque<Envelope>,
 }
 
 impl SagaTest {
@@ -38,7 +38,7 @@ impl SagaTest {
     /// # Errors
     /// Returns an error if the saga does not read `E`, or if a key, state or command is invalid.
     pub fn deliver<E: DomainEvent>(&mut self, event: &E) -> Result<(), BoxError> {
-        let mut event = RawEvent::new(E::TYPE, E::VERSION, to_payload(event)?);
+        let mut event = Envelope::new(E::TYPE, E::VERSION, to_payload(event)?);
         (event.context.event_id, event.context.occurred_at) = (Uuid::now_v7(), self.now);
         let machine = Machine::new(&self.saga, self.now);
         let (key, transition) = match self.saga.trigger(&event) {
@@ -108,7 +108,7 @@ impl SagaTest {
     }
 
     /// Removes and returns all commands and final events that the saga has sent, oldest first.
-    pub fn take_sent(&mut self) -> Vec<RawEvent> {
+    pub fn take_sent(&mut self) -> Vec<Envelope> {
         self.sent.drain(..).collect()
     }
 
@@ -124,7 +124,7 @@ impl SagaTest {
 
     fn apply(&mut self, key: String, Transition { progress, message, timeout }: Transition) {
         if let Some(message) = message {
-            let mut event = RawEvent::new(message.event_type, message.version, message.payload);
+            let mut event = Envelope::new(message.event_type, message.version, message.payload);
             self.saga.name().clone_into(&mut event.context.aggregate_type);
             event.context.aggregate_id.clone_from(&key);
             event.context.occurred_at = self.now;

@@ -6,9 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{
-    ConsumeError, Consumer, Delivery, Envelope, HandlerError, Incoming, RawEvent, Tx, permanent, prelude::*,
-};
+use outbox_runtime::{ConsumeError, Consumer, Delivery, Envelope, HandlerError, Incoming, Tx, permanent, prelude::*};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbBackend, Statement,
     sqlx::{self, PgPool},
@@ -157,7 +155,7 @@ async fn measure_latency(db: &DatabaseConnection, variant: Variant, log: Vec<Env
 pub(crate) fn generate_events(events: u32, aggregates: u32) -> Result<Vec<Envelope>> {
     let event = |index: u32| {
         let raised = Raised { by: index.into(), note: "a payload of an ordinary size".into() };
-        let mut event = RawEvent::new(Raised::TYPE, Raised::VERSION, serde_json::to_value(raised)?);
+        let mut event = Envelope::new(Raised::TYPE, Raised::VERSION, serde_json::to_value(raised)?);
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_type = "bench_order".into();
         event.context.aggregate_id = (index % aggregates).to_string();

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
-    Incoming, RawEvent,
+    Envelope, Incoming,
     prelude::*,
     saga::{Saga, SagaBuilder, StartPoint},
 };
@@ -163,7 +163,7 @@ fn consumer(db: &DatabaseConnection) -> Consumer {
 /// Returns one event per job. A job's replies must share an aggregate, or the second could overtake the first.
 fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<Envelope> {
     let event = |id: &Uuid| {
-        let mut event = RawEvent::new(E::TYPE, E::VERSION, serde_json::json!({ "id": id }));
+        let mut event = Envelope::new(E::TYPE, E::VERSION, serde_json::json!({ "id": id }));
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_type = aggregate_type.into();
         event.context.aggregate_id = id.to_string();

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, error::Error, fmt::Debug, num::ParseIntError};
 
 use libfuzzer_sys::fuzz_target;
-use outbox_runtime::{COMPATIBLE_VERSION_HEADER, RawEvent, prelude::*};
+use outbox_runtime::{COMPATIBLE_VERSION_HEADER, Envelope, prelude::*};
 use serde_json::Value;
 use versioning::{
     added::OrderPlaced,
@@ -68,7 +68,7 @@ fn run(input: &[u8]) {
     else {
         return;
     };
-    let mut raw = RawEvent::new(event_type, version, payload);
+    let mut raw = Envelope::new(event_type, version, payload);
     raw.context.headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), compatible.to_string());
 
     check_event::<BasketFilled>(&raw);
@@ -87,14 +87,14 @@ fn run(input: &[u8]) {
     check_redaction(raw);
 }
 
-fn check_event<P: DomainEvent + Debug + PartialEq>(raw: &RawEvent) {
+fn check_event<P: DomainEvent + Debug + PartialEq>(raw: &Envelope) {
     for event in decode_twice::<P>(raw) {
         check_reload(&event);
     }
 }
 
 /// Checks that two attempts have the same result. Returns the decoded events, or no events if decoding fails.
-fn decode_twice<E: EventSet + Debug + PartialEq>(raw: &RawEvent) -> Vec<E> {
+fn decode_twice<E: EventSet + Debug + PartialEq>(raw: &Envelope) -> Vec<E> {
     let decode = || E::decode(raw).map_err(|error| error_chain(&error));
     let first = decode();
     assert_eq!(first, decode(), "decoding is not deterministic");
@@ -103,11 +103,11 @@ fn decode_twice<E: EventSet + Debug + PartialEq>(raw: &RawEvent) -> Vec<E> {
 
 fn check_reload<P: DomainEvent + Debug + PartialEq>(event: &P) {
     let payload = serde_json::to_value(event).expect("failed to serialize a decoded event");
-    let loaded = P::load(&RawEvent::new(P::TYPE, P::VERSION, payload)).expect("failed to load a serialized event");
+    let loaded = P::load(&Envelope::new(P::TYPE, P::VERSION, payload)).expect("failed to load a serialized event");
     assert_eq!(&loaded, event);
 }
 
-fn check_redaction(mut raw: RawEvent) {
+fn check_redaction(mut raw: Envelope) {
     // The fuzzer can copy the marker to places that errors may quote.
     if raw.event_type.contains(MARKER) || raw.payload.to_string().contains(MARKER) {
         return;

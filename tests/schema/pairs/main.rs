@@ -22,7 +22,7 @@
 )]
 
 use outbox_runtime::{
-    DecodeError, EventDescriptor, RawEvent,
+    DecodeError, Envelope, EventDescriptor,
     schema::{LockError, LockProblem, LockReport, SchemaLock},
 };
 use serde::Serialize;
@@ -204,7 +204,7 @@ struct Reader {
     /// The path of the module that declares the event.
     module: &'static str,
     /// Decodes an event and returns its meaning.
-    read: fn(&RawEvent) -> Result<String, DecodeError>,
+    read: fn(&Envelope) -> Result<String, DecodeError>,
 }
 
 impl Reader {
@@ -217,7 +217,7 @@ impl Reader {
     fn first_change(&self, stored: &[Stored]) -> Option<String> {
         let event_type = self.descriptor().event_type;
         stored.iter().find_map(|Stored { payload, meaning }| {
-            match (self.read)(&RawEvent::new(event_type, 1, payload.clone())) {
+            match (self.read)(&Envelope::new(event_type, 1, payload.clone())) {
                 Ok(read) if read == *meaning => None,
                 Ok(read) => Some(format!("{payload} meant `{meaning}` and is read as `{read}`")),
                 Err(error) => Some(format!("{payload} fails to decode: {error}")),

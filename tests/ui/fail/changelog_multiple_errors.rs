@@ -1,4 +1,4 @@
-use outbox_runtime::{EventSet, RawEvent, prelude::*};
+use outbox_runtime::{EventSet, Envelope, prelude::*};
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 #[event(type = "a.b", version = 6)]
@@ -18,7 +18,7 @@ enum Set {
     E(E),
 }
 
-fn read(raw: &RawEvent) -> usize {
+fn read(raw: &Envelope) -> usize {
     Set::decode(raw).map_or(0, |events| events.len())
 }
 

@@ -1,7 +1,7 @@
-use outbox_runtime::{EventSet, RawEvent};
+use outbox_runtime::{EventSet, Envelope};
 
 struct Plain;
 
 fn main() {
-    let _ = <Plain as EventSet>::decode(&RawEvent::new("order.placed", 1, Default::default()));
+    let _ = <Plain as EventSet>::decode(&Envelope::new("order.placed", 1, Default::default()));
 }

@@ -12,7 +12,7 @@ fn split_details(_: CustomerDetailsChanged, _: &EventContext) -> Result<Vec<Cust
 }
 
 fn main() {
-    let raw = outbox_runtime::RawEvent::new("customer.moved", 1, Default::default());
+    let raw = outbox_runtime::Envelope::new("customer.moved", 1, Default::default());
     // Must not cause another error: `EventSet` is still implemented.
     let _ = CustomerEvent::decode(&raw);
     let _ = CustomerEvent::from(CustomerMoved { address: String::new() });

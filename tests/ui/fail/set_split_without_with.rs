@@ -10,7 +10,7 @@ enum CustomerEvent {
 }
 
 fn main() {
-    let raw = outbox_runtime::RawEvent::new("customer.moved", 1, Default::default());
+    let raw = outbox_runtime::Envelope::new("customer.moved", 1, Default::default());
     // Must not cause another error: `EventSet` is still implemented.
     let _ = CustomerEvent::decode(&raw);
     let _ = CustomerEvent::from(CustomerMoved { address: String::new() });

@@ -199,7 +199,7 @@ fn payload_impl(event: &EventDefinition, version: &Version) -> TokenStream {
             #external_steps
             // Defers code generation to the crates that decode the event.
             #[inline]
-            fn load(raw: &#krate::RawEvent) -> ::core::result::Result<Self, #krate::DecodeError> {
+            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::DecodeError> {
                 #load
             }
         }

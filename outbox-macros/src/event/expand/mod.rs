@@ -110,7 +110,7 @@ pub(super) fn fallback(event: &EventDefinition) -> TokenStream {
             const TYPE: &'static str = #event_type;
             // Version 0 disables the assertion in a newer event that references this one with `from`.
             const VERSION: u16 = 0;
-            fn load(raw: &#krate::RawEvent) -> ::core::result::Result<Self, #krate::DecodeError> {
+            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::DecodeError> {
                 ::core::result::Result::Err(#krate::DecodeError::unknown_type(&raw.event_type))
             }
         }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 use crate::{
     admin::error::AdminError,
     event::{
-        DecodeError, DomainEvent, EventDescriptor, Headers, RawEvent, check_decodable, find_redaction_placeholder,
+        DecodeError, DomainEvent, Envelope, EventDescriptor, Headers, check_decodable, find_redaction_placeholder,
         redacted, to_payload, to_validated_json,
     },
 };
@@ -125,7 +125,7 @@ impl Replacement {
     /// Returns [`AdminError::UnknownType`], [`AdminError::Undecodable`] or an error of [`Self::unchecked`].
     pub fn from_json(event_type: &str, version: u16, payload: &Value) -> Result<Self, AdminError> {
         let replacement = Self::unchecked(event_type, version, payload)?;
-        match check_decodable(&RawEvent::new(event_type, version, replacement.payload.clone())) {
+        match check_decodable(&Envelope::new(event_type, version, replacement.payload.clone())) {
             Ok(()) => Ok(replacement),
             Err(DecodeError::UnknownType { event_type }) => Err(AdminError::UnknownType(event_type)),
             Err(error) => Err(AdminError::Undecodable(error)),

@@ -20,7 +20,7 @@ use crate::{
         types::{AttemptError, key_of},
     },
     db::{StoreError, is_invalid_data},
-    event::RawEvent,
+    event::Envelope,
     store::inbox::effects::{EffectJournal, EffectState, StoredResponse},
     telemetry::chain,
 };
@@ -64,7 +64,7 @@ pub(in crate::consumer) struct EffectContext {
     #[debug(skip)]
     instance: Arc<Instance>,
     #[debug(skip)]
-    event: Arc<RawEvent>,
+    event: Arc<Envelope>,
     journal: EffectJournal,
     used_names: Mutex<HashSet<(i32, String)>>,
     running_steps: watch::Sender<usize>,
@@ -73,7 +73,7 @@ pub(in crate::consumer) struct EffectContext {
 }
 
 impl EffectContext {
-    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<RawEvent>) -> Self {
+    pub(in crate::consumer) fn new(instance: Arc<Instance>, event: Arc<Envelope>) -> Self {
         let journal = instance.store.effects(event.context.event_id);
         let running_steps = watch::Sender::new(0);
         Self { instance, event, journal, used_names: Mutex::default(), running_steps, interruption: Mutex::default() }

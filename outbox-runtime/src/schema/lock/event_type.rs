@@ -16,7 +16,7 @@ use super::{
     values::{ValueChecker, has_same_values},
 };
 use crate::{
-    event::{DecodeError, EventDescriptor, RawEvent, UpcasterError, diff::diff},
+    event::{DecodeError, Envelope, EventDescriptor, UpcasterError, diff::diff},
     schema::{
         compatibility::{Compatibility, Strictness, check_readable, find_paths, is_equivalent, is_renamed},
         generate::{example_payload, random_payload},
@@ -262,7 +262,7 @@ impl FileChecker<'_> {
     }
 
     fn decode(&self, version: u16, payload: &Value) -> Result<(), DecodeError> {
-        (self.latest.check)(&RawEvent::new(self.event_type, version, payload.clone()))
+        (self.latest.check)(&Envelope::new(self.event_type, version, payload.clone()))
     }
 
     /// Returns whether `payload` deserializes as `version`, even if upcasting then fails.

@@ -13,7 +13,7 @@ use super::{
     file::{LockEntry, LockFile, Sample},
 };
 use crate::{
-    event::{DecodeError, RawEvent, UpcasterError, chain, find_key},
+    event::{DecodeError, Envelope, UpcasterError, chain, find_key},
     schema::{
         compatibility::{find_hidden_variant, find_paths},
         samples::{Gap, Rejection, generate},
@@ -221,8 +221,8 @@ impl ValueChecker<'_> {
     }
 }
 
-fn raw(reader: &DeclaredVersion, version: u16, payload: &Value) -> RawEvent {
-    RawEvent::new(reader.event.event_type, version, payload.clone())
+fn raw(reader: &DeclaredVersion, version: u16, payload: &Value) -> Envelope {
+    Envelope::new(reader.event.event_type, version, payload.clone())
 }
 
 /// Decodes a payload of `version` as `reader`.

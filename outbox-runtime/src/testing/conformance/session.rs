@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::broker::Broker;
 use crate::{
-    event::{BoxError, Envelope, RawEvent},
+    event::{BoxError, Envelope},
     transport::{ConsumerInfo, Incoming, PublishError, Publisher, Source, SourceError},
 };
 
@@ -38,7 +38,7 @@ impl<'b, B: Broker> Session<'b, B> {
 
     pub(super) fn event(&self, aggregate: &str, sequence: i64) -> Envelope {
         let mut event =
-            RawEvent::new("conformance.tried", 1, serde_json::json!({ "of": aggregate, "number": sequence }));
+            Envelope::new("conformance.tried", 1, serde_json::json!({ "of": aggregate, "number": sequence }));
         event.context.event_id = Uuid::now_v7();
         event.context.aggregate_type.clone_from(&self.name);
         aggregate.clone_into(&mut event.context.aggregate_id);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use outbox_runtime::{Consumer, Publisher as _, RawEvent, Relay};
+use outbox_runtime::{Consumer, Envelope, Publisher as _, Relay};
 use sea_orm::ConnectionTrait as _;
 
 use self::harness::{BrokerHarness, Kafka, Message, Nats, Rabbit, Redis};
@@ -131,7 +131,7 @@ async fn run_pipeline<H: BrokerHarness>(
         let publisher = harness.publisher().await?;
         // Warm up with an event type that the consumer does not handle. Retry, because some brokers reject messages
         // until the consumer has subscribed.
-        let warmup = RawEvent::new("bench.hello", 1, serde_json::Value::Null);
+        let warmup = Envelope::new("bench.hello", 1, serde_json::Value::Null);
         while publisher.publish(&warmup).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -7,7 +7,7 @@ use std::{collections::HashMap, ops::RangeInclusive};
 use anyhow::{Context as _, Result};
 use chrono::{DateTime, Utc};
 use futures_util::{TryStreamExt as _, stream::FuturesUnordered};
-use outbox_runtime::{Envelope, EventContext, Headers, PublishError, Publisher as _, RawEvent};
+use outbox_runtime::{Envelope, EventContext, Headers, PublishError, Publisher as _};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbBackend,
     sqlx::{self, AssertSqlSafe, FromRow, Row as _, postgres::PgRow, sqlite::SqliteRow, types::Json},
@@ -140,7 +140,7 @@ struct Row(Envelope);
 
 impl Row {
     fn new(context: EventContext, event_type: String, version: i32, payload: serde_json::Value) -> Self {
-        let mut event = RawEvent::new(event_type, u16::try_from(version).unwrap_or_default(), payload);
+        let mut event = Envelope::new(event_type, u16::try_from(version).unwrap_or_default(), payload);
         event.context = context;
         Self(event)
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use outbox_runtime::{Payload as _, RawEvent};
+use outbox_runtime::{Envelope, Payload as _};
 
 use self::shipment::Shipped;
 use crate::report::{Case, Goal, IS_SET, RunOptions};
@@ -30,8 +30,8 @@ enum Variant {
 }
 
 pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
-    let old = RawEvent::new(Shipped::TYPE, 1, shipment::version_1());
-    let new = RawEvent::new(Shipped::TYPE, Shipped::VERSION, shipment::version_5());
+    let old = Envelope::new(Shipped::TYPE, 1, shipment::version_1());
+    let new = Envelope::new(Shipped::TYPE, Shipped::VERSION, shipment::version_5());
     let (ours, baseline) = (Shipped::load(&old)?, shipment::handwritten(old.schema_version, old.payload.clone())?);
     ensure!(
         serde_json::to_value(&ours)? == serde_json::to_value(&baseline)?,
@@ -53,7 +53,7 @@ pub(crate) async fn run(payloads: u32, options: &RunOptions) -> Result<()> {
 }
 
 /// Returns the mean decoding time. Each call gets an owned event, as in production; cloning is not measured.
-fn nanos_per_decode(payloads: u32, event: &RawEvent, decode: impl Fn(RawEvent) -> Result<Shipped>) -> Result<f64> {
+fn nanos_per_decode(payloads: u32, event: &Envelope, decode: impl Fn(Envelope) -> Result<Shipped>) -> Result<f64> {
     const BATCH_SIZE: u32 = 100;
     let mut elapsed = Duration::ZERO;
     for _ in 0..payloads.div_ceil(BATCH_SIZE) {
