@@ -106,7 +106,7 @@ pub use notify::CdcError;
 #[cfg(feature = "_database")]
 pub use notify::{CdcStatus, Notifications};
 #[cfg(feature = "postgres")]
-pub use notify::{Notifier, NotifierError, NotifierStatus};
+pub use notify::{Notifier, NotifierBuilder, NotifierError, NotifierStatus};
 /// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.
 ///
 /// ```

@@ -51,7 +51,7 @@ async fn n4_listener_reports_pooler_and_falls_back_to_polling() {
     let mut status = relay.status();
     let reached = status.wait_for(|status| status.notifications == Notifications::Working && status.caught_up);
     drop(tokio::time::timeout(TIMEOUT, reached).await.unwrap().unwrap());
-    let notifier = Notifier::start(&pool).unwrap();
+    let notifier = Notifier::builder(pool.clone()).start().await.unwrap();
     insert_without_notification(&db, 2).await;
     Order::place(1).save(&pool).await.unwrap();
     tokio::time::timeout(TIMEOUT, recorder.wait_for(3)).await.unwrap();

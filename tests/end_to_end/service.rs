@@ -218,3 +218,17 @@ async fn missing_local_consumer_is_reported_without_repetition() {
     let reason = "relay: the broker is unavailable: consumer `billing` is not running";
     wait_for_reason(&service.health_check(), reason).await;
 }
+
+#[tokio::test]
+async fn relay_runs_until_a_signal_or_its_failure() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let pool = db.connect().await;
+    let relay = Relay::builder(pool.clone(), Recorder::new()).start().await.unwrap();
+    assert_eq!(within(relay.run_until(async { 7 })).await.unwrap(), 7);
+    assert_eq!(db.rows("outbox_relays").await, 0, "the relay should stop gracefully");
+
+    let relay = Relay::builder(pool.clone(), Recorder::new()).start().await.unwrap();
+    pool.close().await.unwrap();
+    let result = within(relay.run_until(pending::<()>())).await;
+    assert!(matches!(result, Err(RelayError::Closed(_))), "{result:?}");
+}

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::FutureExt as _;
 use outbox_runtime::{Notifications, Notifier, NotifierError, Relay, RelayError, RelayStatus};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _, sqlx::postgres::PgListener};
 
@@ -101,7 +102,7 @@ async fn commit_in_another_process_wakes_relay() {
 async fn another_program() {
     let Ok(url) = env::var("OUTBOX_TEST_OTHER") else { return };
     let conn = Database::connect(url).await.unwrap();
-    let notifier = Notifier::start(&conn).unwrap();
+    let notifier = Notifier::builder(conn.clone()).start().await.unwrap();
     for _ in 0..3 {
         Order::place(1).save(&conn).await.unwrap();
     }
@@ -123,7 +124,7 @@ async fn n2_listener_and_notifier_hold_no_open_transaction() {
     let recorder = Recorder::new();
     let relay = fast_relay(&db.conn, recorder.clone()).listen(true).start().await.unwrap();
     wait_until_listening(&relay).await;
-    let notifier = Notifier::start(&db.conn).unwrap();
+    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
     for nth in 1..=30_u64 {
         Order::place(1).save(&db.conn).await.unwrap();
         notifier.status().wait_for(|status| status.sent >= nth).await.unwrap();
@@ -222,7 +223,7 @@ async fn channel_follows_search_path_of_pool() {
     options.set_schema_search_path("other,public").sqlx_logging(false);
     let pool = Database::connect(options).await.unwrap();
     let mut notifications = listener(&db, &channel(&other).await).await;
-    let notifier = Notifier::start(&pool).unwrap();
+    let notifier = Notifier::builder(pool.clone()).start().await.unwrap();
     Order::place(1).save(&pool).await.unwrap();
     assert_eq!(next_payload(&mut notifications).await, "committed");
     notifier.stop().await.unwrap();
@@ -236,7 +237,7 @@ async fn channel_follows_search_path_of_pool() {
 async fn rapid_commits_share_notifications() {
     let db = postgres().await;
     let mut notifications = listener(&db, &channel(&db).await).await;
-    let notifier = Notifier::start(&db.conn).unwrap();
+    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
     let started = Instant::now();
     let save = |conn: DatabaseConnection| async move {
         for _ in 0..50 {
@@ -261,8 +262,8 @@ async fn notifier_reconnects_and_its_failures_do_not_affect_saves() {
     let unused_address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut options = ConnectOptions::new(db.url_at(unused_address));
     options.connect_lazy(true).acquire_timeout(Duration::from_millis(200));
-    let disconnected = Notifier::start(&Database::connect(options).await.unwrap()).unwrap();
-    let notifier = Notifier::start(&db.conn).unwrap();
+    let disconnected = Notifier::builder(Database::connect(options).await.unwrap()).start().await.unwrap();
+    let notifier = Notifier::builder(db.conn.clone()).start().await.unwrap();
     let mut notifications = listener(&db, &channel(&db).await).await;
     for round in 1..=3_u64 {
         Order::place(1).save(&db.conn).await.unwrap();
@@ -287,7 +288,7 @@ async fn commit_before_notifier_is_first_polled_is_notified() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let notifier = {
         let _context = runtime.enter();
-        Notifier::start(&pool).unwrap()
+        Notifier::builder(pool.clone()).start().now_or_never().unwrap().unwrap()
     };
     let status = notifier.status();
 
@@ -319,7 +320,7 @@ async fn n4_relay_reports_missing_notifications_and_polls() {
 #[tokio::test]
 async fn notifications_require_postgres() {
     let db = TestDb::new(Kind::Sqlite).await;
-    assert!(matches!(Notifier::start(&db.conn), Err(NotifierError::NotPostgres)));
+    assert!(matches!(Notifier::builder(db.conn.clone()).start().await, Err(NotifierError::NotPostgres)));
     let result = fast_relay(&db.conn, Recorder::new()).listen(true).start().await;
     assert!(matches!(result, Err(RelayError::InvalidConfig(text)) if text.contains("PostgreSQL")));
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();

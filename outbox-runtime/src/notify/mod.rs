@@ -14,6 +14,6 @@ mod status;
 #[cfg(feature = "cdc")]
 pub use cdc::CdcError;
 #[cfg(feature = "postgres")]
-pub use notifier::{Notifier, NotifierError, NotifierStatus};
+pub use notifier::{Notifier, NotifierBuilder, NotifierError, NotifierStatus};
 pub(crate) use status::ListenerState;
 pub use status::{CdcStatus, Notifications};

@@ -70,7 +70,7 @@ pub struct NotifierStatus {
 /// use outbox_runtime::Notifier;
 ///
 /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::NotifierError> {
-/// let notifier = Notifier::start(&db)?;
+/// let notifier = Notifier::builder(db).start().await?;
 /// // Save aggregates.
 /// notifier.stop().await?;
 /// # Ok(()) }
@@ -84,28 +84,25 @@ pub struct Notifier {
 }
 
 impl Notifier {
-    /// Starts a notifier for the outbox in `db`. Does not query the database until the first commit.
-    ///
-    /// Works behind a connection pooler in any pooling mode.
-    ///
-    /// # Errors
-    /// Returns [`NotifierError::NotPostgres`] if `db` is not a PostgreSQL pool, or [`NotifierError::NoRuntime`] if
-    /// called outside a Tokio runtime.
-    pub fn start(db: &DatabaseConnection) -> Result<Self, NotifierError> {
-        let runtime = Handle::try_current().map_err(|_| NotifierError::NoRuntime)?;
-        let sender = Sender::new(db).ok_or(NotifierError::NotPostgres)?;
-        let shutdown = CancellationToken::new();
-        let (status_tx, status) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
-        let signals = signal::subscribe();
-        // Take the baseline now, because commits can happen before the task is first polled.
-        let baseline = *signals.borrow();
-        let task = runtime.spawn(run(sender, signals, baseline, shutdown.clone(), status_tx));
-        Ok(Self { shutdown, status, task: Some(task) })
+    /// Returns a builder for a notifier of the outbox in `db`, which may be behind a pooler in any pooling mode.
+    pub fn builder(db: DatabaseConnection) -> NotifierBuilder {
+        NotifierBuilder { db }
     }
 
     /// Returns a receiver for status updates.
     pub fn status(&self) -> watch::Receiver<NotifierStatus> {
         self.status.clone()
+    }
+
+    /// Awaits `shutdown`, [stops](Self::stop) the notifier and returns the output of `shutdown`. Dropping the future
+    /// aborts the notifier.
+    ///
+    /// # Errors
+    /// Fails like [`stop`](Self::stop).
+    pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<F::Output, NotifierError> {
+        let output = shutdown.await;
+        self.stop().await?;
+        Ok(output)
     }
 
     /// Sends outstanding notifications and closes the connection. Takes up to 30 seconds if the database is
@@ -127,6 +124,33 @@ impl Drop for Notifier {
         if let Some(task) = &self.task {
             task.abort();
         }
+    }
+}
+
+/// Starts a [`Notifier`].
+#[derive(Clone, Debug)]
+#[must_use = "a notifier runs after `start().await`"]
+pub struct NotifierBuilder {
+    db: DatabaseConnection,
+}
+
+impl NotifierBuilder {
+    /// Spawns the notifier's task on the current Tokio runtime. Does not query the database until the first commit.
+    ///
+    /// # Errors
+    /// Returns [`NotifierError::NotPostgres`] if the connection is not a PostgreSQL pool, or
+    /// [`NotifierError::NoRuntime`] outside a Tokio runtime.
+    #[allow(clippy::unused_async, reason = "every component is started in the same way")]
+    pub async fn start(self) -> Result<Notifier, NotifierError> {
+        let runtime = Handle::try_current().map_err(|_| NotifierError::NoRuntime)?;
+        let sender = Sender::new(&self.db).ok_or(NotifierError::NotPostgres)?;
+        let shutdown = CancellationToken::new();
+        let (status_tx, status) = watch::channel(NotifierStatus { running: true, ..NotifierStatus::default() });
+        let signals = signal::subscribe();
+        // Take the baseline now, because commits can happen before the task is first polled.
+        let baseline = *signals.borrow();
+        let task = runtime.spawn(run(sender, signals, baseline, shutdown.clone(), status_tx));
+        Ok(Notifier { shutdown, status, task: Some(task) })
     }
 }
 

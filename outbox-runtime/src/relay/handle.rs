@@ -1,6 +1,6 @@
 //! The public API for configuring, starting and stopping a relay.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use tokio::{
@@ -95,6 +95,30 @@ impl Relay {
     /// Returns the current [`RelayStatus::health`].
     pub fn health(&self) -> Health {
         self.status.borrow().health()
+    }
+
+    /// Awaits `shutdown`, [stops](Self::stop) the relay and returns the output of `shutdown`. Dropping the future aborts
+    /// the relay.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`stop`](Self::stop). If the relay fails first, `shutdown` is dropped.
+    pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, RelayError> {
+        let (mut shutdown, mut status) = (pin!(shutdown.into_future()), self.status());
+        let ended = async move {
+            let _ = status.wait_for(|status| !status.running).await;
+        };
+        let output = tokio::select! {
+            output = &mut shutdown => output,
+            () = ended => {
+                // A relay only ends by itself after an error, which `join` returns.
+                self.shutdown.cancel();
+                self.join().await?;
+                shutdown.await
+            }
+        };
+        self.stop().await?;
+        Ok(output)
     }
 
     /// Shuts down gracefully: waits for publishes in flight, stores their results and releases the lanes.

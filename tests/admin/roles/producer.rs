@@ -16,7 +16,11 @@ use crate::{
 };
 
 async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
-    let notifier = (fixture.db.kind == Kind::Postgres).then(|| Notifier::start(db).unwrap());
+    let notifier = if fixture.db.kind == Kind::Postgres {
+        Some(Notifier::builder(db.clone()).start().await.unwrap())
+    } else {
+        None
+    };
     let mut order = Order::place(4_200);
     order.raise(100);
     let mut duplicate = order.clone();
