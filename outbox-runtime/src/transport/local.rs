@@ -2,7 +2,10 @@
 
 use std::{
     fmt,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use futures_util::future::try_join_all;
@@ -10,10 +13,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
     error::{PublishError, SourceError},
+    factory::Transport,
     publisher::Publisher,
     source::{Incoming, Source},
 };
-use crate::event::Envelope;
+use crate::event::{BoxError, Envelope};
 
 /// Number of messages buffered per consumer.
 const CHANNEL_CAPACITY: usize = 64;
@@ -23,7 +27,7 @@ const CHANNEL_CAPACITY: usize = 64;
 #[non_exhaustive]
 pub enum LocalBusError {
     /// No consumer was declared, so every event would be acknowledged and lost.
-    #[error("local bus has no consumers; pass at least one name to `LocalBus::new`")]
+    #[error("local bus has no consumers; add one to its service, or pass a name to `LocalBus::new`")]
     NoConsumers,
     /// The same consumer name was declared more than once.
     #[error("duplicate consumer `{0}`; names passed to `LocalBus::new` must be unique")]
@@ -37,6 +41,9 @@ pub enum LocalBusError {
 }
 
 /// An in-process broker with a fixed set of consumers. Clones share the same bus.
+///
+/// As the [`Transport`] of a service, `LocalBus::default()` delivers to that service's consumers. If any consumer is
+/// started separately, declare all of them with [`new`](Self::new), so that no event is published before it runs.
 ///
 /// The bus stores nothing. A publish succeeds once every consumer has committed or parked the event, and returns
 /// [`PublishError::Unavailable`] while any consumer has no [`LocalSource`]. Each consumer has its own inbox, so a
@@ -61,9 +68,17 @@ pub struct LocalBus {
 }
 
 struct Shared {
-    names: Vec<String>,
-    /// The channel to each consumer, in the order of `names`. `None` while the consumer has no source.
-    senders: watch::Sender<Vec<Option<mpsc::Sender<Message>>>>,
+    /// The declared consumers. Slots are never removed, so their indexes are stable.
+    slots: watch::Sender<Vec<Slot>>,
+    /// Whether a service can still declare consumers. Cleared by the first publish, which they would miss.
+    is_open: AtomicBool,
+}
+
+#[derive(Clone)]
+struct Slot {
+    name: Arc<str>,
+    /// `None` while the consumer has no source.
+    sender: Option<mpsc::Sender<Message>>,
 }
 
 /// One consumer's copy of an event.
@@ -79,19 +94,18 @@ impl LocalBus {
     /// Returns [`LocalBusError::NoConsumers`] if `consumers` is empty, and [`LocalBusError::DuplicateConsumer`] if a
     /// name is repeated.
     pub fn new(consumers: impl IntoIterator<Item = impl Into<String>>) -> Result<Self, LocalBusError> {
-        let mut names: Vec<String> = Vec::new();
+        let mut slots: Vec<Slot> = Vec::new();
         for name in consumers {
-            let name = name.into();
-            if names.contains(&name) {
+            let name: String = name.into();
+            if slots.iter().any(|slot| *slot.name == *name) {
                 return Err(LocalBusError::DuplicateConsumer(name));
             }
-            names.push(name);
+            slots.push(Slot { name: name.into(), sender: None });
         }
-        if names.is_empty() {
+        if slots.is_empty() {
             return Err(LocalBusError::NoConsumers);
         }
-        let senders = watch::Sender::new(names.iter().map(|_| None).collect());
-        Ok(Self { shared: Arc::new(Shared { names, senders }) })
+        Ok(Self { shared: Arc::new(Shared { slots: watch::Sender::new(slots), is_open: AtomicBool::new(false) }) })
     }
 
     /// Creates the source for a consumer. The consumer counts as running until the source is dropped.
@@ -101,11 +115,11 @@ impl LocalBus {
     /// if the consumer already has a source.
     pub fn source(&self, consumer: &str) -> Result<LocalSource, LocalBusError> {
         let unknown = || LocalBusError::UnknownConsumer(consumer.to_owned());
-        let index = self.shared.names.iter().position(|name| name == consumer).ok_or_else(unknown)?;
+        let index = self.shared.slots.borrow().iter().position(|slot| *slot.name == *consumer).ok_or_else(unknown)?;
         let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
-        let is_attached = self.shared.senders.send_if_modified(|senders| match senders.get_mut(index) {
-            Some(slot @ None) => {
-                *slot = Some(sender);
+        let is_attached = self.shared.slots.send_if_modified(|slots| match slots.get_mut(index) {
+            Some(slot) if slot.sender.is_none() => {
+                slot.sender = Some(sender);
                 true
             }
             _ => false,
@@ -119,13 +133,38 @@ impl LocalBus {
     /// Waits until every declared consumer has a source.
     pub async fn ready(&self) {
         // Cannot fail, because `self` keeps the watch sender alive.
-        let _ = self.shared.senders.subscribe().wait_for(|senders| senders.iter().all(Option::is_some)).await;
+        let _ = self.shared.slots.subscribe().wait_for(|slots| slots.iter().all(|slot| slot.sender.is_some())).await;
+    }
+}
+
+impl Default for LocalBus {
+    /// Creates a bus for the consumers of the service that uses it as its [`Transport`].
+    fn default() -> Self {
+        Self { shared: Arc::new(Shared { slots: watch::Sender::new(Vec::new()), is_open: AtomicBool::new(true) }) }
+    }
+}
+
+impl Transport for LocalBus {
+    type Publisher = Self;
+    type Source = LocalSource;
+
+    fn publisher(&self) -> Result<Self, BoxError> {
+        Ok(self.clone())
     }
 
-    fn not_running_error(&self, index: usize) -> PublishError {
-        let name = self.shared.names.get(index).map_or("", String::as_str);
-        PublishError::unavailable(format!("consumer `{name}` is not running"))
+    fn source(&self, consumer: &str) -> Result<LocalSource, BoxError> {
+        // The flag is read under the lock, so a concurrent publish either closes the bus first or finds the new slot.
+        self.shared.slots.send_modify(|slots| {
+            if self.shared.is_open.load(Ordering::SeqCst) && !slots.iter().any(|slot| *slot.name == *consumer) {
+                slots.push(Slot { name: consumer.into(), sender: None });
+            }
+        });
+        Ok(Self::source(self, consumer)?)
     }
+}
+
+fn not_running(consumer: &str) -> PublishError {
+    PublishError::unavailable(format!("consumer `{consumer}` is not running"))
 }
 
 impl Publisher for LocalBus {
@@ -135,20 +174,26 @@ impl Publisher for LocalBus {
     }
 
     async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
-        let senders = self.shared.senders.borrow().clone();
-        let attached: Result<Vec<_>, _> = senders
+        self.shared.is_open.store(false, Ordering::SeqCst);
+        let slots = self.shared.slots.borrow().clone();
+        if slots.is_empty() {
+            return Err(PublishError::unavailable(LocalBusError::NoConsumers));
+        }
+        let attached: Result<Vec<_>, PublishError> = slots
             .into_iter()
-            .enumerate()
-            .map(|(index, sender)| sender.map(|sender| (index, sender)).ok_or_else(|| self.not_running_error(index)))
+            .map(|Slot { name, sender }| match sender {
+                Some(sender) => Ok((name, sender)),
+                None => Err(not_running(&name)),
+            })
             .collect();
         // Fail as soon as any consumer stops. The relay publishes again, and the others discard the duplicate.
-        try_join_all(attached?.into_iter().map(async |(index, sender)| {
+        try_join_all(attached?.into_iter().map(|(name, sender)| async move {
             let (ack, acknowledged) = oneshot::channel();
-            sender.send(Message { envelope: event.clone(), ack }).await.map_err(|_| self.not_running_error(index))?;
+            sender.send(Message { envelope: event.clone(), ack }).await.map_err(|_| not_running(&name))?;
             // Do not keep the channel alive: if the consumer has stopped, a message left in it must be dropped for the
             // wait below to end.
             drop(sender);
-            acknowledged.await.map_err(|_| self.not_running_error(index))
+            acknowledged.await.map_err(|_| not_running(&name))
         }))
         .await
         .map(drop)
@@ -157,7 +202,8 @@ impl Publisher for LocalBus {
 
 impl fmt::Debug for LocalBus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LocalBus").field("consumers", &self.shared.names).finish_non_exhaustive()
+        let names: Vec<_> = self.shared.slots.borrow().iter().map(|slot| Arc::clone(&slot.name)).collect();
+        f.debug_struct("LocalBus").field("consumers", &names).finish_non_exhaustive()
     }
 }
 
@@ -191,9 +237,9 @@ impl Source for LocalSource {
 impl Drop for LocalSource {
     fn drop(&mut self) {
         if let Some(bus) = self.bus.upgrade() {
-            bus.senders.send_modify(|senders| {
-                if let Some(sender) = senders.get_mut(self.index) {
-                    *sender = None;
+            bus.slots.send_modify(|slots| {
+                if let Some(slot) = slots.get_mut(self.index) {
+                    slot.sender = None;
                 }
             });
         }

@@ -1,9 +1,11 @@
-//! The interfaces that broker adapters implement: [`Publisher`] for relays and [`Source`] for consumers.
+//! The interfaces that broker adapters implement: [`Publisher`] for relays, [`Source`] for consumers, and
+//! [`Transport`] to create both for a service.
 //!
 //! The `transport` feature compiles this module without a database, so its code may import only `event`.
 
 mod decode;
 mod error;
+mod factory;
 mod local;
 mod publisher;
 mod router;
@@ -12,6 +14,7 @@ mod timeout;
 
 pub use decode::decode_message;
 pub use error::{PublishError, SourceError};
+pub use factory::Transport;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
