@@ -88,9 +88,9 @@ pub use aggregate::{
 pub use backoff::RetryPolicy;
 #[cfg(feature = "_database")]
 pub use consumer::{
-    CallError, ConsumeError, Consumer, ConsumerFuture, ConsumerStatus, Delivery, EffectError, Effects, FromAggregateId,
-    Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next, OlderVersions, OrderPolicy,
-    ReconcileFuture, Reconciler, UnknownTypes, permanent,
+    CallError, ConsumeError, Consumer, ConsumerBuilder, ConsumerStatus, Delivery, EffectError, Effects,
+    FromAggregateId, Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next,
+    OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes, permanent,
 };
 #[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};
@@ -185,7 +185,7 @@ pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, Rela
 #[cfg(feature = "_database")]
 pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
 #[cfg(feature = "_database")]
-pub use service::{HealthCheck, Service, ServiceBuilder, ServiceError};
+pub use service::{Service, ServiceBuilder, ServiceError, ServiceStatus};
 #[cfg(feature = "_database")]
 pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
 #[cfg(feature = "_database")]

@@ -5,7 +5,7 @@ pub use serde::{Deserialize, Serialize};
 
 #[cfg(feature = "_database")]
 pub use crate::{
-    Append, Consumer, Delivery, Effects, HandlerError, LocalBus, PublishError, Publisher, Relay, Service, Source, Tx,
-    TxPolicy, save_all, transact,
+    Append, Consumer, ConsumerBuilder, Delivery, Effects, HandlerError, LocalBus, PublishError, Publisher, Relay,
+    Service, Source, Tx, TxPolicy, save_all, transact,
 };
 pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, aggregate, upcaster};

@@ -1,26 +1,33 @@
-//! Starts, supervises and stops relays and consumers as a group.
+//! Starts, supervises and stops relays, consumers and notifiers as a group.
 
 use std::sync::Arc;
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, task::JoinError};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
+#[cfg(feature = "postgres")]
+use crate::notify::{NotifierBuilder, NotifierError};
 use crate::{
-    consumer::{ConsumeError, ConsumerControl, ConsumerFuture},
+    consumer::{ConsumeError, Consumer, ConsumerBuilder, ConsumerControl, ConsumerStatus, ConsumerTask},
+    event::BoxError,
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     telemetry::{Health, chain},
-    transport::Publisher,
+    transport::{BoxPublisher, Publisher, Source, Transport},
 };
 
 /// The failure that ended a [`Service`] or prevented it from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServiceError {
+    /// The transport could not create the publisher or a source. No component was started.
+    #[error("invalid transport configuration")]
+    Transport(#[source] BoxError),
     /// A relay returned an error or panicked.
     #[error("the relay failed")]
     Relay(#[from] RelayError),
-    /// A consumer returned an error.
+    /// A consumer returned an error or panicked, or its source closed.
     #[error("consumer `{name}` failed")]
     #[non_exhaustive]
     Consumer {
@@ -29,22 +36,10 @@ pub enum ServiceError {
         /// The consumer's error.
         source: ConsumeError,
     },
-    /// A consumer's task panicked outside its handlers, or the Tokio runtime is shutting down.
-    #[error("consumer `{name}` panicked or was cancelled")]
-    #[non_exhaustive]
-    ConsumerEnded {
-        /// The consumer's name.
-        name: String,
-        /// The panic or cancellation.
-        source: JoinError,
-    },
-    /// A consumer's source closed before shutdown was requested.
-    #[error("the source of consumer `{name}` closed unexpectedly")]
-    #[non_exhaustive]
-    SourceClosed {
-        /// The consumer's name.
-        name: String,
-    },
+    /// A notifier could not start, or its task was cancelled.
+    #[cfg(feature = "postgres")]
+    #[error("the notifier failed")]
+    Notifier(#[from] NotifierError),
     /// The Tokio runtime that started the service is shutting down.
     #[error("the service task was cancelled")]
     Ended(#[source] JoinError),
@@ -68,10 +63,8 @@ pub enum ServiceError {
 /// # async fn bill(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> { Ok(()) }
 ///
 /// async fn run(db: sea_orm::DatabaseConnection, shutdown: CancellationToken) -> Result<(), BoxError> {
-///     let bus = LocalBus::new(["billing"])?;
-///     let service = Service::builder()
-///         .consumer(Consumer::builder(db.clone(), "billing").on(bill).run(bus.source("billing")?))
-///         .relay(Relay::builder(db, bus))
+///     let service = Service::builder(db, LocalBus::default())
+///         .consumer("billing", |consumer| consumer.on(bill))
 ///         .start()
 ///         .await?;
 ///     service.run_until(shutdown.cancelled()).await?;
@@ -82,20 +75,25 @@ pub enum ServiceError {
 #[must_use = "dropping a service aborts it: keep the handle and call `run_until` or `stop`"]
 #[doc(alias("supervisor", "lifecycle"))]
 pub struct Service {
-    health: HealthCheck,
+    status: ServiceStatus,
     shutdown: CancellationToken,
     supervisor: AbortOnDropHandle<Result<(), ServiceError>>,
 }
 
 impl Service {
-    /// Returns a builder without components. Both relays and consumers are optional.
-    pub fn builder() -> ServiceBuilder {
-        ServiceBuilder { relays: Vec::new(), consumers: Vec::new(), connected: CancellationToken::new() }
+    /// Returns a builder for a service whose relay publishes the outbox in `db` through `transport`, and whose
+    /// consumers apply the events of `transport` to `db`.
+    ///
+    /// To combine components that have no transport in common, start with [`ServiceBuilder::default`].
+    pub fn builder<T: Transport>(db: DatabaseConnection, transport: T) -> ServiceBuilder<T> {
+        let relay = transport.publisher().map(|publisher| Relay::builder(db.clone(), Publisher::boxed(publisher)));
+        ServiceBuilder { db, transport, relay: Some(relay), components: Components::default() }
     }
 
-    /// Returns a handle for liveness and readiness probes, which can outlive the service.
-    pub fn health_check(&self) -> HealthCheck {
-        self.health.clone()
+    /// Returns a view of the components' status, which can outlive the service.
+    #[doc(alias("health check", "liveness", "readiness"))]
+    pub fn status(&self) -> ServiceStatus {
+        self.status.clone()
     }
 
     /// Awaits `shutdown`, [stops](Self::stop) the service and returns the output of `shutdown`.
@@ -117,7 +115,7 @@ impl Service {
         Ok(output)
     }
 
-    /// Shuts down gracefully: first the relays and then the consumers, each within its own shutdown timeout.
+    /// Shuts down gracefully: first the relays, then the consumers and then the notifiers, each within its timeout.
     ///
     /// Dropping the future aborts the components that are still running, except for a relay that is already stopping.
     ///
@@ -140,33 +138,76 @@ impl Service {
     }
 }
 
-/// Collects the components of a [`Service`].
+/// Configures and starts a [`Service`].
+///
+/// [`relay`](Self::relay) and [`consumer`](Self::consumer) use the service's database and transport. The `add_` methods
+/// accept components with any database, publisher or source. They are the only ones available on
+/// `ServiceBuilder::default()`, which has no database, transport or relay.
 #[derive(derive_more::Debug)]
 #[must_use = "a service runs after `start().await`"]
-pub struct ServiceBuilder {
+pub struct ServiceBuilder<T = ()> {
+    /// Disconnected and unused if there is no transport.
+    db: DatabaseConnection,
     #[debug(skip)]
-    relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
+    transport: T,
+    /// The relay of `db` and `transport`.
+    relay: Option<Result<RelayBuilder<BoxPublisher>, BoxError>>,
     #[debug(skip)]
-    consumers: Vec<(ConsumerControl, ConsumerTask)>,
-    /// Cancelled once every source has connected, which lets the relays publish.
-    connected: CancellationToken,
+    components: Components,
 }
 
-type ConsumerTask = BoxFuture<'static, Result<(), ConsumeError>>;
+impl Default for ServiceBuilder {
+    fn default() -> Self {
+        Self { db: DatabaseConnection::default(), transport: (), relay: None, components: Components::default() }
+    }
+}
 
-impl ServiceBuilder {
-    /// Adds a relay. A service needs at most one per outbox.
-    pub fn relay<P: Publisher>(mut self, relay: RelayBuilder<P>) -> Self {
-        self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+impl<T: Transport> ServiceBuilder<T> {
+    /// Sets the options of the service's relay, as in `.relay(|relay| relay.retention(retention))`.
+    pub fn relay(mut self, configure: impl FnOnce(RelayBuilder<BoxPublisher>) -> RelayBuilder<BoxPublisher>) -> Self {
+        self.relay = self.relay.map(|relay| relay.map(configure));
         self
     }
 
-    /// Adds a consumer. Pass the result of [`Consumer::run`](crate::Consumer::run) without awaiting it.
-    pub fn consumer<F>(mut self, consumer: ConsumerFuture<F>) -> Self
-    where
-        F: Future<Output = Result<(), ConsumeError>> + Send + 'static,
-    {
-        self.consumers.push((consumer.control(), consumer.boxed()));
+    /// Omits the service's relay, for a process that only consumes or whose outbox is published by another process.
+    pub fn without_relay(mut self) -> Self {
+        self.relay = None;
+        self
+    }
+
+    /// Adds a consumer with the handlers and options that `configure` sets. See [`Consumer::builder`] for the
+    /// requirements on `name`.
+    pub fn consumer(mut self, name: &str, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> Self {
+        let consumer = configure(Consumer::builder(self.db.clone(), name));
+        match self.transport.source(name) {
+            Ok(source) => self.components.consumers.push(consumer.into_task(source)),
+            Err(error) => self.components.transport_error = self.components.transport_error.take().or(Some(error)),
+        }
+        self
+    }
+}
+
+impl<T> ServiceBuilder<T> {
+    /// Adds a relay with its own database and publisher. A service needs at most one per outbox.
+    pub fn add_relay<P: Publisher>(mut self, relay: RelayBuilder<P>) -> Self {
+        self.components.add_relay(relay);
+        self
+    }
+
+    /// Adds a consumer with its own database and source.
+    pub fn add_consumer<S: Source + 'static>(mut self, consumer: ConsumerBuilder, source: S) -> Self {
+        self.components.consumers.push(consumer.into_task(source));
+        self
+    }
+
+    /// Adds a notifier. It starts first and stops last, so that it covers the commits of all handlers.
+    #[cfg(feature = "postgres")]
+    pub fn add_notifier(mut self, notifier: NotifierBuilder) -> Self {
+        self.components.notifiers.push(Box::pin(async move {
+            let notifier = notifier.start().await?;
+            let stop: Stop = Box::pin(async move { notifier.stop().await.map_err(ServiceError::Notifier) });
+            Ok::<_, ServiceError>(stop)
+        }));
         self
     }
 
@@ -181,10 +222,50 @@ impl ServiceBuilder {
     ///
     /// Returns the first failure of a component, once the others have stopped.
     pub async fn start(self) -> Result<Service, ServiceError> {
+        let Self { transport, relay, mut components, .. } = self;
+        // A `LocalBus` must close when its relay stops.
+        drop(transport);
+        if let Some(relay) = relay {
+            components.add_relay(relay.map_err(ServiceError::Transport)?);
+            // `ServiceStatus::relay` returns the first one.
+            components.relays.rotate_right(1);
+        }
+        Box::pin(components.start()).await
+    }
+}
+
+/// Completes when a running component has stopped.
+type Stop = BoxFuture<'static, Result<(), ServiceError>>;
+
+/// The components of a service before it starts.
+#[derive(Default)]
+struct Components {
+    relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
+    consumers: Vec<(ConsumerControl, ConsumerTask)>,
+    notifiers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
+    /// The first error from creating a source.
+    transport_error: Option<BoxError>,
+    /// Cancelled once every source has connected, which lets the relays publish.
+    connected: CancellationToken,
+}
+
+impl Components {
+    fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
+        self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+    }
+
+    async fn start(self) -> Result<Service, ServiceError> {
+        if let Some(error) = self.transport_error {
+            return Err(ServiceError::Transport(error));
+        }
         if self.consumers.is_empty() {
             self.connected.cancel();
         }
         let mut supervisor = Supervisor::default();
+        for start in self.notifiers {
+            let stop = start.await?;
+            supervisor.notifiers.push(stop);
+        }
         let mut relays = Vec::new();
         for start in self.relays {
             let started = spawn(start).await;
@@ -203,9 +284,9 @@ impl ServiceBuilder {
             supervisor.add_consumer(control, task);
         }
         let (shutdown, consumers) = (supervisor.shutdown.clone(), supervisor.controls.clone());
-        let health =
-            HealthCheck { relays: relays.into(), consumers: consumers.clone().into(), shutdown: shutdown.clone() };
-        let mut service = Service { health, shutdown, supervisor: spawn(supervisor.run(self.connected)) };
+        let status =
+            ServiceStatus { relays: relays.into(), consumers: consumers.clone().into(), shutdown: shutdown.clone() };
+        let mut service = Service { status, shutdown, supervisor: spawn(supervisor.run(self.connected)) };
         for mut consumer in consumers {
             // Any failure ends every consumer.
             let is_running = consumer.wait_for_startup().await;
@@ -217,15 +298,25 @@ impl ServiceBuilder {
     }
 }
 
-/// Reports the combined health of a [`Service`]. Cheap to clone.
+/// Reports the combined health of a [`Service`] and the status of its components. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct HealthCheck {
+pub struct ServiceStatus {
     relays: Arc<[watch::Receiver<RelayStatus>]>,
     consumers: Arc<[ConsumerControl]>,
     shutdown: CancellationToken,
 }
 
-impl HealthCheck {
+impl ServiceStatus {
+    /// Subscribes to the status of the service's relay, or else of the first added one. Returns `None` without a relay.
+    pub fn relay(&self) -> Option<watch::Receiver<RelayStatus>> {
+        self.relays.first().cloned()
+    }
+
+    /// Subscribes to the status of the first consumer named `name`. Returns `None` if there is none.
+    pub fn consumer(&self, name: &str) -> Option<watch::Receiver<ConsumerStatus>> {
+        self.consumers.iter().find(|control| control.name() == name).map(ConsumerControl::status)
+    }
+
     /// Returns the current health, without I/O.
     ///
     /// The service is live while all components are live, and ready while all are ready and shutdown has not started.
@@ -247,14 +338,14 @@ impl HealthCheck {
     }
 }
 
-type Components = FuturesUnordered<BoxFuture<'static, Result<(), ServiceError>>>;
-
 /// Owns the running components. Dropping it aborts them.
 #[derive(Default)]
 struct Supervisor {
     shutdown: CancellationToken,
-    relays: Components,
-    consumers: Components,
+    relays: FuturesUnordered<Stop>,
+    consumers: FuturesUnordered<Stop>,
+    /// Polling these futures starts the shutdown of their notifiers.
+    notifiers: FuturesUnordered<Stop>,
     controls: Vec<ConsumerControl>,
 }
 
@@ -276,12 +367,13 @@ impl Supervisor {
         let (name, shutdown, task) = (control.name().to_owned(), self.shutdown.clone(), spawn(task));
         self.controls.push(control);
         self.consumers.push(Box::pin(async move {
-            match task.await {
-                Ok(Ok(())) if shutdown.is_cancelled() => Ok(()),
-                Ok(Ok(())) => Err(ServiceError::SourceClosed { name }),
-                Ok(Err(source)) => Err(ServiceError::Consumer { name, source }),
-                Err(source) => Err(ServiceError::ConsumerEnded { name, source }),
-            }
+            let source = match task.await {
+                Ok(Ok(())) if shutdown.is_cancelled() => return Ok(()),
+                Ok(Ok(())) => ConsumeError::SourceClosed,
+                Ok(Err(error)) => error,
+                Err(error) => ConsumeError::Ended(error),
+            };
+            Err(ServiceError::Consumer { name, source })
         }));
     }
 
@@ -315,12 +407,17 @@ impl Supervisor {
         while let Some(result) = self.consumers.next().await {
             failures.extend(result.err());
         }
+        while let Some(result) = self.notifiers.next().await {
+            failures.extend(result.err());
+        }
         for failure in &failures {
             let error = chain(failure);
             tracing::error!(error, "service stopped with an error");
         }
         // A failed relay drops its `LocalBus`, so a closed source may only be a consequence.
-        failures.into_iter().min_by_key(|failure| matches!(failure, ServiceError::SourceClosed { .. }))
+        failures
+            .into_iter()
+            .min_by_key(|failure| matches!(failure, ServiceError::Consumer { source: ConsumeError::SourceClosed, .. }))
     }
 }
 

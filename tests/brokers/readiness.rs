@@ -4,7 +4,7 @@ use outbox_brokers::{
     KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource, async_nats::ConnectOptions,
     rdkafka::ClientConfig, redis::Client,
 };
-use outbox_runtime::{Envelope, prelude::*, testing::conformance::Broker as _};
+use outbox_runtime::{Envelope, ServiceBuilder, prelude::*, testing::conformance::Broker as _};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
@@ -20,11 +20,11 @@ async fn assert_readiness(source: impl Source + 'static, is_reachable: bool) {
     let db = TestDb::new(Kind::Sqlite).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").on(accept);
     let mut status = consumer.status();
-    let service = within(Service::builder().consumer(consumer.run(source)).start()).await.unwrap();
+    let service = within(ServiceBuilder::default().add_consumer(consumer, source).start()).await.unwrap();
     if is_reachable {
         until(&mut status, |status| status.health().ready).await;
     } else {
-        let health = service.health_check().health();
+        let health = service.status().health();
         assert!(health.live && !health.ready, "{health:?}");
     }
     within(service.stop()).await.unwrap();

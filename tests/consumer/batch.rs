@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Consumer, Delivery, Effects, Envelope, Incoming, Tx, permanent};
+use outbox_runtime::{Consumer, ConsumerBuilder, Delivery, Effects, Envelope, Incoming, Tx, permanent};
 use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
 use tokio::sync::{mpsc, oneshot};
 
@@ -265,7 +265,7 @@ each_database! {
 }
 
 /// Returns the number of transactions, and the number of those that applied events of both tenants.
-async fn count_transactions(configure: impl FnOnce(Consumer) -> Consumer) -> (i64, i64) {
+async fn count_transactions(configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> (i64, i64) {
     let db = with_patient_batches(TestDb::new(Kind::Postgres).await).await;
     make_ledger(&db.conn).await;
     let events: Vec<_> = (0..400).map(|id| event(&format!("{}{id}", ["a", "b"][id % 2]), 1)).collect();
@@ -282,7 +282,8 @@ async fn count_transactions(configure: impl FnOnce(Consumer) -> Consumer) -> (i6
 async fn batching_is_opt_in_and_respects_the_key() {
     let (all, mixed) = count_transactions(|consumer| consumer.batch(16)).await;
     assert!(all < 400 && mixed > 0, "{all} transactions, {mixed} mixed");
-    let by_tenant = |consumer: Consumer| consumer.batch(16).batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
+    let by_tenant =
+        |consumer: ConsumerBuilder| consumer.batch(16).batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
     let (all, mixed) = count_transactions(by_tenant).await;
     assert!(all < 400 && mixed == 0, "{all} transactions, {mixed} mixed");
     assert_eq!(count_transactions(|consumer| consumer).await, (400, 0));

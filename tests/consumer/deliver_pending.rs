@@ -34,11 +34,11 @@ async fn pay_tally(_: Credited, delivery: Delivery, tx: &Tx) -> Result<(), Handl
     Ok(())
 }
 
-fn accounts(db: &TestDb) -> Consumer {
+fn accounts(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "accounts").on(open_account)
 }
 
-fn payments(db: &TestDb) -> Consumer {
+fn payments(db: &TestDb) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "payments").on(pay_tally)
 }
 

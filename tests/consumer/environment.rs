@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, ConsumerStatus, Delivery, GapAction, HandlerError, OrderPolicy, RetryPolicy, Tx, admin::sagas,
+    Consumer, ConsumerBuilder, ConsumerStatus, Delivery, GapAction, HandlerError, OrderPolicy, RetryPolicy, Tx,
+    admin::sagas,
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{sync::watch, time::sleep};
@@ -16,7 +17,7 @@ use crate::{
 
 const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];
 /// The default, and the opt-in.
-const MODES: [fn(Consumer) -> Consumer; 2] = [|consumer| consumer, |consumer| consumer.batch(64)];
+const MODES: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [|consumer| consumer, |consumer| consumer.batch(64)];
 
 /// Delivers 100 events without a handler, and then a backlog of 100 events with the aggregate IDs `0` to `99`.
 async fn deliver_backlog(broker: &Broker, status: &mut watch::Receiver<ConsumerStatus>) -> ConsumerStatus {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, GapAction, OrderPolicy, Tx,
+    Consumer, ConsumerBuilder, Delivery, GapAction, OrderPolicy, Tx,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
@@ -17,7 +17,7 @@ use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use super::fixture::*;
 use crate::support::{TestDb, each_database};
 
-fn ledger(db: DatabaseConnection, order: OrderPolicy) -> Consumer {
+fn ledger(db: DatabaseConnection, order: OrderPolicy) -> ConsumerBuilder {
     Consumer::builder(db, "billing").retries(fast_retries()).order(order).on(add::<1>)
 }
 

@@ -5,7 +5,7 @@
 use std::{future::pending, time::Duration};
 
 use outbox_runtime::{
-    ConsumeError, Consumer, Delivery, Effects, HandlerError, OrderPolicy, Tx,
+    ConsumeError, Consumer, ConsumerBuilder, Delivery, Effects, HandlerError, OrderPolicy, Tx,
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::ConnectionTrait as _;
@@ -19,7 +19,7 @@ use crate::support::{Kind, TestDb, each_database};
 
 const LIMIT: Duration = Duration::from_millis(100);
 
-fn billing(db: &TestDb, attempts: u32) -> Consumer {
+fn billing(db: &TestDb, attempts: u32) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), "billing").handler_timeout(LIMIT).retries(fast_retries().max_attempts(attempts))
 }
 

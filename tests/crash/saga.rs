@@ -9,7 +9,7 @@ use checkout::{
     warehouse,
 };
 use outbox_runtime::{
-    Consumer, Relay, Service, admin,
+    Consumer, Relay, ServiceBuilder, admin,
     saga::{Saga, SagaBuilder, StartPoint},
     testing::conformance::Broker as _,
 };
@@ -58,15 +58,15 @@ async fn another_program() {
         .lease(Duration::from_secs(8))
         .publish_timeout(Duration::from_millis(6_200));
     let (consumer, source) = (Consumer::builder(db, &role), nats.source(&role).await.unwrap());
-    let service = Service::builder().relay(relay);
+    let service = ServiceBuilder::default().add_relay(relay);
     let service = match &*role {
-        "warehouse" => service.consumer(consumer.on(warehouse::handle).run(source)),
-        "payments" => service.consumer(consumer.on(payments::handle).run(source)),
+        "warehouse" => service.add_consumer(consumer.on(warehouse::handle), source),
+        "payments" => service.add_consumer(consumer.on(payments::handle), source),
         _ if setting("COMPENSATE").unwrap() == "false" => {
-            service.consumer(consumer.saga(without_compensations()).run(source))
+            service.add_consumer(consumer.saga(without_compensations()), source)
         }
         _ => {
-            service.consumer(consumer.saga(shop::checkout(StartPoint::Beginning, TIMEOUT).build().unwrap()).run(source))
+            service.add_consumer(consumer.saga(shop::checkout(StartPoint::Beginning, TIMEOUT).build().unwrap()), source)
         }
     };
     service.start().await.unwrap().run_until(std::future::pending::<()>()).await.unwrap();

@@ -2,7 +2,10 @@
 
 use std::{future::pending, time::Duration};
 
-use outbox_runtime::{ConsumeError, HealthCheck, Incoming, RelayError, ServiceError, SourceError, prelude::*};
+use outbox_runtime::{
+    ConsumeError, Incoming, Notifier, NotifierError, RelayError, ServiceBuilder, ServiceError, ServiceStatus,
+    SourceError, prelude::*,
+};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -19,7 +22,7 @@ async fn accept(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> 
     Ok(())
 }
 
-async fn wait_for_reason(check: &HealthCheck, reason: &str) {
+async fn wait_for_reason(check: &ServiceStatus, reason: &str) {
     within(async {
         while !check.health().reason.unwrap_or_default().contains(reason) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -49,15 +52,15 @@ each_database! {
             let billing = Consumer::builder(conn.clone(), "billing").on(accept);
             let audit = Consumer::builder(conn.clone(), "audit")
                 .on(async |event: OrderEvent, delivery: Delivery, tx: &Tx| accept(event, delivery, tx).await);
-            let builder = Service::builder()
-                .consumer(billing.run(bus.source("billing").unwrap()))
-                .consumer(audit.run(bus.source("audit").unwrap()))
-                .relay(Relay::builder(conn, publisher));
+            let builder = ServiceBuilder::default()
+                .add_consumer(billing, bus.source("billing").unwrap())
+                .add_consumer(audit, bus.source("audit").unwrap())
+                .add_relay(Relay::builder(conn, publisher));
             let service = builder.start().await.unwrap();
-            started.send(service.health_check()).unwrap();
+            started.send(service.status()).unwrap();
             service.run_until(shutdown.cancelled()).await
         });
-        let check: HealthCheck = within(check).await.unwrap();
+        let check: ServiceStatus = within(check).await.unwrap();
         assert!(check.health().ready, "{:?}", check.health());
 
         Order::place(1).save(&db.conn).await.unwrap();
@@ -85,21 +88,23 @@ impl Source for EndingSource {
 #[tokio::test]
 async fn ended_consumer_is_named_and_stops_the_others() {
     let cases: [(fn() -> Result<Option<Incoming>, SourceError>, &str); 3] = [
-        (|| Err(SourceError::fatal("deleted")), "consumer `audit` failed"),
-        (|| Ok(None), "the source of consumer `audit` closed unexpectedly"),
-        (|| panic!("broken source"), "consumer `audit` panicked or was cancelled"),
+        (|| Err(SourceError::fatal("deleted")), "failed to read from the event source"),
+        (|| Ok(None), "the event source closed unexpectedly"),
+        (|| panic!("broken source"), "the consumer task panicked or was cancelled"),
     ];
     let db = TestDb::new(Kind::Sqlite).await;
     for (end, expected) in cases {
         let (trigger, (_broker, source)) = (CancellationToken::new(), Broker::new());
-        let builder = Service::builder()
-            .relay(Relay::builder(db.conn.clone(), Recorder::new()))
-            .consumer(Consumer::builder(db.conn.clone(), "billing").on(accept).run(source))
-            .consumer(Consumer::builder(db.conn.clone(), "audit").on(accept).run(EndingSource(trigger.clone(), end)));
+        let builder = ServiceBuilder::default()
+            .add_relay(Relay::builder(db.conn.clone(), Recorder::new()))
+            .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
+            .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), EndingSource(trigger.clone(), end));
         let service = within(builder.start()).await.unwrap();
         trigger.cancel();
-        wait_for_reason(&service.health_check(), "consumer `billing`: the consumer has stopped").await;
-        assert_eq!(within(service.run_until(pending::<()>())).await.unwrap_err().to_string(), expected);
+        wait_for_reason(&service.status(), "consumer `billing`: the consumer has stopped").await;
+        let error = within(service.run_until(pending::<()>())).await.unwrap_err();
+        assert_eq!(error.to_string(), "consumer `audit` failed");
+        assert_eq!(std::error::Error::source(&error).unwrap().to_string(), expected);
         assert_eq!(db.rows("outbox_relays").await, 0, "the relay should stop gracefully");
     }
 }
@@ -109,9 +114,9 @@ async fn consumer_startup_error_stops_the_relay() {
     let db = TestDb::with_one_lane(Kind::Sqlite).await;
     db.run("DROP TABLE IF EXISTS consumer_meta").await;
     let bus = LocalBus::new(["billing"]).unwrap();
-    let builder = Service::builder()
-        .consumer(Consumer::builder(db.conn.clone(), "billing").on(accept).run(bus.source("billing").unwrap()))
-        .relay(Relay::builder(db.conn.clone(), bus));
+    let builder = ServiceBuilder::default()
+        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), bus.source("billing").unwrap())
+        .add_relay(Relay::builder(db.conn.clone(), bus));
     let error = within(builder.start()).await.unwrap_err();
     assert!(
         matches!(&error, ServiceError::Consumer { name, source: ConsumeError::Tables(_), .. } if name == "billing"),
@@ -132,9 +137,9 @@ async fn relay_startup_error_or_panic_is_returned() {
         }
     }
     let db = TestDb::empty(Kind::Sqlite).await;
-    let result = Service::builder().relay(Relay::builder(db.conn.clone(), Recorder::new())).start().await;
+    let result = ServiceBuilder::default().add_relay(Relay::builder(db.conn.clone(), Recorder::new())).start().await;
     assert!(matches!(result, Err(ServiceError::Relay(RelayError::Store(_)))), "{result:?}");
-    let result = Service::builder().relay(Relay::builder(db.conn.clone(), Panicking)).start().await;
+    let result = ServiceBuilder::default().add_relay(Relay::builder(db.conn.clone(), Panicking)).start().await;
     assert!(matches!(result, Err(ServiceError::Relay(RelayError::Ended(_)))), "{result:?}");
 }
 
@@ -142,9 +147,9 @@ async fn relay_startup_error_or_panic_is_returned() {
 async fn relay_failure_is_reported_instead_of_its_closed_bus() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (bus, pool) = (LocalBus::new(["billing"]).unwrap(), db.connect().await);
-    let builder = Service::builder()
-        .consumer(Consumer::builder(db.conn.clone(), "billing").on(accept).run(bus.source("billing").unwrap()))
-        .relay(Relay::builder(pool.clone(), bus));
+    let builder = ServiceBuilder::default()
+        .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), bus.source("billing").unwrap())
+        .add_relay(Relay::builder(pool.clone(), bus));
     let service = within(builder.start()).await.unwrap();
     pool.close().await.unwrap();
     let result = within(service.run_until(pending::<()>())).await;
@@ -156,15 +161,16 @@ async fn relay_only_and_consumer_only_services_are_independent() {
     let db = TestDb::new(Kind::Sqlite).await;
     db.create_table(order::Entity).await;
     let bus = LocalBus::new(["billing"]).unwrap();
-    let billing = Consumer::builder(db.conn.clone(), "billing").on(accept);
-    let mut status = billing.status();
-    let consuming = Service::builder().consumer(billing.run(bus.source("billing").unwrap())).start().await.unwrap();
-    let relaying = Service::builder().relay(Relay::builder(db.conn.clone(), bus.clone())).start().await.unwrap();
+    let consuming = Service::builder(db.conn.clone(), bus.clone()).without_relay();
+    let consuming = consuming.consumer("billing", |consumer| consumer.on(accept)).start().await.unwrap();
+    assert!(consuming.status().relay().is_none());
+    let mut status = consuming.status().consumer("billing").unwrap();
+    let relaying = Service::builder(db.conn.clone(), bus.clone()).start().await.unwrap();
     Order::place(1).save(&db.conn).await.unwrap();
 
     let seen = relaying.run_until(until(&mut status, |status| status.applied == 1)).await.unwrap();
     assert_eq!(seen.applied, 1);
-    assert!(consuming.health_check().health().live);
+    assert!(consuming.status().health().live);
     drop(consuming);
     until(&mut status, |status| status.ended).await;
 }
@@ -188,12 +194,12 @@ each_database! {
         Order::place(1).save(&db.conn).await.unwrap();
         for recovers in [false, true] {
             let (up, gate, (_broker, source)) = (CancellationToken::new(), Gated::new(), Broker::new());
-            let builder = Service::builder()
-                .relay(Relay::builder(db.conn.clone(), gate.clone()))
-                .consumer(Consumer::builder(db.conn.clone(), "billing").on(accept).run(source))
-                .consumer(Consumer::builder(db.conn.clone(), "audit").on(accept).run(LateSource(up.clone())));
+            let builder = ServiceBuilder::default()
+                .add_relay(Relay::builder(db.conn.clone(), gate.clone()))
+                .add_consumer(Consumer::builder(db.conn.clone(), "billing").on(accept), source)
+                .add_consumer(Consumer::builder(db.conn.clone(), "audit").on(accept), LateSource(up.clone()));
             let service = within(builder.start()).await.unwrap();
-            let check = service.health_check();
+            let check = service.status();
             assert!(check.health().live && !check.health().ready);
             assert_eq!(db.rows("outbox_relays").await, 0, "a waiting relay should take no share of the lanes");
             if recovers {
@@ -214,9 +220,9 @@ async fn missing_local_consumer_is_reported_without_repetition() {
     db.create_table(order::Entity).await;
     Order::place(1).save(&db.conn).await.unwrap();
     let relay = Relay::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
-    let service = Service::builder().relay(relay).start().await.unwrap();
+    let service = ServiceBuilder::default().add_relay(relay).start().await.unwrap();
     let reason = "relay: the broker is unavailable: consumer `billing` is not running";
-    wait_for_reason(&service.health_check(), reason).await;
+    wait_for_reason(&service.status(), reason).await;
 }
 
 #[tokio::test]
@@ -231,4 +237,64 @@ async fn relay_runs_until_a_signal_or_its_failure() {
     pool.close().await.unwrap();
     let result = within(relay.run_until(pending::<()>())).await;
     assert!(matches!(result, Err(RelayError::Closed(_))), "{result:?}");
+}
+
+each_database! {
+    async fn transport_connects_the_relay_to_every_consumer(db: TestDb) {
+        db.create_table(order::Entity).await;
+        Order::place(1).save(&db.conn).await.unwrap();
+        let builder = Service::builder(db.conn.clone(), LocalBus::default())
+            .relay(|relay| relay.relay_id("configured"))
+            .consumer("billing", |consumer| consumer.on(accept))
+            .consumer("audit", |consumer| consumer.on(accept));
+        let service = within(tokio::spawn(builder.start())).await.unwrap().unwrap();
+        let status = service.status();
+        assert!(status.consumer("unknown").is_none());
+        for name in ["billing", "audit"] {
+            until(&mut status.consumer(name).unwrap(), |status| status.applied == 1).await;
+        }
+        assert_eq!(db.count("SELECT count(*) FROM outbox_relays WHERE relay_id = 'configured'").await, 1);
+        within(service.stop()).await.unwrap();
+        assert!(!status.relay().unwrap().borrow().running);
+        assert_eq!((db.rows("processed_events").await, db.rows("outbox_pending").await), (2, 0));
+    }
+}
+
+#[tokio::test]
+async fn transport_or_notifier_error_starts_nothing() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let builder = || Service::builder(db.conn.clone(), LocalBus::new(["billing"]).unwrap());
+    let result = builder().consumer("audit", |consumer| consumer.on(accept)).start().await;
+    assert!(matches!(result, Err(ServiceError::Transport(_))), "{result:?}");
+    let result = builder().add_notifier(Notifier::builder(db.conn.clone())).start().await;
+    assert!(matches!(result, Err(ServiceError::Notifier(NotifierError::NotPostgres))), "{result:?}");
+    assert_eq!(db.rows("outbox_relays").await, 0);
+}
+
+#[tokio::test]
+async fn consumer_handle_stops_aborts_and_reports_failures() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let bus = LocalBus::new(["billing"]).unwrap();
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
+
+    let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
+    let status = consumer.status();
+    assert!(status.borrow().running);
+    assert_eq!(within(consumer.run_until(async { 7 })).await.unwrap(), 7);
+    assert!(status.borrow().ended);
+
+    let consumer = within(billing().start(bus.source("billing").unwrap())).await.unwrap();
+    let mut status = consumer.status();
+    drop(consumer);
+    until(&mut status, |status| status.ended).await;
+
+    let (sender, source) = tokio::sync::mpsc::channel::<Incoming>(1);
+    drop(sender);
+    let consumer = within(billing().start(source)).await.unwrap();
+    let result = within(consumer.run_until(pending::<()>())).await;
+    assert!(matches!(result, Err(ConsumeError::SourceClosed)), "{result:?}");
+
+    let (_broker, source) = Broker::new();
+    let result = within(billing().handler_timeout(Duration::ZERO).start(source)).await;
+    assert!(matches!(result, Err(ConsumeError::InvalidConfig(_))), "{result:?}");
 }

@@ -96,7 +96,7 @@ async fn add_reading(read: MeterRead, delivery: Delivery, tx: &Tx) -> anyhow::Re
     add::<1>(Added { amount: read.watt_hours }, delivery, tx).await
 }
 
-fn toll_consumer(db: &TestDb, name: &str, rate: i64) -> Consumer {
+fn toll_consumer(db: &TestDb, name: &str, rate: i64) -> ConsumerBuilder {
     Consumer::builder(db.conn.clone(), name)
         .json_upcaster::<Toll, 1>(|_, context| Ok(json!({ "amount": context.aggregate_sequence + 1 })))
         .upcaster(move |old: TollV3, _| Ok(TollV4 { cents: old.euros * rate }))
@@ -113,7 +113,7 @@ async fn rewrite_log(db: &TestDb, event_type: &str, payload: Value) {
         .await;
 }
 
-async fn startup_error(consumer: Consumer) -> UpcasterError {
+async fn startup_error(consumer: ConsumerBuilder) -> UpcasterError {
     let (_, source) = Broker::new();
     match within(Box::pin(consumer.run(source))).await {
         Err(ConsumeError::Upcaster(error)) => error,
@@ -187,7 +187,7 @@ each_database! {
         shop(&db, 1, 1).await;
         rewrite_log(&db, "toll.charged", json!({})).await;
         let rebuild =
-            |consumer: Consumer| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
+            |consumer: ConsumerBuilder| Replay::rebuild(db.conn.clone(), Selection::all(), consumer.on(add_toll), unbook);
         within(rebuild(toll_consumer(&db, "billing", 100)).run()).await.unwrap();
         // Without the closures, the rebuild fails before it resets the ledger.
         let error = within(rebuild(Consumer::builder(db.conn.clone(), "billing")).run()).await.unwrap_err();

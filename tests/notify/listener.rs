@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use outbox_runtime::{Notifications, Notifier, NotifierError, Relay, RelayError, RelayStatus};
+use outbox_runtime::{Notifications, Notifier, NotifierError, Relay, RelayError, RelayStatus, ServiceBuilder};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _, sqlx::postgres::PgListener};
 
 use crate::{
@@ -326,4 +326,15 @@ async fn notifications_require_postgres() {
     let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(relay.status().borrow().notifications, Notifications::Off);
     relay.stop().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "requires PostgreSQL"]
+async fn service_flushes_its_notifier_when_it_stops() {
+    let db = postgres().await;
+    let mut notifications = listener(&db, &channel(&db).await).await;
+    let service = ServiceBuilder::default().add_notifier(Notifier::builder(db.conn.clone())).start().await.unwrap();
+    Order::place(1).save(&db.conn).await.unwrap();
+    service.stop().await.unwrap();
+    assert_eq!(next_payload(&mut notifications).await, "committed");
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{CleanupConfig, ConsumeError, Consumer, ConsumerStatus};
+use outbox_runtime::{CleanupConfig, ConsumeError, Consumer, ConsumerBuilder, ConsumerStatus};
 
 use crate::{
     consumer::fixture::*,
@@ -18,7 +18,7 @@ fn small_batch_cleanup() -> CleanupConfig {
 
 each_database! {
     async fn inbox_retention_must_cover_redelivery_window(db: TestDb) {
-        let config_error = async |consumer: Consumer| {
+        let config_error = async |consumer: ConsumerBuilder| {
             let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
             let status = consumer.status();
             match within(consumer.run(source)).await {

@@ -8,7 +8,7 @@ use checkout::{
 };
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    CAUSATION_HEADER, CORRELATION_HEADER, ConsumeError, Consumer, LocalBus, MigrateOptions,
+    CAUSATION_HEADER, CORRELATION_HEADER, ConsumeError, Consumer, LocalBus, MigrateOptions, ServiceBuilder,
     admin::{
         repair::{self, Reason, Target},
         sagas,
@@ -113,9 +113,9 @@ each_database! {
         let bus = LocalBus::new(["shop"]).unwrap();
         let consumer = Consumer::builder(db.conn.clone(), "shop").saga(define(StartPoint::FirstRun));
         let mut status = consumer.status();
-        let service = Service::builder()
-            .relay(fast_relay(&db.conn, bus.clone()))
-            .consumer(consumer.run(bus.source("shop").unwrap()))
+        let service = ServiceBuilder::default()
+            .add_relay(fast_relay(&db.conn, bus.clone()))
+            .add_consumer(consumer, bus.source("shop").unwrap())
             .start()
             .await
             .unwrap();

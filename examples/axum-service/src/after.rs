@@ -39,10 +39,9 @@ pub(crate) async fn serve(
 ) -> Result<(), axum::BoxError> {
     let app = Router::new().route("/orders", routing::post(post_order));
     outbox_runtime::migrate(&db).await?;
-    let bus = LocalBus::new(["kitchen"])?;
-    let kitchen = Consumer::builder(db.clone(), "kitchen").on(create_ticket).run(bus.source("kitchen")?);
-    let service = Service::builder().consumer(kitchen).relay(Relay::builder(db.clone(), bus)).start().await?;
-    let check = service.health_check();
+    let service = Service::builder(db.clone(), LocalBus::default());
+    let service = service.consumer("kitchen", |consumer| consumer.on(create_ticket)).start().await?;
+    let check = service.status();
     let ready = move || async move { check.health().ready.then_some(()).ok_or(StatusCode::SERVICE_UNAVAILABLE) };
     let app = app.route("/ready", routing::get(ready));
     let server = axum::serve(listener, app.with_state(db)).with_graceful_shutdown(shutdown);

@@ -97,9 +97,9 @@ async fn main() -> Result<(), BoxError> {
     relay.stop().await?;
     println!("published {} events to {}", spool.events()?.len(), dir.path().display());
 
-    let tracking = Consumer::builder(db.clone(), "tracking").on(record_location);
-    let mut status = tracking.status();
-    tracking.run_until(spool.source(), status.wait_for(|status| status.applied + status.parked >= 12)).await?;
+    let tracking = Consumer::builder(db.clone(), "tracking").on(record_location).start(spool.source()).await?;
+    tracking.status().wait_for(|status| status.applied + status.parked >= 12).await?;
+    tracking.stop().await?;
     println!("{} events remain after consuming", spool.events()?.len());
     for parcel in ["1", "2", "3"] {
         let query = track::Entity::find().filter(track::Column::Parcel.eq(parcel)).order_by_asc(track::Column::Line);

@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, ensure};
 use checkout::{payments, shop, warehouse};
 use clap::Parser;
 use outbox_runtime::{
+    ServiceBuilder,
     admin::sagas::{self, SagaInstance},
     prelude::*,
     saga::{Phase, StartPoint},
@@ -70,13 +71,13 @@ async fn main() -> Result<()> {
     // Each service would normally be a process with its own `Service`, and share only the broker.
     let bus = LocalBus::new(["shop", "warehouse", "payments"])?;
     let consumer = |db: &DatabaseConnection, name| Consumer::builder(db.clone(), name);
-    let services = Service::builder()
-        .relay(Relay::builder(shop_db.clone(), bus.clone()))
-        .consumer(consumer(&shop_db, "shop").saga(saga).run(bus.source("shop")?))
-        .relay(Relay::builder(warehouse_db.clone(), bus.clone()))
-        .consumer(consumer(&warehouse_db, "warehouse").on(warehouse::handle).run(bus.source("warehouse")?))
-        .relay(Relay::builder(payments_db.clone(), bus.clone()))
-        .consumer(consumer(&payments_db, "payments").on(payments::handle).run(bus.source("payments")?))
+    let services = ServiceBuilder::default()
+        .add_relay(Relay::builder(shop_db.clone(), bus.clone()))
+        .add_consumer(consumer(&shop_db, "shop").saga(saga), bus.source("shop")?)
+        .add_relay(Relay::builder(warehouse_db.clone(), bus.clone()))
+        .add_consumer(consumer(&warehouse_db, "warehouse").on(warehouse::handle), bus.source("warehouse")?)
+        .add_relay(Relay::builder(payments_db.clone(), bus.clone()))
+        .add_consumer(consumer(&payments_db, "payments").on(payments::handle), bus.source("payments")?)
         .start()
         .await?;
     println!("Running a checkout saga for each of {} real purchases.", purchases.len());

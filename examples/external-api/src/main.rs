@@ -78,25 +78,25 @@ async fn main() -> Result<(), BoxError> {
 
     let (gateway, client) = (Gateway::default(), Client::new());
     let url = gateway.clone().serve().await?;
-    let billing = Consumer::builder(db.clone(), "billing")
-        .retries(RetryPolicy::default().delays(Duration::from_millis(100), Duration::from_secs(1)))
-        .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
-            let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
-            let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried
-            effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?;
-            Ok(())
-        })
-        .on(store_receipt);
-    let mut billing_status = billing.status();
-    let bus = LocalBus::new(["billing"])?;
-    tokio::spawn(billing.run(bus.source("billing")?));
-    let relay = Relay::builder(db.clone(), bus).start().await?;
+    let billing = move |consumer: ConsumerBuilder| {
+        consumer
+            .retries(RetryPolicy::default().delays(Duration::from_millis(100), Duration::from_secs(1)))
+            .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
+                let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
+                let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried
+                effects.idempotent("charge", async |key| charge(&client, &url, key, cents).await).await?;
+                Ok(())
+            })
+            .on(store_receipt)
+    };
+    let service = Service::builder(db.clone(), LocalBus::default()).consumer("billing", billing).start().await?;
+    let mut billing_status = service.status().consumer("billing").ok_or("unknown consumer")?;
 
     for cents in [4_200, 990, 15_000] {
         Order::place(cents).save(&db).await?;
     }
     billing_status.wait_for(|status| status.applied == 3 || status.quarantined > 0).await?;
-    relay.stop().await?;
+    service.stop().await?;
 
     let orders = Entity::find().all(&db).await?;
     for Model { id, cents, receipt } in &orders {

@@ -53,6 +53,7 @@ async fn main() -> Result<(), BoxError> {
     let (day, source) = (Duration::from_hours(24), bus.source("notices")?);
     let notices =
         Consumer::builder(db.clone(), "notices").redelivery_window(day).inbox_retention(day).on(notice::write);
+    let notices = notices.start(source).await?;
     // Keep a handle to the bus so that the consumer keeps running if the relay stops.
     let broker = Broker { bus: bus.clone(), fault };
     let relay = Relay::builder(db.clone(), broker).retention(Retention::For(day)).start().await?;
@@ -66,7 +67,7 @@ async fn main() -> Result<(), BoxError> {
 
     let mut sigterm = signal(SignalKind::terminate())?;
     tokio::select! {
-        result = notices.run(source) => result?,
+        result = notices.run_until(std::future::pending::<()>()) => result?,
         result = monitoring::serve(address, state) => result?,
         () = parcel::send(&db, fault) => {}
         _ = sigterm.recv() => {}

@@ -1,6 +1,6 @@
 //! Serves the dashboard, with a quarantined event to repair.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use chrono::NaiveDate;
 use outbox_dashboard::{Access, Dashboard};
 use outbox_runtime::{permanent, prelude::*};
@@ -46,18 +46,14 @@ async fn request_refunds(db: &DatabaseConnection) -> Result<()> {
 /// Runs the relay, the consumers and the dashboard until the process is interrupted.
 #[expect(clippy::print_stdout, reason = "the example prints its URL")]
 pub async fn serve(db: &DatabaseConnection) -> Result<()> {
-    let bus = LocalBus::new([revenue::NAME, loyalty::NAME, tiers::NAME, CONSUMER])?;
-    let consumer = |name: &str| Consumer::builder(db.clone(), name);
-    let refunds = consumer(CONSUMER).on(check_refund);
-    let mut status = refunds.status();
-    let service = Service::builder()
-        .consumer(consumer(revenue::NAME).on(revenue::handle).run(bus.source(revenue::NAME)?))
-        .consumer(consumer(loyalty::NAME).on(loyalty::handle).run(bus.source(loyalty::NAME)?))
-        .consumer(consumer(tiers::NAME).on(tiers::handle).run(bus.source(tiers::NAME)?))
-        .consumer(refunds.run(bus.source(CONSUMER)?))
-        .relay(Relay::builder(db.clone(), bus))
+    let service = Service::builder(db.clone(), LocalBus::default())
+        .consumer(revenue::NAME, |consumer| consumer.on(revenue::handle))
+        .consumer(loyalty::NAME, |consumer| consumer.on(loyalty::handle))
+        .consumer(tiers::NAME, |consumer| consumer.on(tiers::handle))
+        .consumer(CONSUMER, |consumer| consumer.on(check_refund))
         .start()
         .await?;
+    let mut status = service.status().consumer(CONSUMER).context("unknown consumer")?;
     request_refunds(db).await?;
     status.wait_for(|status| status.parked >= 3).await?;
 

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use outbox_runtime::{ConsumerStatus, DEFAULT_LANES, RelayStatus, prelude::*};
 use sea_orm::DatabaseConnection;
-use tokio::{sync::watch, task::JoinSet, time::timeout, try_join};
+use tokio::{sync::watch, time::timeout, try_join};
 
 use crate::{counter::PurchaseCounter, input::Purchase, loyalty, revenue, shop, tiers};
 
@@ -43,46 +43,26 @@ pub async fn run(
     counter: &PurchaseCounter,
     bar: &ProgressBar,
 ) -> Result<()> {
-    let bus = LocalBus::new([revenue::NAME, loyalty::NAME, tiers::NAME])?;
-    let revenue = Consumer::builder(db.clone(), revenue::NAME).batch(batch).on(revenue::handle);
-    let loyalty = Consumer::builder(db.clone(), loyalty::NAME).batch(batch).on(loyalty::handle);
-    let tiers = Consumer::builder(db.clone(), tiers::NAME).batch(batch).on(tiers::handle);
-    let waits = [
-        wait_for_consumer(revenue.status(), missing.revenue, bar),
-        wait_for_consumer(loyalty.status(), missing.loyalty, bar),
-        wait_for_consumer(tiers.status(), missing.tiers, bar),
-    ];
-
-    let mut consumers = JoinSet::new();
-    consumers.spawn(revenue.run(bus.source(revenue::NAME)?));
-    consumers.spawn(loyalty.run(bus.source(loyalty::NAME)?));
-    consumers.spawn(tiers.run(bus.source(tiers::NAME)?));
-    bus.ready().await;
-    let relay = Relay::builder(db.clone(), bus)
-        .lease(LEASE)
-        .publish_timeout(PUBLISH_TIMEOUT)
-        .max_in_flight(MAX_IN_FLIGHT)
+    let service = Service::builder(db.clone(), LocalBus::default())
+        .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT).max_in_flight(MAX_IN_FLIGHT))
+        .consumer(revenue::NAME, |consumer| consumer.batch(batch).on(revenue::handle))
+        .consumer(loyalty::NAME, |consumer| consumer.batch(batch).on(loyalty::handle))
+        .consumer(tiers::NAME, |consumer| consumer.batch(batch).on(tiers::handle))
         .start()
         .await?;
-
+    let status = service.status();
+    let consumer = |name: &str| status.consumer(name).context("unknown consumer");
+    let waits = [
+        wait_for_consumer(consumer(revenue::NAME)?, missing.revenue, bar),
+        wait_for_consumer(consumer(loyalty::NAME)?, missing.loyalty, bar),
+        wait_for_consumer(consumer(tiers::NAME)?, missing.tiers, bar),
+    ];
+    let relay = status.relay().context("no relay")?;
     let done = async {
         try_join!(shop::run(db, remaining, counter), try_join_all(waits))?;
-        wait_for_relay(relay.status()).await
+        wait_for_relay(relay).await
     };
-    tokio::select! {
-        done = done => done?,
-        Some(result) = consumers.join_next() => {
-            result??;
-            bail!("a consumer stopped unexpectedly");
-        }
-    }
-
-    // The relay owns the bus, so stopping it closes the sources and ends the consumers.
-    relay.stop().await?;
-    while let Some(result) = consumers.join_next().await {
-        result??;
-    }
-    Ok(())
+    Box::pin(service.run_until(done)).await?
 }
 
 /// Waits until the outbox is empty, so that the check also covers redelivered and unexpected events.

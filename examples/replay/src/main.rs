@@ -90,18 +90,17 @@ async fn main() -> Result<(), BoxError> {
     let bus = LocalBus::new(["balances"])?;
     let source = bus.source("balances")?;
     let relay = Relay::builder(db.clone(), bus.clone()).start().await?;
-    let buggy = Consumer::builder(db.clone(), "balances").on(balance::buggy_handler);
-    let mut status = buggy.status();
-    buggy.run_until(source, status.wait_for(|status| status.applied == 90)).await?;
+    let buggy = Consumer::builder(db.clone(), "balances").on(balance::buggy_handler).start(source).await?;
+    buggy.status().wait_for(|status| status.applied == 90).await?;
+    buggy.stop().await?;
     let wrong = balance::all(&db).await?;
     println!("before rebuild: {wrong:?}, expected {:?}", expected_balances(&db).await?);
     assert_ne!(wrong, expected_balances(&db).await?);
 
     // Deploy the fix under the same consumer name, and keep making payments during the rebuild.
     let fixed = || Consumer::builder(db.clone(), "balances").on(balance::fixed_handler);
-    let live = fixed();
+    let live = fixed().start(bus.source("balances")?).await?;
     let mut status = live.status();
-    tokio::spawn(live.run(bus.source("balances")?));
     let rebuild = tokio::spawn(Replay::rebuild(db.clone(), Selection::all(), fixed(), balance::delete_all).run());
     let mut number = 90;
     while !rebuild.is_finished() {
@@ -121,6 +120,7 @@ async fn main() -> Result<(), BoxError> {
         result?;
     }
     relay.stop().await?;
+    live.stop().await?;
     let (balances, expected) = (balance::all(&db).await?, expected_balances(&db).await?);
     println!("after rebuild:  {balances:?}, expected {expected:?}");
     assert_eq!(balances, expected);

@@ -86,8 +86,8 @@ async fn loan_is_counted_once_after_crash() {
         let db = open(&url).await;
         let bus = LocalBus::new(["desk"]).unwrap();
         let consumer = Consumer::builder(db.clone(), "desk").on(update_loan_count);
+        let consumer = consumer.start(bus.source("desk").unwrap()).await.unwrap();
         let mut status = consumer.status();
-        tokio::spawn(consumer.run(bus.source("desk").unwrap()));
         let relay = start_relay(&db, bus).await.unwrap();
         if Entity::find_by_id(1).one(&db).await.unwrap().is_none() {
             Loan::begin(1, "Ada", "Emma").save(&db).await.unwrap();

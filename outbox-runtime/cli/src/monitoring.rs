@@ -9,7 +9,7 @@ use tracing::Level;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _};
 
 use super::error::{CliError, error_chain};
-use outbox_runtime::{Health, HealthCheck, admin::Sampler, metrics};
+use outbox_runtime::{Health, ServiceStatus, admin::Sampler, metrics};
 
 /// Without upkeep, histogram samples accumulate in memory until the next scrape.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ impl Endpoints {
     }
 
     /// Accepts connections until the future is dropped.
-    pub(super) async fn serve(self, health: HealthCheck, sampler: Sampler) -> io::Result<()> {
+    pub(super) async fn serve(self, health: ServiceStatus, sampler: Sampler) -> io::Result<()> {
         let address = self.listener.local_addr()?;
         tracing::info!(%address, "serving HTTP endpoints");
         let probes: Router = Router::new().route("/live", get(live)).route("/ready", get(ready)).with_state(health);
@@ -71,12 +71,12 @@ async fn scrape(State((prometheus, sampler)): State<(PrometheusHandle, Sampler)>
     }
 }
 
-async fn live(State(check): State<HealthCheck>) -> (StatusCode, Json<Health>) {
+async fn live(State(check): State<ServiceStatus>) -> (StatusCode, Json<Health>) {
     let health = check.health();
     (status_code(health.live), Json(health))
 }
 
-async fn ready(State(check): State<HealthCheck>) -> (StatusCode, Json<Health>) {
+async fn ready(State(check): State<ServiceStatus>) -> (StatusCode, Json<Health>) {
     let health = check.health();
     (status_code(health.ready), Json(health))
 }

@@ -278,9 +278,10 @@ fn describe(event: &StuckEvent) -> String {
 /// Returns the event's last error, or else a description of the condition that it is waiting for.
 fn explain(event: &StuckEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
-        Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => {
-            Some(format!("{}; if the consumer needs no history, set `Consumer::join_mid_stream`", describe_gap(event)))
-        }
+        Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => Some(format!(
+            "{}; if the consumer needs no history, set `ConsumerBuilder::join_mid_stream`",
+            describe_gap(event)
+        )),
         Reason::Gap => Some(describe_gap(event)),
         Reason::NewerVersion => Some("will be applied automatically once the consumer is upgraded".to_owned()),
         Reason::SequenceConflict => Some(format!("sequence {} was already processed", event.aggregate_sequence)),

@@ -11,7 +11,7 @@ use super::{
     monitoring::{self, Endpoints},
 };
 use outbox_runtime::{
-    BoxPublisher, PoisonPolicy, Relay, RelayError, RetryPolicy, Service, ServiceError, admin::Sampler,
+    BoxPublisher, PoisonPolicy, Relay, RelayError, RetryPolicy, Service, ServiceBuilder, ServiceError, admin::Sampler,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -29,7 +29,7 @@ pub(super) async fn run(
         service = Box::pin(start(db, args, publishers)) => service?,
         () = &mut shutdown => return Ok(()),
     };
-    let health = service.health_check();
+    let health = service.status();
     // The endpoints keep responding while the service stops.
     tokio::select! {
         result = service.run_until(shutdown) => result?,
@@ -78,7 +78,7 @@ async fn start(
     };
     #[cfg(feature = "cdc")]
     let relay = relay.cdc(args.cdc);
-    Service::builder().relay(relay).start().await.map_err(|error| match error {
+    ServiceBuilder::default().add_relay(relay).start().await.map_err(|error| match error {
         ServiceError::Relay(error @ RelayError::InvalidConfig(_)) => CliError::Usage(error.to_string()),
         error => CliError::from(error),
     })

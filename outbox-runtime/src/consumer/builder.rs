@@ -1,18 +1,18 @@
-//! Configures and starts a consumer.
+//! Configures, starts and stops a consumer.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, future::pending, sync::Arc, time::Duration};
 
 use sea_orm::DatabaseConnection;
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     config::{Config, MAX_CONCURRENCY, OlderVersions, OrderPolicy, UnknownTypes},
+    control::{ConsumerControl, ConsumerTask},
     delivery::Delivery,
     effects::Effects,
     error::{ConsumeError, HandlerError},
-    future::ConsumerFuture,
     handler::{Handled, Handler, Handlers, Next},
     instance::Instance,
     memory::MemoryBudget,
@@ -33,11 +33,14 @@ use crate::{
     transport::Source,
 };
 
-/// Applies events to a database, exactly once and in order per aggregate.
+/// A handle to a background task that applies events to a database, exactly once and in order per aggregate.
 ///
 /// Handlers run in the transaction that records the event as processed, and must make all their writes through it.
 /// Duplicates do not reach a handler. If a handler fails or panics, its changes are rolled back and the event is
 /// *parked*: stored, acknowledged and retried later. A parked event blocks only the later events of its own aggregate.
+///
+/// Call [`stop`](Self::stop) for a graceful shutdown. Dropping the handle aborts the task. That loses no events,
+/// because unacknowledged ones are redelivered.
 ///
 /// ```
 /// use std::time::Duration;
@@ -65,9 +68,11 @@ use crate::{
 ///     let consumer = Consumer::builder(db, "billing")
 ///         .retries(RetryPolicy::default().max_attempts(5))
 ///         .handler_timeout(Duration::from_secs(10))
-///         .on(bill);
-///     let running = tokio::spawn(consumer.run(bus.source("billing")?));
-///     running.await??;
+///         .on(bill)
+///         .start(bus.source("billing")?)
+///         .await?;
+///     consumer.status().wait_for(|status| status.applied >= 10).await?;
+///     consumer.stop().await?;
 ///     Ok(())
 /// }
 /// ```
@@ -81,12 +86,78 @@ use crate::{
 ///
 /// An aggregate is locked while its handler runs, so a frozen instance could block it for hours. On PostgreSQL, the
 /// consumer therefore sets `idle_in_transaction_session_timeout` to twice the
-/// [`handler_timeout`](Self::handler_timeout) and at least one minute, unless the connection already has a limit. Set
-/// `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the limit
-/// counts as a failed attempt after at most three occurrences.
-#[must_use = "a consumer does nothing until you call `run` or `run_until`"]
+/// [`handler_timeout`](ConsumerBuilder::handler_timeout) and at least one minute, unless the connection already has a
+/// limit. Set `idle_transaction_timeout` on MariaDB, or `wait_timeout` on MySQL, for the same protection. Exceeding the
+/// limit counts as a failed attempt after at most three occurrences.
+#[derive(Debug)]
+#[must_use = "dropping a consumer aborts it: keep the handle and call `run_until` or `stop`"]
 #[doc(alias("inbox", "subscriber", "idempotent consumer", "event processor"))]
 pub struct Consumer {
+    control: ConsumerControl,
+    /// `None` once the task's result has been returned.
+    task: Option<AbortOnDropHandle<Result<(), ConsumeError>>>,
+}
+
+impl Consumer {
+    /// Returns a builder for a consumer without handlers.
+    ///
+    /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
+    /// consumers of a broker and must not change. Under a new name, redelivered events would be applied again.
+    pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> ConsumerBuilder {
+        let name: Arc<str> = name.into().into();
+        let status = StatusReporter::new(Arc::clone(&name));
+        ConsumerBuilder { db, name, config: Config::default(), status, handlers: Handlers::default() }
+    }
+
+    /// Subscribes to the consumer's status. The receiver keeps the last value after the consumer ends.
+    pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
+        self.control.status()
+    }
+
+    /// Awaits `shutdown`, [stops](Self::stop) the consumer and returns the output of `shutdown`. Dropping the future
+    /// aborts the consumer.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`stop`](Self::stop), or with [`ConsumeError::SourceClosed`]. If the consumer ends first, `shutdown`
+    /// is dropped.
+    #[doc(alias("graceful shutdown", "with_graceful_shutdown"))]
+    pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ConsumeError> {
+        let output = tokio::select! {
+            output = shutdown.into_future() => output,
+            result = self.join() => return Err(result.err().unwrap_or(ConsumeError::SourceClosed)),
+        };
+        self.stop().await?;
+        Ok(output)
+    }
+
+    /// Shuts down gracefully. Dropping the future aborts the consumer.
+    ///
+    /// Running transactions have until the [`shutdown_timeout`](ConsumerBuilder::shutdown_timeout) to finish.
+    /// Deliveries that are queued or waiting for a retry are left unacknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the task panicked, the pool was closed or the source failed permanently, for example because
+    /// its group belongs to another consumer.
+    #[doc(alias = "shutdown")]
+    pub async fn stop(mut self) -> Result<(), ConsumeError> {
+        self.control.stop();
+        self.join().await
+    }
+
+    /// Waits until the task has ended. Cancel safe.
+    async fn join(&mut self) -> Result<(), ConsumeError> {
+        let Some(task) = &mut self.task else { return Ok(()) };
+        let result = task.await;
+        self.task = None;
+        result.map_err(ConsumeError::Ended)?
+    }
+}
+
+/// Configures and starts a [`Consumer`].
+#[must_use = "a consumer runs after `start(source).await`"]
+pub struct ConsumerBuilder {
     db: DatabaseConnection,
     name: Arc<str>,
     config: Config,
@@ -94,17 +165,7 @@ pub struct Consumer {
     handlers: Handlers,
 }
 
-impl Consumer {
-    /// Creates a consumer without handlers.
-    ///
-    /// The name identifies the consumer's inbox in `db` and its group in the broker. It must be unique among the
-    /// consumers of a broker and must not change. Under a new name, redelivered events would be applied again.
-    pub fn builder(db: DatabaseConnection, name: impl Into<String>) -> Self {
-        let name: Arc<str> = name.into().into();
-        let status = StatusReporter::new(Arc::clone(&name));
-        Self { db, name, config: Config::default(), status, handlers: Handlers::default() }
-    }
-
+impl ConsumerBuilder {
     /// Returns the name passed to [`Consumer::builder`].
     pub fn name(&self) -> &str {
         &self.name
@@ -197,7 +258,7 @@ impl Consumer {
         self
     }
 
-    /// Sets how long the consumer waits for running deliveries after the [shutdown signal](Self::run_until) or a fatal
+    /// Sets how long the consumer waits for running deliveries after the [shutdown signal](Consumer::stop) or a fatal
     /// error. Defaults to 30 seconds.
     ///
     /// Unfinished deliveries are then rolled back and left unacknowledged, without counting an attempt. This is logged
@@ -323,20 +384,6 @@ impl Consumer {
         self
     }
 
-    /// Subscribes to the consumer's status. The receiver keeps the last value after the consumer ends.
-    ///
-    /// ```
-    /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), Box<dyn std::error::Error>> {
-    /// let consumer = outbox_runtime::Consumer::builder(db, "billing");
-    /// let mut status = consumer.status();
-    /// // Add handlers and spawn the consumer here.
-    /// status.wait_for(|status| status.applied >= 10).await?;
-    /// # Ok(()) }
-    /// ```
-    pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
-        self.status.subscribe()
-    }
-
     /// Adds a handler for `E`, which is an enum of events, a single event, or [`Envelope`](crate::Envelope) for all
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
     /// [`permanent`](crate::permanent).
@@ -347,7 +394,7 @@ impl Consumer {
     /// ```
     /// use outbox_runtime::{Envelope, prelude::*};
     ///
-    /// fn audit(db: sea_orm::DatabaseConnection) -> Consumer {
+    /// fn audit(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
     ///     Consumer::builder(db, "audit").on(async |event: Envelope, delivery: Delivery, _: &Tx| {
     ///         tracing::info!(event.event_type, aggregate = delivery.aggregate_id(), "received an event");
     ///         Ok(())
@@ -370,7 +417,7 @@ impl Consumer {
     /// use std::time::Instant;
     /// use outbox_runtime::{Next, prelude::*};
     ///
-    /// fn timed(db: sea_orm::DatabaseConnection) -> Consumer {
+    /// fn timed(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
     ///     Consumer::builder(db, "billing").middleware(async |next: Next, delivery: Delivery, tx: &Tx| {
     ///         let started = Instant::now();
     ///         let result = next.run(tx).await;
@@ -414,8 +461,8 @@ impl Consumer {
     ///     number: String,
     /// }
     ///
-    /// fn start(db: sea_orm::DatabaseConnection, bus: LocalBus, gateway: Gateway) -> Result<(), BoxError> {
-    ///     let billing = Consumer::builder(db, "billing")
+    /// fn billing(consumer: ConsumerBuilder, gateway: Gateway) -> ConsumerBuilder {
+    ///     consumer
     ///         .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
     ///             let OrderEvent::Paid(paid) = event;
     ///             effects.idempotent("charge", async |key| gateway.charge(key, paid.cents).await).await?;
@@ -426,9 +473,7 @@ impl Consumer {
     ///             // Store the receipt through the transaction.
     /// #           drop(receipt);
     ///             Ok(())
-    ///         });
-    ///     tokio::spawn(billing.run(bus.source("billing")?));
-    ///     Ok(())
+    ///         })
     /// }
     /// ```
     pub fn effects<E, F, Fut>(mut self, closure: F) -> Self
@@ -467,10 +512,10 @@ impl Consumer {
         self
     }
 
-    /// Processes events until the source is closed and all received deliveries are committed.
+    /// Spawns the consumer on the current Tokio runtime and waits until it has passed its startup checks.
     ///
-    /// Add the future to a [`Service`](crate::Service) or spawn it, because `main` does not run on a Tokio worker
-    /// thread.
+    /// It does not wait for the broker, but retries the checks while the database is unavailable. Dropping the future
+    /// aborts the consumer.
     ///
     /// # Database failures
     ///
@@ -482,45 +527,60 @@ impl Consumer {
     /// waiting, excluding duplicates, until they reach [`max_buffer_bytes`](Self::max_buffer_bytes), or until the
     /// broker stops delivering. NATS stops the event's partition, and RabbitMQ stops at the prefetch limit.
     ///
-    /// # Cancellation
+    /// # Errors
+    ///
+    /// Returns an error if the configuration is invalid, or the tables are unusable or hidden.
+    pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumeError> {
+        let (control, task) = self.into_task(source);
+        let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
+        let is_running = consumer.control.wait_for_startup().await;
+        if !is_running {
+            consumer.join().await?;
+        }
+        Ok(consumer)
+    }
+
+    /// Processes a finite source, such as an import, in the current task. Completes when the source is closed and all
+    /// received deliveries are committed.
     ///
     /// Dropping the future loses no events, because unacknowledged ones are redelivered.
     ///
     /// # Errors
     ///
-    /// Returns an error if the configuration is invalid, the tables are unusable or hidden at startup, the pool is
-    /// closed or the source fails permanently, for example because its group belongs to another consumer.
-    pub fn run<S: Source>(self, source: S) -> ConsumerFuture<impl Future<Output = Result<(), ConsumeError>>> {
-        let (name, status, shutdown) = (Arc::clone(&self.name), self.status(), CancellationToken::new());
-        ConsumerFuture::new(name, status, shutdown.clone(), self.run_until(source, shutdown.cancelled_owned()))
+    /// Returns the errors of [`start`](Self::start) and [`Consumer::stop`].
+    pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumeError>> + Unpin {
+        Box::pin(self.process(source, pending::<()>()))
     }
 
-    /// Runs like [`Consumer::run`], but stops gracefully when `shutdown` completes.
-    ///
-    /// Running transactions have until the [`shutdown_timeout`](Self::shutdown_timeout) to finish. Deliveries that are
-    /// queued or waiting for a retry are left unacknowledged.
-    ///
-    /// ```
-    /// use outbox_runtime::prelude::*;
-    ///
-    /// fn start<E>(db: sea_orm::DatabaseConnection, bus: LocalBus) -> Result<(), BoxError>
-    /// where
-    ///     E: EventSet + Send + 'static,
-    /// {
-    ///     let audit = Consumer::builder(db, "audit").on(async |_: E, _: Delivery, _: &Tx| Ok(()));
-    ///     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    ///     tokio::spawn(audit.run_until(bus.source("audit")?, stopped));
-    ///     // Send on `stop`, or drop it, to shut down.
-    /// #   drop(stop);
-    ///     Ok(())
-    /// }
-    /// ```
+    /// Like [`run`](Self::run), but stops gracefully when `shutdown` completes, even during startup. Requires the
+    /// `testing` feature.
     ///
     /// # Errors
     ///
-    /// See [`Consumer::run`].
-    #[doc(alias("graceful shutdown", "shutdown", "with_graceful_shutdown"))]
+    /// Fails like [`run`](Self::run).
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
     pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
+        Box::pin(self.process(source, shutdown)).await
+    }
+
+    /// Subscribes to the status of a consumer that has no handle yet, for tests of its startup and of
+    /// [`run`](Self::run). Requires the `testing` feature.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
+        self.status.subscribe()
+    }
+
+    /// Returns the future to spawn, and the handle that observes and stops it.
+    pub(crate) fn into_task<S: Source + 'static>(self, source: S) -> (ConsumerControl, ConsumerTask) {
+        let shutdown = CancellationToken::new();
+        let control = ConsumerControl::new(Arc::clone(&self.name), self.status.subscribe(), shutdown.clone());
+        let task: ConsumerTask = Box::pin(self.process(source, shutdown.cancelled_owned()));
+        (control, task)
+    }
+
+    async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
         let _ended = self.status.end_guard();
         let name = Arc::clone(&self.name);
         let result = match self.into_processor(CancellationToken::new()) {
@@ -575,8 +635,11 @@ impl Consumer {
     }
 }
 
-impl fmt::Debug for Consumer {
+impl fmt::Debug for ConsumerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Consumer").field("name", &self.name).field("config", &self.config).finish_non_exhaustive()
+        f.debug_struct("ConsumerBuilder")
+            .field("name", &self.name)
+            .field("config", &self.config)
+            .finish_non_exhaustive()
     }
 }

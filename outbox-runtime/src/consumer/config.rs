@@ -79,13 +79,13 @@ impl Default for Config {
 /// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
 ///
 /// Sequences start at 1, so any other first event follows a gap, unless
-/// [`Consumer::join_mid_stream`](crate::Consumer::join_mid_stream) is set. All policies except `Ignore` park an unknown
-/// event at or below the position as a sequence conflict.
+/// [`ConsumerBuilder::join_mid_stream`](crate::ConsumerBuilder::join_mid_stream) is set. All policies except `Ignore`
+/// park an unknown event at or below the position as a sequence conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OrderPolicy {
     /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
-    /// Reports the gap after [`Consumer::gap_alert_after`](crate::Consumer::gap_alert_after).
+    /// Reports the gap after [`ConsumerBuilder::gap_alert_after`](crate::ConsumerBuilder::gap_alert_after).
     #[default]
     Ordered,
     /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
@@ -97,8 +97,8 @@ pub enum OrderPolicy {
     /// this only for commutative handlers, such as counters.
     ///
     /// Duplicates are detected by event ID alone, so a duplicate that arrives after the
-    /// [`inbox_retention`](crate::Consumer::inbox_retention) **is applied again**. Batching is disabled. After a switch
-    /// to another policy, parked events that were overtaken become sequence conflicts.
+    /// [`inbox_retention`](crate::ConsumerBuilder::inbox_retention) **is applied again**. Batching is disabled. After a
+    /// switch to another policy, parked events that were overtaken become sequence conflicts.
     Ignore,
 }
 
@@ -110,13 +110,13 @@ impl OrderPolicy {
     /// An error counts as a failed attempt of the event.
     ///
     /// The callback may run more than once for a gap: on each attempt, and both before and after the event's
-    /// [`effects`](crate::Consumer::effects).
+    /// [`effects`](crate::ConsumerBuilder::effects).
     ///
     /// ```
-    /// use outbox_runtime::{Consumer, GapAction, OrderPolicy};
+    /// use outbox_runtime::{Consumer, ConsumerBuilder, GapAction, OrderPolicy};
     /// use sea_orm::{ConnectionTrait as _, sea_query::{Expr, ExprTrait as _, Query}};
     ///
-    /// fn build(db: sea_orm::DatabaseConnection) -> Consumer {
+    /// fn build(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
     ///     Consumer::builder(db, "stock").order(OrderPolicy::reconcile(|gap, tx| {
     ///         Box::pin(async move {
     ///             let Some(count) = fetch_count(&gap.aggregate_id).await? else { return Ok(GapAction::Wait) };
@@ -212,6 +212,6 @@ pub enum UnknownTypes {
     Skip,
     /// Parks the event, which blocks its aggregate until an instance that handles the type is deployed. Use this if the
     /// consumer must handle every event from its source. See
-    /// [`Consumer::upgrade_retry_interval`](crate::Consumer::upgrade_retry_interval).
+    /// [`ConsumerBuilder::upgrade_retry_interval`](crate::ConsumerBuilder::upgrade_retry_interval).
     Park,
 }

@@ -18,8 +18,8 @@ use crate::{
 /// Metadata about the event that a handler is processing. Cheap to clone.
 ///
 /// A handler may run several times for an event, but only one of its transactions commits. External calls cannot be
-/// rolled back, so make them in [`Consumer::effects`](crate::Consumer::effects), or use [`Delivery::event_id`] as their
-/// idempotency key.
+/// rolled back, so make them in [`ConsumerBuilder::effects`](crate::ConsumerBuilder::effects), or use
+/// [`Delivery::event_id`] as their idempotency key.
 ///
 /// Tests create one with `testing::DeliveryBuilder`.
 #[derive(Clone, Debug)]
@@ -51,8 +51,8 @@ impl Delivery {
         &self.event
     }
 
-    /// Returns the response of an [effect](crate::Consumer::effects) of this event, or `None` if no step with this name
-    /// has succeeded. During a replay, returns the response stored for the original delivery.
+    /// Returns the response of an [effect](crate::ConsumerBuilder::effects) of this event, or `None` if no step with
+    /// this name has succeeded. During a replay, returns the response stored for the original delivery.
     ///
     /// # Errors
     ///
@@ -121,7 +121,7 @@ impl Delivery {
         self.event.context.occurred_at
     }
 
-    /// Returns the event's headers. For a [foreign event](crate::Consumer::accept_foreign_events), these are its
+    /// Returns the event's headers. For a [foreign event](crate::ConsumerBuilder::accept_foreign_events), these are its
     /// CloudEvents attributes, including the original `id` and `source`.
     pub fn headers(&self) -> &Headers {
         &self.event.context.headers

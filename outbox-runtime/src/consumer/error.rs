@@ -10,7 +10,7 @@ use crate::{
     transport::SourceError,
 };
 
-/// A permanent error that ended [`Consumer::run`](crate::Consumer::run). Temporary errors are retried instead.
+/// A permanent error that ended a [`Consumer`](crate::Consumer). Temporary errors are retried instead.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeError {
@@ -21,7 +21,7 @@ pub enum ConsumeError {
     #[error("failed to access the outbox tables, which sagas require{}", remedy(.0))]
     SagaOutbox(#[source] StoreError),
     /// The connection pool was closed. Unfinished deliveries were not acknowledged.
-    #[error("the consumer's connection pool was closed; stop the consumer with `run_until` before closing the pool")]
+    #[error("the consumer's connection pool was closed; stop the consumer before closing the pool")]
     Closed(#[source] StoreError),
     /// The configuration is invalid. The source was not read.
     #[error("invalid consumer configuration: {0}")]
@@ -32,6 +32,12 @@ pub enum ConsumeError {
     /// The source failed permanently.
     #[error("failed to read from the event source")]
     Source(#[from] SourceError),
+    /// The source closed before shutdown was requested.
+    #[error("the event source closed unexpectedly")]
+    SourceClosed,
+    /// The consumer's task panicked outside its handlers, or the Tokio runtime is shutting down.
+    #[error("the consumer task panicked or was cancelled")]
+    Ended(#[source] tokio::task::JoinError),
 }
 
 /// Suggests migrating unless the cause names its own remedy.

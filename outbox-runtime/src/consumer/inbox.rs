@@ -730,7 +730,8 @@ fn split_hint(reason: ParkReason, context: &EventContext) -> Option<String> {
 
 fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
     let missing = position.saturating_add(1);
-    let remedy = if position == 0 { "; replay the earlier events or set `Consumer::join_mid_stream`" } else { "" };
+    let remedy =
+        if position == 0 { "; replay the earlier events or set `ConsumerBuilder::join_mid_stream`" } else { "" };
     let error = Some(format!("received sequence {sequence}, but sequence {missing} is missing{remedy}"));
     ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
 }

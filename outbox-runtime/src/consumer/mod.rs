@@ -16,15 +16,15 @@
 //! | `inbox` | The statements before and after a handler call |
 //! | `processor` | Transactions and handler calls |
 //! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
-//! | `runner`, `rebuild`, `future`, `builder` | Entry points |
+//! | `runner`, `rebuild`, `control`, `builder` | Entry points |
 
 mod batching;
 mod builder;
 mod config;
+mod control;
 mod delivery;
 mod effects;
 mod error;
-mod future;
 mod handler;
 mod inbox;
 mod instance;
@@ -45,14 +45,13 @@ mod status;
 mod timeout;
 mod types;
 
-pub use builder::Consumer;
+pub use builder::{Consumer, ConsumerBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
+pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
 pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
 pub(crate) use error::into_boxed;
 pub use error::{ConsumeError, HandlerError, permanent};
-pub(crate) use future::ConsumerControl;
-pub use future::ConsumerFuture;
 pub use handler::{Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};

@@ -262,7 +262,8 @@ impl Processor {
     ) -> Result<Outcome, Rollback> {
         let (event, attempt) = (&ready.event, ready.attempt);
         if event.context.is_foreign() && !self.instance.config.accept_foreign_events {
-            let problem = "event was not produced by an outbox; set `Consumer::accept_foreign_events` and retry it";
+            let problem =
+                "event was not produced by an outbox; set `ConsumerBuilder::accept_foreign_events` and retry it";
             let failure = Failure::Unreadable(problem.into());
             return Err(AttemptError::failed(AttemptInfo::new(event, attempt), failure).into());
         }

@@ -53,7 +53,7 @@ pub struct ConsumerStatus {
     /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore) allow.
     pub out_of_order: u64,
     /// Aggregates whose first events were skipped because of
-    /// [`Consumer::join_mid_stream`](crate::Consumer::join_mid_stream).
+    /// [`ConsumerBuilder::join_mid_stream`](crate::ConsumerBuilder::join_mid_stream).
     pub joined_mid_stream: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
@@ -74,7 +74,8 @@ pub struct ConsumerStatus {
     pub write_errors: u64,
     /// Expired inbox rows that this instance deleted.
     pub cleaned: u64,
-    /// Gaps that outlasted [`Consumer::gap_alert_after`](crate::Consumer::gap_alert_after) or quarantined an event.
+    /// Gaps that outlasted [`ConsumerBuilder::gap_alert_after`](crate::ConsumerBuilder::gap_alert_after) or quarantined
+    /// an event.
     pub overdue_gaps: u64,
 }
 
@@ -83,15 +84,6 @@ impl ConsumerStatus {
     ///
     /// A consumer is live until it ends. It is ready while it is running, its database and source are available and no
     /// handler or rebuild blocks it.
-    ///
-    /// ```
-    /// # fn run(db: sea_orm::DatabaseConnection) {
-    /// let consumer = outbox_runtime::Consumer::builder(db, "billing");
-    /// let status = consumer.status(); // Subscribe first, because `run` takes ownership.
-    /// let is_ready = move || status.borrow().health().ready;
-    /// assert!(!is_ready());
-    /// # }
-    /// ```
     pub fn health(&self) -> Health {
         if self.ended {
             Health::terminated("the consumer has stopped", None)
@@ -261,7 +253,7 @@ impl StatusReporter {
                 tracing::error!(
                     consumer = &*self.consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence,
                     "sequence gap is overdue; check the producer's outbox for the missing event, or set \
-                     `Consumer::join_mid_stream` if it predates this consumer"
+                     `ConsumerBuilder::join_mid_stream` if it predates this consumer"
                 );
             }
             _ => {}
@@ -345,8 +337,8 @@ impl StatusReporter {
             ),
             ParkReason::Gap => tracing::warn!(
                 consumer, %event_id, producer_id, aggregate_type, aggregate_id, sequence, error,
-                "sequence gap detected; event parked until its predecessor arrives; set `Consumer::join_mid_stream` \
-                 to skip events that predate this consumer"
+                "sequence gap detected; event parked until its predecessor arrives; set \
+                 `ConsumerBuilder::join_mid_stream` to skip events that predate this consumer"
             ),
             ParkReason::BehindParked => tracing::debug!(
                 consumer, %event_id, aggregate_type, aggregate_id, sequence,

@@ -64,7 +64,7 @@ impl UpcasterError {
     label = "cannot register this upcaster",
     note = "an upcaster converts one version of an event to the next, and cannot skip a version or go backward",
     note = "the event must mark the step and list its field changes, as in `#[changed(in = 2, added(name), external)]`",
-    note = "for a function on JSON, use `#[upcaster(event = Name, from = N)]` or `Consumer::json_upcaster`"
+    note = "for a function on JSON, use `#[upcaster(event = Name, from = N)]` or `ConsumerBuilder::json_upcaster`"
 )]
 pub trait ExternalFrom<Old>: 'static {
     #[doc(hidden)]

@@ -19,7 +19,7 @@ use super::{
     target::ReplayTarget,
 };
 use crate::{
-    consumer::{Consumer, HandlerError},
+    consumer::{ConsumerBuilder, HandlerError},
     db::Tx,
     store::{
         migrations::Schema,
@@ -98,21 +98,21 @@ impl Replay<Redelivery> {
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     Consumer,
+    ///     ConsumerBuilder,
     ///     replay::{Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::DatabaseConnection;
     ///
-    /// async fn catch_up(log: DatabaseConnection, billing: Consumer) -> Result<u64, ReplayError> {
+    /// async fn catch_up(log: DatabaseConnection, billing: ConsumerBuilder) -> Result<u64, ReplayError> {
     ///     Ok(Replay::redeliver(log, Selection::of("order"), billing).run().await?.sent)
     /// }
     /// ```
-    pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: Consumer) -> Self {
+    pub fn redeliver(db: DatabaseConnection, selection: Selection, consumer: ConsumerBuilder) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Redelivery::new(consumer, shutdown))
     }
 
     /// Resumes an interrupted redelivery. See [`Replay::resume`].
-    pub fn resume_redelivery(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer) -> Self {
+    pub fn resume_redelivery(db: DatabaseConnection, replay_id: Uuid, consumer: ConsumerBuilder) -> Self {
         Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Redelivery::new(consumer, shutdown))
     }
 }
@@ -133,12 +133,12 @@ where
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     Consumer, Tx,
+    ///     ConsumerBuilder, Tx,
     ///     replay::{Outcome, Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::{ConnectionTrait as _, DatabaseConnection};
     ///
-    /// async fn rebuild(log: DatabaseConnection, billing: Consumer) -> Result<Outcome, ReplayError> {
+    /// async fn rebuild(log: DatabaseConnection, billing: ConsumerBuilder) -> Result<Outcome, ReplayError> {
     ///     let reset = async |tx: &Tx| {
     ///         tx.execute_unprepared("DELETE FROM bills").await?;
     ///         Ok(())
@@ -162,14 +162,14 @@ where
     /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
     /// add the header to events that were parked or still in transit.
     #[doc(alias("projection", "read model"))]
-    pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: Consumer, reset: R) -> Self {
+    pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: ConsumerBuilder, reset: R) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }
 
     /// Resumes an interrupted rebuild. See [`Replay::resume`].
     ///
     /// Clears the state and calls `reset` only if no earlier run has done so.
-    pub fn resume_rebuild(db: DatabaseConnection, replay_id: Uuid, consumer: Consumer, reset: R) -> Self {
+    pub fn resume_rebuild(db: DatabaseConnection, replay_id: Uuid, consumer: ConsumerBuilder, reset: R) -> Self {
         Self::for_consumer(db, StartMode::Resume(replay_id), |shutdown| Rebuild::new(consumer, reset, shutdown))
     }
 

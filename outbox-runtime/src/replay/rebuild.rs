@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumeError, Consumer, Coverage, DeliveryOrigin, Halt, HandlerError, ReplayConsumer,
-        ReplayOutcome, StopOn, into_boxed,
+        ClearError, Cleared, ConsumeError, ConsumerBuilder, Coverage, DeliveryOrigin, Halt, HandlerError,
+        ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
     event::Envelope,
@@ -29,13 +29,13 @@ pub struct Rebuild<R> {
 }
 
 impl Redelivery {
-    pub(super) fn new(consumer: Consumer, shutdown: CancellationToken) -> Self {
+    pub(super) fn new(consumer: ConsumerBuilder, shutdown: CancellationToken) -> Self {
         Self(consumer.into_replay(shutdown))
     }
 }
 
 impl<R> Rebuild<R> {
-    pub(super) fn new(consumer: Consumer, reset: R, shutdown: CancellationToken) -> Self {
+    pub(super) fn new(consumer: ConsumerBuilder, reset: R, shutdown: CancellationToken) -> Self {
         Self { consumer: consumer.into_replay(shutdown), reset }
     }
 }

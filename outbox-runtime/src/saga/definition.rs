@@ -148,7 +148,7 @@ impl Definition {
 
 /// The definition of a workflow, created by a [`SagaBuilder`](super::SagaBuilder). Cheap to clone.
 ///
-/// Run it with [`Consumer::saga`](crate::Consumer::saga), or test it with `testing::SagaTest`.
+/// Run it with [`ConsumerBuilder::saga`](crate::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
 #[derive(Clone)]
 #[doc(alias("workflow", "process manager", "orchestration"))]
 pub struct Saga(pub(super) Arc<Definition>);

@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::{
-    consumer::{ConsumeError, Consumer, Halt},
+    consumer::{ConsumeError, ConsumerBuilder, Halt},
     db::StoreError,
     event::BoxError,
     store::outbox::{completion::complete_without_lease, pending::first_ready},
@@ -41,7 +41,7 @@ use crate::{
 #[doc(alias("drain", "flush"))]
 pub async fn deliver_pending(
     db: &DatabaseConnection,
-    consumers: impl IntoIterator<Item = Consumer>,
+    consumers: impl IntoIterator<Item = ConsumerBuilder>,
 ) -> Result<usize, DeliverError> {
     let consumers = consumers.into_iter().map(|consumer| consumer.into_replay(CancellationToken::new()));
     let consumers = consumers.collect::<Result<Vec<_>, _>>()?;

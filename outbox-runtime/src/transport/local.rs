@@ -55,7 +55,7 @@ pub enum LocalBusError {
 /// use outbox_runtime::{LocalBus, LocalBusError};
 ///
 /// let bus = LocalBus::new(["billing", "loyalty"])?;
-/// let billing = bus.source("billing")?; // pass this to `Consumer::run`
+/// let billing = bus.source("billing")?; // pass this to `ConsumerBuilder::start`
 /// assert_eq!(bus.source("billing").err(), Some(LocalBusError::AlreadyRunning("billing".into())));
 /// drop(billing);
 /// assert!(bus.source("billing").is_ok());

@@ -57,7 +57,7 @@ pub(crate) const TABLES: &[&str] = &["bench_effects", "processed_events", "consu
 pub(crate) const CREATE_EFFECTS: &str = "CREATE TABLE bench_effects (event_id uuid PRIMARY KEY, by_cents bigint)";
 const INSERT_EFFECT: &str = "INSERT INTO bench_effects (event_id, by_cents) VALUES ($1, $2)";
 
-/// The default of `Consumer::concurrency`.
+/// The default of `ConsumerBuilder::concurrency`.
 const CONCURRENCY: u32 = 16;
 
 pub(crate) async fn run(arguments: &ConsumerArguments) -> Result<()> {

@@ -156,7 +156,7 @@ async fn start(db: &DatabaseConnection, ids: &[Uuid]) -> Result<()> {
     consume(consumer(db).saga(saga()?), events::<Started>(ids, "request", 1), Duration::ZERO).await.map(drop)
 }
 
-fn consumer(db: &DatabaseConnection) -> Consumer {
+fn consumer(db: &DatabaseConnection) -> ConsumerBuilder {
     Consumer::builder(db.clone(), "bench").concurrency(CONCURRENCY as usize)
 }
 
@@ -175,19 +175,21 @@ fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<
 }
 
 /// Delivers `events` after `warm_up` and returns the number applied per second.
-async fn consume(consumer: Consumer, events: Vec<Envelope>, warm_up: Duration) -> Result<f64> {
-    let (count, status) = (u32::try_from(events.len())?, consumer.status());
+async fn consume(consumer: ConsumerBuilder, events: Vec<Envelope>, warm_up: Duration) -> Result<f64> {
+    let count = u32::try_from(events.len())?;
     let (broker, deliveries) = mpsc::channel(events.len());
-    let feed = async move {
-        tokio::time::sleep(warm_up).await;
-        for event in events {
-            broker.try_send(Incoming::new(event, async || Ok(()))).ok().context("delivery channel is full")?;
-        }
-        anyhow::Ok(Instant::now())
-    };
-    let (result, started) = tokio::join!(consumer.run(deliveries), feed);
-    let elapsed = started?.elapsed();
-    result?;
+    let consumer = consumer.start(deliveries).await?;
+    let mut status = consumer.status();
+    tokio::time::sleep(warm_up).await;
+    for event in events {
+        broker.try_send(Incoming::new(event, async || Ok(()))).ok().context("delivery channel is full")?;
+    }
+    drop(broker);
+    let started = Instant::now();
+    // An error means that the consumer has ended too.
+    let _ = status.wait_for(|status| status.ended).await;
+    let elapsed = started.elapsed();
+    consumer.stop().await?;
     let applied = status.borrow().applied;
     ensure!(applied == u64::from(count), "{applied} of {count} events were applied");
     Ok(f64::from(count) / elapsed.as_secs_f64())

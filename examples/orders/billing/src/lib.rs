@@ -57,6 +57,10 @@ async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerE
 /// Returns an error if the database is unavailable or has not been migrated.
 pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<Service, BoxError> {
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db, "billing").on(bill).run(NatsSource::new(nats));
-    Ok(Service::builder().relay(relay).consumer(consumer).start().await?)
+    let consumer = Consumer::builder(db, "billing").on(bill);
+    Ok(outbox_runtime::ServiceBuilder::default()
+        .add_relay(relay)
+        .add_consumer(consumer, NatsSource::new(nats))
+        .start()
+        .await?)
 }

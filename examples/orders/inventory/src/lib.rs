@@ -58,6 +58,10 @@ pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<S
     });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
     let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db, "inventory").on(reserve).run(NatsSource::new(nats));
-    Ok(Service::builder().relay(relay).consumer(consumer).start().await?)
+    let consumer = Consumer::builder(db, "inventory").on(reserve);
+    Ok(outbox_runtime::ServiceBuilder::default()
+        .add_relay(relay)
+        .add_consumer(consumer, NatsSource::new(nats))
+        .start()
+        .await?)
 }

@@ -179,7 +179,7 @@ impl NatsSource {
     }
 
     /// Reads `subject`, which may contain wildcards, from `stream` instead of reading partitions. Use this for
-    /// foreign events (see `Consumer::accept_foreign_events`).
+    /// foreign events (see `ConsumerBuilder::accept_foreign_events`).
     ///
     /// Creates one durable JetStream consumer named after the group, so each subject of a stream needs its own group.
     /// The instances share up to 32 unacknowledged messages, in no particular order.

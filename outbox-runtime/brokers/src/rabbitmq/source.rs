@@ -159,7 +159,7 @@ impl RabbitSource {
     }
 
     /// Reads an existing queue instead of the group's partitions. Use this for
-    /// foreign events (see `Consumer::accept_foreign_events`).
+    /// foreign events (see `ConsumerBuilder::accept_foreign_events`).
     ///
     /// Declares and binds nothing, so the group, exchange and queue type are unused. The source is unavailable while
     /// the queue does not exist. **Each consumer needs its own queue**, because the readers of a queue divide its

@@ -78,7 +78,7 @@ impl RedisSource {
     }
 
     /// Reads the single stream at `key` instead of partitions. Use this for
-    /// foreign events (see `Consumer::accept_foreign_events`). One instance reads, and the others are standbys.
+    /// foreign events (see `ConsumerBuilder::accept_foreign_events`). One instance reads, and the others are standbys.
     ///
     /// An entry has its body in the field `data`. In binary mode, it also has a field for each attribute, such as
     /// `ce_id`, and optionally `content-type`.

@@ -19,7 +19,8 @@ pub const MAX_EFFECT_RESPONSE: usize = 64 * 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
-/// Makes the external calls of one event. Passed to the closure of [`Consumer::effects`](crate::Consumer::effects).
+/// Makes the external calls of one event. Passed to the closure of
+/// [`ConsumerBuilder::effects`](crate::ConsumerBuilder::effects).
 ///
 /// Each call is a named *step*, which is recorded in `consumer_effects` before it starts and after it ends. A step that
 /// has succeeded returns its stored response instead of running again. A crash or timeout can leave the outcome

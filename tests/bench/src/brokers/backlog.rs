@@ -51,16 +51,14 @@ async fn publish(publisher: &impl Publisher, log: &[Envelope], aggregates: u32) 
 
 /// Returns events per second, from the first commit to the last.
 async fn drain(db: &DatabaseConnection, source: impl Source + 'static, events: u32) -> Result<f64> {
-    let consumer = Consumer::builder(db.clone(), "bench").batch(64).on(record_effect);
-    let (mut status, (stop, stopped)) = (consumer.status(), tokio::sync::oneshot::channel::<()>());
-    let running = tokio::spawn(consumer.run_until(source, stopped));
+    let consumer = Consumer::builder(db.clone(), "bench").batch(64).on(record_effect).start(source).await?;
+    let mut status = consumer.status();
     let first = u32::try_from(status.wait_for(|status| status.applied > 0).await?.applied)?;
     let started = Instant::now();
     if status.wait_for(|status| status.applied >= events.into()).await.is_err() {
-        bail!("consumer stopped: {:?}", running.await?);
+        bail!("consumer stopped: {:?}", consumer.stop().await);
     }
     let rate = f64::from(events - first) / started.elapsed().as_secs_f64();
-    drop(stop);
-    running.await??;
+    consumer.stop().await?;
     Ok(rate)
 }

@@ -7,7 +7,7 @@ mod server;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use outbox_runtime::{Consumer, Envelope, Publisher as _, Relay};
@@ -124,9 +124,8 @@ async fn run_pipeline<H: BrokerHarness>(
     database.clear(&["outbox_pending", "bench_effects", "processed_events", "consumer_positions"]).await?;
     let events = u64::from(arguments.events);
     let db = connect_with(&database.url, 18).await?;
-    let consumer = Consumer::builder(db.clone(), "bench").on(record_effect);
+    let consumer = Consumer::builder(db.clone(), "bench").on(record_effect).start(harness.source().await?).await?;
     let applied = consumer.status();
-    let source = harness.source().await?;
     let work = async {
         let publisher = harness.publisher().await?;
         // Warm up with an event type that the consumer does not handle. Retry, because some brokers reject messages
@@ -150,13 +149,8 @@ async fn run_pipeline<H: BrokerHarness>(
         anyhow::Ok(elapsed)
     };
     let limit = Duration::from_mins(10);
-    let elapsed = tokio::select! {
-        ended = consumer.run(source) => {
-            ended?;
-            bail!("consumer stopped unexpectedly")
-        }
-        elapsed = tokio::time::timeout(limit, work) => elapsed.context("events not applied within ten minutes")??,
-    };
+    let elapsed = consumer.run_until(tokio::time::timeout(limit, work)).await?;
+    let elapsed = elapsed.context("events not applied within ten minutes")??;
     db.close().await?;
     Ok(elapsed)
 }

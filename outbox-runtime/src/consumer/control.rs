@@ -1,0 +1,57 @@
+//! Observes and stops a consumer from outside its task.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::{error::ConsumeError, status::ConsumerStatus};
+use crate::telemetry::Health;
+
+/// Runs a consumer until its [`ConsumerControl`] stops it.
+pub(crate) type ConsumerTask = BoxFuture<'static, Result<(), ConsumeError>>;
+
+/// Observes and stops a consumer from another task.
+#[derive(Clone, Debug)]
+pub(crate) struct ConsumerControl {
+    name: Arc<str>,
+    status: watch::Receiver<ConsumerStatus>,
+    shutdown: CancellationToken,
+}
+
+impl ConsumerControl {
+    pub(super) fn new(name: Arc<str>, status: watch::Receiver<ConsumerStatus>, shutdown: CancellationToken) -> Self {
+        Self { name, status, shutdown }
+    }
+
+    pub(crate) fn status(&self) -> watch::Receiver<ConsumerStatus> {
+        self.status.clone()
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn health(&self) -> Health {
+        self.status.borrow().health()
+    }
+
+    /// Waits for the startup checks. Returns `false` if the consumer has ended.
+    pub(crate) async fn wait_for_startup(&mut self) -> bool {
+        self.status.wait_for(|status| status.running || status.ended).await.is_ok_and(|status| status.running)
+    }
+
+    /// Waits until the source has connected. Never completes if the consumer ends first.
+    pub(crate) async fn wait_for_source(&mut self) {
+        let is_connected = self.status.wait_for(|status| status.source_connected).await.is_ok();
+        if !is_connected {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Starts a graceful shutdown.
+    pub(crate) fn stop(&self) {
+        self.shutdown.cancel();
+    }
+}
