@@ -1,15 +1,22 @@
 //! Readiness before and after a source first connects.
 
 use outbox_brokers::{
-    KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource, async_nats::ConnectOptions,
-    rdkafka::ClientConfig, redis::Client,
+    KafkaSource, KafkaTransport, NatsSource, NatsTransport, RabbitConnector, RabbitSource, RabbitTransport,
+    RedisSource, RedisTransport,
+    async_nats::{ConnectOptions, jetstream::stream::Config},
+    rdkafka::ClientConfig,
+    redis::Client,
 };
 use outbox_runtime::{Envelope, ServiceBuilder, prelude::*, testing::conformance::Broker as _};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::fixture::{until, within},
-    support::{Kind, TestDb},
+    fixtures::order::{self, Order},
+    support::{
+        Kind, TestDb,
+        broker_server::{Server, Software},
+    },
 };
 
 async fn accept(_: Envelope, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
@@ -68,4 +75,51 @@ async fn idle_rabbitmq_source_becomes_ready() {
 async fn idle_redis_source_becomes_ready() {
     let broker = Redis::start().await;
     assert_readiness(broker.source("billing").await.unwrap(), true).await;
+}
+
+/// Starts a service whose broker is down, and saves an event.
+async fn start_during_outage(db: &TestDb, transport: impl Transport) -> Service {
+    db.create_table(order::Entity).await;
+    let builder = Service::builder(db.conn.clone(), transport).consumer("billing", |consumer| consumer.on(accept));
+    let service = within(builder.start()).await.unwrap();
+    let health = service.status().health();
+    assert!(health.live && !health.ready, "{health:?}");
+    Order::place(1).save(&db.conn).await.unwrap();
+    service
+}
+
+async fn assert_starts_and_stops(transport: impl Transport) {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let service = Box::pin(start_during_outage(&db, transport)).await;
+    within(service.stop()).await.unwrap();
+    assert_eq!(db.rows("outbox_pending").await, 1);
+}
+
+/// Returns the transport that the guide shows.
+async fn nats_transport(port: u16) -> NatsTransport {
+    let nats = NatsTransport::connect(&format!("nats://127.0.0.1:{port}"), ConnectOptions::new()).await.unwrap();
+    nats.create_stream(Config { num_replicas: 1, ..Config::default() })
+}
+
+#[tokio::test]
+async fn service_starts_while_its_broker_is_down() {
+    assert_starts_and_stops(nats_transport(1).await).await;
+    let rabbit = RabbitTransport::new(RabbitConnector::new("amqp://127.0.0.1:1"));
+    assert_starts_and_stops(rabbit.map_source(RabbitSource::quorum_queues)).await;
+    let redis = RedisTransport::new(Client::open("redis://127.0.0.1:1").unwrap());
+    assert_starts_and_stops(redis.map_publisher(|publisher| publisher.min_replicas(1))).await;
+    let mut kafka = ClientConfig::new();
+    kafka.set("bootstrap.servers", "127.0.0.1:1");
+    assert_starts_and_stops(KafkaTransport::new(kafka)).await;
+}
+
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn service_creates_its_stream_and_delivers_once_nats_is_up() {
+    let (db, server) = (TestDb::new(Kind::Sqlite).await, Server::start(Software::Nats).await);
+    server.kill().await;
+    let service = Box::pin(start_during_outage(&db, nats_transport(server.port).await.stream("shop"))).await;
+    server.restart().await;
+    until(&mut service.status().consumer("billing").unwrap(), |status| status.applied == 1).await;
+    within(service.stop()).await.unwrap();
 }

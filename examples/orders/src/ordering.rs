@@ -11,7 +11,6 @@ use axum::{
     routing::{get, post},
 };
 use orders_contracts::{BillWritten, ITEMS, OrderPlaced, StockReserved};
-use outbox_brokers::{NatsPublisher, NatsSource};
 use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, find_cause, prelude::*, transact_once};
 use sea_orm::{Set, entity::prelude::*};
 
@@ -141,16 +140,11 @@ async fn update_status(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(),
 
 pub async fn run() -> Result<(), BoxError> {
     let (db, nats) = (service::database("ordering", Entity).await?, service::nats().await?);
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db.clone(), "ordering").on(update_status);
+    let service = Service::builder(db.clone(), nats).consumer("ordering", |consumer| consumer.on(update_status));
     let app = Router::new().route("/orders", post(place)).route("/orders/{id}", get(show)).with_state(db);
     let address = env::var("ORDERS_ADDRESS").unwrap_or_else(|_| "127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;
-    let service = outbox_runtime::ServiceBuilder::default()
-        .add_relay(relay)
-        .add_consumer(consumer, NatsSource::new(nats))
-        .start()
-        .await?;
+    let service = service.start().await?;
     let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(service::shutdown_signal().await) });
     Ok(service.run_until(server).await??)
 }

@@ -2,7 +2,10 @@
 
 use std::env;
 
-use outbox_brokers::async_nats::{self, jetstream};
+use outbox_brokers::{
+    NatsTransport,
+    async_nats::{self, jetstream::stream},
+};
 use outbox_runtime::BoxError;
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection, EntityTrait, Schema};
 use tokio::signal::unix::{SignalKind, signal};
@@ -23,13 +26,12 @@ pub async fn database(service: &str, aggregate: impl EntityTrait) -> Result<Data
     Ok(db)
 }
 
-/// Connects to NATS and creates the stream that all services publish to. Each consumer tracks its own position in it.
-pub async fn nats() -> Result<async_nats::Client, BoxError> {
-    let client = async_nats::connect(env::var("NATS_URL").unwrap_or_else(|_| "127.0.0.1:4222".into())).await?;
-    let stream =
-        jetstream::stream::Config { name: "outbox".into(), subjects: vec!["outbox.*".into()], ..Default::default() };
-    jetstream::new(client.clone()).get_or_create_stream(stream).await?;
-    Ok(client)
+/// Connects to NATS in the background, so a service starts while NATS is down. All services publish to one stream, in
+/// which each consumer tracks its own position.
+pub async fn nats() -> Result<NatsTransport, BoxError> {
+    let url = env::var("NATS_URL").unwrap_or_else(|_| "127.0.0.1:4222".into());
+    let nats = NatsTransport::connect(&url, async_nats::ConnectOptions::new()).await?;
+    Ok(nats.create_stream(stream::Config::default()))
 }
 
 /// Waits for SIGTERM or Ctrl-C.

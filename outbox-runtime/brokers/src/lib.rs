@@ -6,7 +6,8 @@
 //!
 //! | Feature | Enables |
 //! | --- | --- |
-//! | `kafka`, `nats`, `rabbitmq`, `redis` | A publisher and a source for that broker, and a re-export of its client |
+//! | `kafka`, `nats`, `rabbitmq`, `redis` | A transport, a publisher and a source for that broker, and a re-export of
+//! its client |
 //! | `http` | A webhook publisher |
 //! | `kafka-tls`, `redis-tls` | That broker with [TLS](TlsConfig), which `nats`, `rabbitmq` and `http` include |
 
@@ -48,12 +49,12 @@ pub use error::BrokerError;
 #[cfg(feature = "http")]
 pub use http::HttpPublisher;
 #[cfg(feature = "kafka")]
-pub use kafka::{KafkaPublisher, KafkaSource};
+pub use kafka::{KafkaPublisher, KafkaSource, KafkaTransport};
 #[cfg(feature = "nats")]
-pub use nats::{NatsPublisher, NatsSource, connect_nats};
+pub use nats::{NatsPublisher, NatsSource, NatsTransport, connect_nats};
 pub use partition::{PARTITIONS, partition_of};
 #[cfg(feature = "rabbitmq")]
-pub use rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource};
+pub use rabbitmq::{RabbitConnector, RabbitPublisher, RabbitSource, RabbitTransport};
 #[cfg(feature = "redis")]
-pub use redis_streams::{RedisPublisher, RedisSource};
+pub use redis_streams::{RedisPublisher, RedisSource, RedisTransport};
 pub use tls::TlsConfig;

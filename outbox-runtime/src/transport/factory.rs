@@ -13,7 +13,7 @@ use crate::event::BoxError;
     note = "use an adapter such as `LocalBus`, or pass a publisher and sources to `ServiceBuilder::add_relay` and `add_consumer`"
 )]
 #[doc(alias = "broker")]
-pub trait Transport {
+pub trait Transport: Send {
     /// The publisher of the service's relay.
     type Publisher: Publisher;
     /// The source of each consumer.
@@ -30,4 +30,54 @@ pub trait Transport {
     /// # Errors
     /// Returns an error if the configuration or the name is invalid.
     fn source(&self, consumer: &str) -> Result<Self::Source, BoxError>;
+
+    /// Applies `map` to the publisher, to set its options or to wrap it, for example in a [`Router`](crate::Router).
+    fn map_publisher<P, F>(self, map: F) -> impl Transport<Publisher = P, Source = Self::Source>
+    where
+        Self: Sized,
+        P: Publisher,
+        F: Fn(Self::Publisher) -> P + Send,
+    {
+        MapPublisher(self, map)
+    }
+
+    /// Applies `map` to each source, to set its options or to wrap it.
+    fn map_source<S, F>(self, map: F) -> impl Transport<Publisher = Self::Publisher, Source = S>
+    where
+        Self: Sized,
+        S: Source + 'static,
+        F: Fn(Self::Source) -> S + Send,
+    {
+        MapSource(self, map)
+    }
+}
+
+struct MapPublisher<T, F>(T, F);
+
+impl<T: Transport, P: Publisher, F: Fn(T::Publisher) -> P + Send> Transport for MapPublisher<T, F> {
+    type Publisher = P;
+    type Source = T::Source;
+
+    fn publisher(&self) -> Result<P, BoxError> {
+        self.0.publisher().map(&self.1)
+    }
+
+    fn source(&self, consumer: &str) -> Result<T::Source, BoxError> {
+        self.0.source(consumer)
+    }
+}
+
+struct MapSource<T, F>(T, F);
+
+impl<T: Transport, S: Source + 'static, F: Fn(T::Source) -> S + Send> Transport for MapSource<T, F> {
+    type Publisher = T::Publisher;
+    type Source = S;
+
+    fn publisher(&self) -> Result<T::Publisher, BoxError> {
+        self.0.publisher()
+    }
+
+    fn source(&self, consumer: &str) -> Result<S, BoxError> {
+        self.0.source(consumer).map(&self.1)
+    }
 }

@@ -4,7 +4,6 @@
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
 use orders_contracts::BillWritten;
-use outbox_brokers::{NatsPublisher, NatsSource, async_nats};
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
 
@@ -55,12 +54,6 @@ async fn bill(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerE
 ///
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<Service, BoxError> {
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db, "billing").on(bill);
-    Ok(outbox_runtime::ServiceBuilder::default()
-        .add_relay(relay)
-        .add_consumer(consumer, NatsSource::new(nats))
-        .start()
-        .await?)
+pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
+    Ok(Service::builder(db, transport).consumer("billing", |consumer| consumer.on(bill)).start().await?)
 }

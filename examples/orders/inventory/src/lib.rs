@@ -4,7 +4,6 @@
 #![allow(missing_docs, reason = "SeaORM entities and their fields are public")]
 
 use orders_contracts::{ITEMS, OrderPlaced, StockReserved};
-use outbox_brokers::{NatsPublisher, NatsSource, async_nats};
 use outbox_runtime::prelude::*;
 use sea_orm::{Set, entity::prelude::*};
 
@@ -50,18 +49,12 @@ async fn reserve(event: ConsumedEvent, _: Delivery, tx: &Tx) -> Result<(), Handl
 ///
 /// # Errors
 /// Returns an error if the database is unavailable or has not been migrated.
-pub async fn start(db: DatabaseConnection, nats: async_nats::Client) -> Result<Service, BoxError> {
+pub async fn start(db: DatabaseConnection, transport: impl Transport) -> Result<Service, BoxError> {
     let rows = ITEMS.map(|(item, _)| ActiveModel {
         item: Set(item.into()),
         pieces: Set(INITIAL_STOCK),
         express_orders: Set(0),
     });
     Entity::insert_many(rows).on_conflict_do_nothing().exec_without_returning(&db).await?;
-    let relay = Relay::builder(db.clone(), NatsPublisher::new(nats.clone()));
-    let consumer = Consumer::builder(db, "inventory").on(reserve);
-    Ok(outbox_runtime::ServiceBuilder::default()
-        .add_relay(relay)
-        .add_consumer(consumer, NatsSource::new(nats))
-        .start()
-        .await?)
+    Ok(Service::builder(db, transport).consumer("inventory", |consumer| consumer.on(reserve)).start().await?)
 }

@@ -3,9 +3,11 @@
 mod offsets;
 mod publisher;
 mod source;
+mod transport;
 
 pub use publisher::KafkaPublisher;
 pub use source::KafkaSource;
+pub use transport::KafkaTransport;
 
 /// Initializes OpenSSL without its exit handler, before librdkafka would initialize it with one.
 ///

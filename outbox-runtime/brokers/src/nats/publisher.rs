@@ -1,6 +1,6 @@
 //! Publishes to NATS JetStream.
 
-use std::{error::Error as _, time::Duration};
+use std::{error::Error as _, sync::Arc, time::Duration};
 
 use async_nats::{
     Client, HeaderMap, HeaderName,
@@ -14,6 +14,7 @@ use async_nats::{
 };
 use outbox_runtime::{CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
 
+use super::stream::{CREATE_TIMEOUT, LazyStream};
 use crate::{destination::Destination, partition::partition_of, percent};
 
 /// Applies separately to the send and the acknowledgement. The sum must be shorter than the relay's default publish
@@ -53,13 +54,19 @@ pub struct NatsPublisher {
     context: Context,
     subject: Destination,
     format: CloudEvents,
+    lazy_stream: Option<Arc<LazyStream>>,
 }
 
 impl NatsPublisher {
     /// Creates a publisher that uses `client`. The client reconnects automatically.
     pub fn new(client: Client) -> Self {
         let context = ContextBuilder::new().timeout(TIMEOUT).build(client.clone());
-        Self { client, context, subject: Destination::default(), format: CloudEvents::default() }
+        Self { client, context, subject: Destination::default(), format: CloudEvents::default(), lazy_stream: None }
+    }
+
+    pub(super) fn creating(mut self, stream: Option<Arc<LazyStream>>) -> Self {
+        self.lazy_stream = stream;
+        self
     }
 
     /// Sets a function that selects the subject prefix by ordering key. Defaults to `outbox` for all events.
@@ -81,6 +88,9 @@ impl Publisher for NatsPublisher {
         if self.client.connection_state() != State::Connected {
             return Err(PublishError::unavailable("NATS client is not connected"));
         }
+        if let Some(stream) = &self.lazy_stream {
+            stream.ensure_exists(&self.client).await.map_err(PublishError::unavailable)?;
+        }
         let message = self.format.encode(event);
         let mut headers = HeaderMap::new();
         headers.insert("content-type", &*message.content_type);
@@ -101,7 +111,7 @@ impl Publisher for NatsPublisher {
     }
 
     fn client_timeout(&self) -> Option<Duration> {
-        Some(2 * TIMEOUT)
+        Some(2 * TIMEOUT + if self.lazy_stream.is_some() { CREATE_TIMEOUT } else { Duration::ZERO })
     }
 }
 

@@ -29,6 +29,7 @@ use tokio::{runtime::Handle, sync::watch, time::Instant};
 use super::{
     history::{History, MessageId, Progress},
     members::{self, HEARTBEAT_INTERVAL, IdleTicks, Share},
+    stream::LazyStream,
 };
 use crate::{
     attribute::attribute_name, destination::DEFAULT_DESTINATION, group::Group, partition::PARTITIONS, percent,
@@ -137,6 +138,7 @@ struct SubscriptionConfig {
     allows_reordering: bool,
     ack_wait: Duration,
     idle: IdleTicks,
+    lazy_stream: Option<Arc<LazyStream>>,
 }
 
 impl NatsSource {
@@ -153,6 +155,7 @@ impl NatsSource {
             allows_reordering: false,
             ack_wait,
             idle: IdleTicks::default(),
+            lazy_stream: None,
         };
         Self {
             config,
@@ -199,6 +202,11 @@ impl NatsSource {
         self
     }
 
+    pub(super) fn creating(mut self, stream: Option<Arc<LazyStream>>) -> Self {
+        self.config.lazy_stream = stream;
+        self
+    }
+
     async fn ensure_subscribed(&mut self) -> Result<(), SourceError> {
         if self.subscription.is_none() {
             let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
@@ -217,6 +225,9 @@ impl SubscriptionConfig {
                  slashes",
                 self.group
             )));
+        }
+        if let Some(stream) = &self.lazy_stream {
+            stream.ensure_exists(&self.client).await.map_err(SourceError::unavailable)?;
         }
         let config = |name: String, filter_subject: String, max_ack_pending: i64| pull::Config {
             durable_name: Some(name),

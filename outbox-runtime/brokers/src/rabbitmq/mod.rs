@@ -3,7 +3,9 @@
 mod connection;
 mod publisher;
 mod source;
+mod transport;
 
 pub use connection::RabbitConnector;
 pub use publisher::RabbitPublisher;
 pub use source::RabbitSource;
+pub use transport::RabbitTransport;
