@@ -10,7 +10,7 @@ use checkout::{
 };
 use outbox_runtime::{
     Consumer, Relay, ServiceBuilder, admin,
-    saga::{Saga, SagaBuilder, StartPoint},
+    saga::{Saga, StartPoint},
     testing::conformance::Broker as _,
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -30,7 +30,7 @@ const ROLES: [&str; 4] = ["shop", "shop", "warehouse", "payments"];
 
 /// The checkout saga, except that it neither releases stock nor refunds a charge.
 fn without_compensations() -> Saga {
-    SagaBuilder::new("checkout", StartPoint::Beginning)
+    Saga::builder("checkout", StartPoint::Beginning)
         .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
         .step("reserve", TIMEOUT, |state| ReserveStock { order: state.order, discs: state.discs })
         .done_on(|event: &StockReserved| event.order)

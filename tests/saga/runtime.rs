@@ -15,7 +15,7 @@ use outbox_runtime::{
     },
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    saga::{Repair, Saga, SagaBuilder, StartPoint},
+    saga::{Repair, Saga, StartPoint},
     testing::advance_clock,
 };
 
@@ -157,7 +157,7 @@ struct NewCheckout {
 
 /// Returns a saga with the newer state, whose first step has the given name.
 fn new_release(step: &'static str) -> Saga {
-    SagaBuilder::new("checkout", StartPoint::Beginning)
+    Saga::builder("checkout", StartPoint::Beginning)
         .starts_on(|event: PurchasePlaced| (event.order, NewCheckout { order: event.order, total: event.cents }))
         .step(step, HOUR, |state| ReserveStock { order: state.order, discs: 1 })
         .done_on(|event: &StockReserved| event.order)
@@ -217,7 +217,7 @@ each_database! {
 
 each_database! {
     async fn panic_or_corrupt_record_at_a_deadline_affects_only_that_instance(db: TestDb) {
-        let saga = SagaBuilder::new("checkout", StartPoint::Beginning)
+        let saga = Saga::builder("checkout", StartPoint::Beginning)
             .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
             .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
             .done_on(|event: &StockReserved| event.order)
@@ -329,7 +329,7 @@ async fn trace_continues_across_replies_and_timeouts() {
 #[tokio::test]
 async fn invalid_key_quarantines_a_start_but_not_a_reply() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let saga = SagaBuilder::new("checkout", StartPoint::Beginning)
+    let saga = Saga::builder("checkout", StartPoint::Beginning)
         .starts_on(|event: PurchasePlaced| ("", Checkout::from(event)))
         .step("charge", HOUR, |state| Charge { order: state.order, cents: 1 })
         .done_on(|_: &Charged| "")

@@ -164,7 +164,7 @@ fn running_saga_can_be_aborted_but_not_retried_or_resolved() {
 
 /// Returns a saga that charges the card, after the steps that `prefix` adds.
 fn charge_after(prefix: impl FnOnce(SagaBuilder<Checkout, i32>) -> SagaBuilder<Checkout, i32>) -> Saga {
-    prefix(SagaBuilder::new("checkout", StartPoint::Beginning))
+    prefix(Saga::builder("checkout", StartPoint::Beginning))
         .starts_on(|event: PurchasePlaced| (event.order, event.into()))
         .step("charge", HOUR, |state| Charge { order: state.order, cents: state.cents })
         .done_on(|event: &Charged| event.order)

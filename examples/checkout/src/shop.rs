@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_runtime::{
     prelude::*,
-    saga::{SagaBuilder, StartPoint},
+    saga::{Saga, SagaBuilder, StartPoint},
 };
 use sea_orm::{DatabaseConnection, DbErr};
 
@@ -34,7 +34,7 @@ impl From<PurchasePlaced> for Checkout {
 
 /// Defines the saga. Each command waits up to `timeout` for its reply.
 pub fn checkout(start_point: StartPoint, timeout: Duration) -> SagaBuilder<Checkout, i32> {
-    SagaBuilder::new("checkout", start_point)
+    Saga::builder("checkout", start_point)
         .starts_on(|event: PurchasePlaced| (event.order, Checkout::from(event)))
         // Reserve the stock.
         .step("reserve", timeout, |state| ReserveStock { order: state.order, discs: state.discs })

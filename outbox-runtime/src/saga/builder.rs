@@ -4,13 +4,13 @@ use std::{collections::HashSet, fmt, marker::PhantomData, sync::Arc, time::Durat
 
 use super::{
     definition::{
-        Action, Definition, Message, Reply, Saga, StartPoint, Step, Subscription, TransitionError, Trigger, Undo,
-        UpdateFn,
+        Action, Definition, Message, Reply, StartPoint, Step, Subscription, TransitionError, Trigger, Undo, UpdateFn,
     },
     progress::{Cause, Phase, StoredState},
 };
 use crate::event::{
-    AggregateDescriptor, DomainEvent, Envelope, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, is_stream, to_payload,
+    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, has_type,
+    is_stream, to_payload,
 };
 
 /// An invalid saga definition, returned by [`SagaBuilder::build`].
@@ -26,6 +26,72 @@ pub struct DefinitionError {
     pub problem: String,
 }
 
+/// The definition of a workflow, created by [`Saga::builder`]. Cheap to clone.
+///
+/// Run it with [`ConsumerBuilder::saga`](crate::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
+#[derive(Clone)]
+#[doc(alias("workflow", "process manager", "orchestration"))]
+pub struct Saga(pub(super) Arc<Definition>);
+
+impl Saga {
+    /// Returns a builder for a saga with the state `S` and the key `K`.
+    ///
+    /// The name identifies the saga's instances in the database and must not change. It is also the aggregate type of
+    /// the saga's commands, so no aggregate may have the same name. Saga and step names have up to 64 ASCII letters,
+    /// digits, `.`, `_` and `-`.
+    pub fn builder<S: DomainEvent, K: fmt::Display>(name: &'static str, start_point: StartPoint) -> SagaBuilder<S, K> {
+        let mut definition = Definition {
+            name,
+            start_point,
+            retention: None,
+            steps: Vec::new(),
+            subscriptions: Vec::new(),
+            on_completed: None,
+            on_compensated: None,
+            external_steps: Vec::new(),
+        };
+        S::external_steps(&mut definition.external_steps);
+        SagaBuilder { definition, error: None, types: PhantomData }
+    }
+
+    /// Returns the saga's name.
+    pub fn name(&self) -> &'static str {
+        self.0.name
+    }
+
+    /// Returns the enabled steps as a [Mermaid](https://mermaid.js.org/syntax/stateDiagram.html) state diagram.
+    ///
+    /// Repairs and late replies, which leave the `stuck` state, are not shown.
+    pub fn to_mermaid(&self) -> String {
+        self.0.to_mermaid()
+    }
+
+    pub(crate) fn start_point(&self) -> StartPoint {
+        self.0.start_point
+    }
+
+    pub(crate) fn retention(&self) -> Option<Duration> {
+        self.0.retention
+    }
+
+    /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
+    pub(crate) fn external_steps(&self) -> &[ExternalStep] {
+        &self.0.external_steps
+    }
+
+    pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
+        let mut subscriptions = self.0.subscriptions.iter();
+        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
+    }
+}
+
+impl fmt::Debug for Saga {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let steps: Vec<_> = self.0.steps.iter().map(|step| step.name).collect();
+        f.debug_struct("Saga").field("name", &self.0.name).field("steps", &steps).finish_non_exhaustive()
+    }
+}
+
 /// Defines a [`Saga`] with the state `S` and the key `K`.
 ///
 /// The state is declared and versioned like an event. The key identifies an instance by its `Display` output, which
@@ -36,7 +102,7 @@ pub struct DefinitionError {
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::{prelude::*, saga::{SagaBuilder, StartPoint}};
+/// use outbox_runtime::{prelude::*, saga::{Saga, StartPoint}};
 /// # macro_rules! events { ($($name:ident $type:literal)*) => {$(
 /// #     #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #     #[event(type = $type, version = 1)]
@@ -46,7 +112,7 @@ pub struct DefinitionError {
 /// #     Full "hotel.full" Release "room.release" Released "room.released" Issue "ticket.issue" Issued "ticket.issued");
 ///
 /// let minute = Duration::from_mins(1);
-/// let booking = SagaBuilder::new("booking", StartPoint::FirstRun)
+/// let booking = Saga::builder("booking", StartPoint::FirstRun)
 ///     .starts_on(|event: Requested| (event.trip, Booking { trip: event.trip }))
 ///     .step("hotel", 5 * minute, |state| Reserve { trip: state.trip })
 ///     .done_on(|event: &Reserved| event.trip)
@@ -68,26 +134,6 @@ pub struct SagaBuilder<S, K> {
 }
 
 impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
-    /// Starts a definition.
-    ///
-    /// The name identifies the saga's instances in the database and must not change. It is also the aggregate type of
-    /// the saga's commands, so no aggregate may have the same name. Saga and step names have up to 64 ASCII letters,
-    /// digits, `.`, `_` and `-`.
-    pub fn new(name: &'static str, start_point: StartPoint) -> Self {
-        let mut definition = Definition {
-            name,
-            start_point,
-            retention: None,
-            steps: Vec::new(),
-            subscriptions: Vec::new(),
-            on_completed: None,
-            on_compensated: None,
-            external_steps: Vec::new(),
-        };
-        S::external_steps(&mut definition.external_steps);
-        Self { definition, error: None, types: PhantomData }
-    }
-
     /// Starts an instance for each event `E`, with the key and initial state that `start` returns. If an instance with
     /// that key exists, the event is ignored. A saga can have several start events.
     pub fn starts_on<E: Payload>(mut self, start: impl Fn(E) -> (K, S) + Send + Sync + 'static) -> Self {

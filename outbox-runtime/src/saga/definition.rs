@@ -1,12 +1,12 @@
 //! A validated saga whose event and state types are erased.
 
-use std::{fmt, fmt::Write as _, sync::Arc, time::Duration};
+use std::{fmt::Write as _, time::Duration};
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
 
 use super::progress::{Cause, Phase, StoredState};
-use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError, has_type};
+use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError};
 
 /// The time from which events start a saga. Events with an earlier `occurred_at` start nothing, even in a replay.
 ///
@@ -144,44 +144,26 @@ impl Definition {
         };
         self.subscriptions.iter().filter(is_match).map(|subscription| subscription.event_type).collect()
     }
-}
 
-/// The definition of a workflow, created by a [`SagaBuilder`](super::SagaBuilder). Cheap to clone.
-///
-/// Run it with [`ConsumerBuilder::saga`](crate::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
-#[derive(Clone)]
-#[doc(alias("workflow", "process manager", "orchestration"))]
-pub struct Saga(pub(super) Arc<Definition>);
-
-impl Saga {
-    /// Returns the saga's name.
-    pub fn name(&self) -> &'static str {
-        self.0.name
-    }
-
-    /// Returns the enabled steps as a [Mermaid](https://mermaid.js.org/syntax/stateDiagram.html) state diagram.
-    ///
-    /// Repairs and late replies, which leave the `stuck` state, are not shown.
-    pub fn to_mermaid(&self) -> String {
-        let definition = &*self.0;
+    pub(super) fn to_mermaid(&self) -> String {
         let mut text = String::from("stateDiagram-v2\n");
         let mut edges = Vec::new();
         let is_start = |subscription: &&Subscription| matches!(subscription.trigger, Trigger::Start(_));
-        let starts = definition.subscriptions.iter().filter(is_start).map(|subscription| subscription.event_type);
+        let starts = self.subscriptions.iter().filter(is_start).map(|subscription| subscription.event_type);
         let (mut previous, mut advances_on) = ("[*]".to_owned(), starts.collect::<Vec<_>>());
         // The state that follows a failure of the next step.
         let mut fallback = "compensated".to_owned();
-        for (number, step) in (1..).zip(definition.enabled_steps()) {
+        for (number, step) in (1..).zip(self.enabled_steps()) {
             let (name, state) = (step.name, format!("step{number}"));
             let _ = writeln!(text, "    state \"{name} ({})\" as {state}", step.action.event_type);
             edges.push((previous, state.clone(), advances_on));
-            edges.push((state.clone(), fallback.clone(), definition.replies(name, Phase::Running, false)));
+            edges.push((state.clone(), fallback.clone(), self.replies(name, Phase::Running, false)));
             match &step.undo {
                 Some(Undo::Compensate(action)) => {
                     let undo = format!("undo{number}");
                     let _ = writeln!(text, "    state \"compensate {name} ({})\" as {undo}", action.event_type);
-                    edges.push((undo.clone(), fallback, definition.replies(name, Phase::Compensating, true)));
-                    let mut failures = definition.replies(name, Phase::Compensating, false);
+                    edges.push((undo.clone(), fallback, self.replies(name, Phase::Compensating, true)));
+                    let mut failures = self.replies(name, Phase::Compensating, false);
                     failures.push("timeout");
                     edges.push((undo.clone(), "stuck".to_owned(), failures));
                     fallback = undo;
@@ -190,37 +172,12 @@ impl Saga {
                 Some(Undo::ReadOnly) | None => {}
             }
             edges.push((state.clone(), fallback.clone(), vec!["timeout"]));
-            (previous, advances_on) = (state, definition.replies(name, Phase::Running, true));
+            (previous, advances_on) = (state, self.replies(name, Phase::Running, true));
         }
         edges.push((previous, "completed".to_owned(), advances_on));
         for (from, to, labels) in edges.iter().filter(|(_, _, labels)| !labels.is_empty()) {
             let _ = writeln!(text, "    {from} --> {to}: {}", labels.join(", "));
         }
         text
-    }
-
-    pub(crate) fn start_point(&self) -> StartPoint {
-        self.0.start_point
-    }
-
-    pub(crate) fn retention(&self) -> Option<Duration> {
-        self.0.retention
-    }
-
-    /// Returns the `external` upcaster steps of the state and of all events that the saga reads.
-    pub(crate) fn external_steps(&self) -> &[ExternalStep] {
-        &self.0.external_steps
-    }
-
-    pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
-        let mut subscriptions = self.0.subscriptions.iter();
-        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
-    }
-}
-
-impl fmt::Debug for Saga {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let steps: Vec<_> = self.0.steps.iter().map(|step| step.name).collect();
-        f.debug_struct("Saga").field("name", &self.0.name).field("steps", &steps).finish_non_exhaustive()
     }
 }

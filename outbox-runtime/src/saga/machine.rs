@@ -5,7 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 
 use super::{
-    definition::{Action, Definition, Message, Reply, Saga, StartFn, Step, TransitionError, Undo},
+    builder::Saga,
+    definition::{Action, Definition, Message, Reply, StartFn, Step, TransitionError, Undo},
     progress::{Cause, HistoryChange, Phase, PlannedStep, Progress, Repair, StepKind, StoredState},
 };
 use crate::event::Envelope;

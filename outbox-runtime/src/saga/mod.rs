@@ -20,8 +20,8 @@ mod definition;
 mod machine;
 mod progress;
 
-pub use builder::{DefinitionError, SagaBuilder};
+pub use builder::{DefinitionError, Saga, SagaBuilder};
+pub use definition::StartPoint;
 pub(crate) use definition::{Message, Reply, TransitionError, Trigger};
-pub use definition::{Saga, StartPoint};
 pub(crate) use machine::{Machine, Transition};
 pub use progress::{Cause, HistoryChange, HistoryEntry, Phase, Progress, Repair};

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
     Envelope, Incoming,
     prelude::*,
-    saga::{Saga, SagaBuilder, StartPoint},
+    saga::{Saga, StartPoint},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 use tokio::sync::mpsc;
@@ -62,7 +62,7 @@ enum Variant {
 
 fn saga() -> Result<Saga> {
     let (day, work) = (Duration::from_hours(24), |state: &State| Work { id: state.id });
-    let builder = SagaBuilder::new("job", StartPoint::Beginning)
+    let builder = Saga::builder("job", StartPoint::Beginning)
         .starts_on(|event: Started| (event.id, State { id: event.id }))
         .step("first", day, work)
         .done_on(|event: &FirstDone| event.id)
