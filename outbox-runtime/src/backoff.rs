@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
+use serde::{Deserialize, Deserializer};
 use tokio::time::Instant;
+
+use crate::settings::{Bounds, apply_settings};
 
 /// An endless sequence of delays that double from a minimum to a maximum.
 #[derive(Debug)]
@@ -75,6 +78,9 @@ impl FailureBackoff {
 /// Defaults to 8 attempts, with delays from 1 second to 5 minutes. Retry times are stored in the database and use its
 /// clock, so they survive a restart.
 ///
+/// Deserializes from a map such as `{ "max_attempts": 5, "delays": { "min": "2s", "max": "2m" } }`. Omitted keys have
+/// their defaults.
+///
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::RetryPolicy;
@@ -122,6 +128,22 @@ impl RetryPolicy {
             backoff.next();
         }
         backoff.next()
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a retry policy")]
+struct RetrySettings {
+    max_attempts: Option<u32>,
+    delays: Bounds,
+}
+
+impl<'de> Deserialize<'de> for RetryPolicy {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (settings, mut policy) = (RetrySettings::deserialize(deserializer)?, Self::default());
+        apply_settings!(policy, settings, [max_attempts]);
+        let (min, max) = settings.delays.or(policy.min_delay, policy.max_delay);
+        Ok(policy.delays(min, max))
     }
 }
 

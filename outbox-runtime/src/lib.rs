@@ -58,6 +58,8 @@ pub mod schema;
 #[cfg(feature = "_database")]
 mod service;
 #[cfg(feature = "_database")]
+mod settings;
+#[cfg(feature = "_database")]
 mod store;
 #[cfg(feature = "_database")]
 mod telemetry;
@@ -88,8 +90,8 @@ pub use aggregate::{
 pub use backoff::RetryPolicy;
 #[cfg(feature = "_database")]
 pub use consumer::{
-    CallError, ConsumeError, Consumer, ConsumerBuilder, ConsumerStatus, Delivery, EffectError, Effects,
-    FromAggregateId, Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next,
+    CallError, ConsumeError, Consumer, ConsumerBuilder, ConsumerSettings, ConsumerStatus, Delivery, EffectError,
+    Effects, FromAggregateId, Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next,
     OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes, permanent,
 };
 #[cfg(feature = "_database")]
@@ -181,7 +183,7 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
-pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelayStatus};
+pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelaySettings, RelayStatus};
 #[cfg(feature = "_database")]
 pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
 #[cfg(feature = "_database")]

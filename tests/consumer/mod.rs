@@ -30,6 +30,7 @@ pub mod readiness;
 pub mod resources;
 pub mod retries;
 pub mod runner;
+pub mod settings;
 pub mod timeouts;
 pub mod views;
 pub mod write_errors;

@@ -29,6 +29,7 @@ pub mod regression;
 pub mod routing;
 pub mod scanner;
 pub mod scheduled;
+pub mod settings;
 
 use std::time::Duration;
 

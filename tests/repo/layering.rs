@@ -10,8 +10,8 @@ use regex::Regex;
 
 /// A top-level module may import modules of earlier layers only.
 const LAYERS: [&[&str]; 12] = [
-    &["event", "fault", "backoff"],
-    &["telemetry", "saga"],
+    &["event", "fault", "settings"],
+    &["telemetry", "saga", "backoff"],
     &["db"],
     &["store"],
     &["notify"],

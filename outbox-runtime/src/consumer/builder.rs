@@ -20,6 +20,7 @@ use super::{
     rebuild::ReplayConsumer,
     runner,
     saga::SagaRunner,
+    settings::ConsumerSettings,
     status::{ConsumerStatus, StatusReporter},
 };
 use crate::{
@@ -28,6 +29,7 @@ use crate::{
     event::{BoxError, EventContext, EventSet, ExternalFrom, ExternalFromJson, Upcaster},
     retention::CleanupConfig,
     saga::Saga,
+    settings::apply_settings,
     store::inbox::{Inbox, RetryOrder},
     telemetry::chain,
     transport::Source,
@@ -169,6 +171,34 @@ impl ConsumerBuilder {
     /// Returns the name passed to [`Consumer::builder`].
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
+    /// values. Limits are checked at startup, as usual.
+    pub fn settings(mut self, settings: ConsumerSettings) -> Self {
+        apply_settings!(
+            self,
+            settings,
+            [
+                retries,
+                order,
+                gap_alert_after,
+                unknown_types,
+                older_versions,
+                upgrade_retry_interval,
+                concurrency,
+                handler_timeout,
+                shutdown_timeout,
+                max_buffer_bytes,
+                batch,
+                join_mid_stream,
+                accept_foreign_events,
+                redelivery_window,
+                inbox_retention,
+                cleanup_config
+            ]
+        );
+        self
     }
 
     /// Sets how a failed event is retried before it is quarantined. Defaults to 8 attempts, with delays from 1 second

@@ -2,6 +2,8 @@
 
 use std::{fmt, pin::Pin, sync::Arc, time::Duration};
 
+use serde::Deserialize;
+
 use super::{error::HandlerError, retention::InboxRetention};
 use crate::{
     backoff::RetryPolicy,
@@ -81,7 +83,8 @@ impl Default for Config {
 /// Sequences start at 1, so any other first event follows a gap, unless
 /// [`ConsumerBuilder::join_mid_stream`](crate::ConsumerBuilder::join_mid_stream) is set. All policies except `Ignore`
 /// park an unknown event at or below the position as a sequence conflict.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum OrderPolicy {
     /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
@@ -92,6 +95,7 @@ pub enum OrderPolicy {
     /// applied if they arrive, but the quarantined event needs a [repair](crate::admin::repair).
     Reject,
     /// Lets a callback decide. See [`OrderPolicy::reconcile`].
+    #[serde(skip)]
     Reconcile(Reconciler),
     /// Applies events as they arrive, with **no ordering guarantee**. A failed event does not block later ones. Use
     /// this only for commutative handlers, such as counters.
@@ -191,7 +195,8 @@ impl fmt::Debug for Reconciler {
 }
 
 /// How a consumer treats an event that is older than a handler's `#[event(since = …)]` allows.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum OlderVersions {
     /// Quarantines the event, which blocks its aggregate until it is [repaired](crate::admin::repair).
@@ -203,7 +208,8 @@ pub enum OlderVersions {
 }
 
 /// How a consumer treats an event whose type is in none of its event sets.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum UnknownTypes {
     /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::ConsumerStatus::ignored). A handler that is

@@ -17,6 +17,7 @@ use super::{
     error::RelayError,
     executor::Executor,
     poison::PoisonPolicy,
+    settings::RelaySettings,
     state::RelayState,
     status::{Quarantined, RelayStatus},
 };
@@ -26,6 +27,7 @@ use crate::{
     event::{Envelope, check_emitted_events},
     notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
+    settings::apply_settings,
     store::migrations::check_outbox,
     telemetry::Health,
     transport::Publisher,
@@ -182,6 +184,38 @@ pub struct RelayBuilder<P> {
 }
 
 impl<P: Publisher> RelayBuilder<P> {
+    /// Sets the options that are present in `settings`, as if by calling their methods here. Other options keep their
+    /// values. Limits are checked at startup, as usual.
+    pub fn settings(mut self, settings: RelaySettings) -> Self {
+        apply_settings!(
+            self,
+            settings,
+            [
+                relay_id,
+                expect_lanes,
+                lease,
+                publish_timeout,
+                shutdown_timeout,
+                batch,
+                max_buffer_bytes,
+                max_in_flight,
+                rejection_threshold,
+                retries,
+                poison,
+                retention,
+                audit_publications,
+                cleanup_config
+            ]
+        );
+        #[cfg(feature = "postgres")]
+        apply_settings!(self, settings, [listen]);
+        #[cfg(feature = "cdc")]
+        apply_settings!(self, settings, [cdc]);
+        let (poll_min, poll_max) = settings.poll.or(self.config.poll_min, self.config.poll_max);
+        let (backoff_min, backoff_max) = settings.backoff.or(self.config.backoff_min, self.config.backoff_max);
+        self.poll(poll_min, poll_max).backoff(backoff_min, backoff_max)
+    }
+
     /// Sets the ID under which the relay owns lanes. It must be unique among running relays. Defaults to a new UUID.
     pub fn relay_id(mut self, id: impl Into<String>) -> Self {
         self.config.relay_id = Some(id.into());

@@ -17,6 +17,7 @@ mod limits;
 mod poison;
 mod scanner;
 mod sequence_cache;
+mod settings;
 #[cfg(test)]
 mod simulation;
 mod standby;
@@ -27,4 +28,5 @@ mod types;
 pub use error::RelayError;
 pub use handle::{Relay, RelayBuilder};
 pub use poison::PoisonPolicy;
+pub use settings::RelaySettings;
 pub use status::{Quarantined, RelayStatus};

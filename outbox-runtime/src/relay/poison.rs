@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use serde::Deserialize;
+
 use crate::{
     backoff::RetryPolicy,
     event::{Envelope, SKIPPED_EVENT},
@@ -16,7 +18,8 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 ///
 /// Later events of the same aggregate wait until the event is published or skipped. Other aggregates are unaffected.
 /// Set with [`RelayBuilder::poison`](crate::RelayBuilder::poison).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 #[doc(alias("dead letter", "DLQ", "poison message"))]
 pub enum PoisonPolicy {

@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Deserializer};
+
+use crate::settings::{apply_settings, optional_duration};
+
 /// Controls how often cleanup runs and how much load it causes. The defaults suit a busy database.
+///
+/// Deserializes from a map such as `{ "interval": "1h", "pause_factor": 0 }`. Omitted keys have their defaults.
 ///
 /// ```
 /// use std::time::Duration;
@@ -53,5 +59,22 @@ impl CleanupConfig {
 
     pub(super) fn pause_after(&self, batch_duration: Duration) -> Duration {
         batch_duration.saturating_mul(self.pause_factor).min(Duration::from_secs(10))
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "a cleanup configuration")]
+struct CleanupSettings {
+    #[serde(deserialize_with = "optional_duration")]
+    interval: Option<Duration>,
+    batch: Option<u32>,
+    pause_factor: Option<u32>,
+}
+
+impl<'de> Deserialize<'de> for CleanupConfig {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (settings, mut config) = (CleanupSettings::deserialize(deserializer)?, Self::default());
+        apply_settings!(config, settings, [interval, batch, pause_factor]);
+        Ok(config)
     }
 }

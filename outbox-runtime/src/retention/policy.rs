@@ -2,12 +2,16 @@
 
 use std::time::Duration;
 
-use crate::store::outbox::completion::CompletionOptions;
+use serde::{Deserialize, Deserializer};
+
+use crate::{settings::Parser, store::outbox::completion::CompletionOptions};
 
 /// Represents unlimited retention: a thousand years, which every database can still subtract from its clock.
 const FOREVER_MS: i64 = 1_000 * 365 * 24 * 3_600 * 1_000;
 
 /// How long published events stay in the log. Unpublished events are never deleted.
+///
+/// Deserializes from a duration such as `"30d"`, from `"forever"`, or from `"delete-on-ack"` for [`None`](Self::None).
 ///
 /// ```
 /// use std::time::Duration;
@@ -59,6 +63,20 @@ impl Retention {
                 delete_log: retention == Self::None,
             }),
         }
+    }
+}
+
+impl<'de> Deserialize<'de> for Retention {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // `none` and `0` are errors, because they could mean either "delete nothing" or "keep nothing".
+        deserializer.deserialize_str(Parser {
+            expected: "a positive duration such as `30d`, `forever` or `delete-on-ack`",
+            parse: |text| match text {
+                "forever" => Some(Self::Forever),
+                "delete-on-ack" => Some(Self::None),
+                _ => humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero()).map(Self::For),
+            },
+        })
     }
 }
 

@@ -1,0 +1,50 @@
+//! A consumer's options as a deserializable value.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::config::{OlderVersions, OrderPolicy, UnknownTypes};
+use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_duration};
+
+/// A consumer's options from a configuration file, for
+/// [`ConsumerBuilder::settings`](crate::ConsumerBuilder::settings).
+///
+/// Each key is the name of a builder method that takes a plain value. Durations are strings such as `"30s"` or
+/// `"1h 30m"`, and policies are in lowercase. All keys are optional, and an unknown key is an error.
+///
+/// ```
+/// let settings: outbox_runtime::ConsumerSettings = serde_json::from_value(serde_json::json!({
+///     "concurrency": 4,
+///     "handler_timeout": "10s",
+///     "retries": { "max_attempts": 5 },
+///     "unknown_types": "park",
+/// }))?;
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConsumerSettings {
+    pub(super) retries: Option<RetryPolicy>,
+    pub(super) order: Option<OrderPolicy>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) gap_alert_after: Option<Duration>,
+    pub(super) unknown_types: Option<UnknownTypes>,
+    pub(super) older_versions: Option<OlderVersions>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) upgrade_retry_interval: Option<Duration>,
+    pub(super) concurrency: Option<usize>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) handler_timeout: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) shutdown_timeout: Option<Duration>,
+    pub(super) max_buffer_bytes: Option<usize>,
+    pub(super) batch: Option<usize>,
+    pub(super) join_mid_stream: Option<bool>,
+    pub(super) accept_foreign_events: Option<bool>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) redelivery_window: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) inbox_retention: Option<Duration>,
+    pub(super) cleanup_config: Option<CleanupConfig>,
+}

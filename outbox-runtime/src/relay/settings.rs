@@ -1,0 +1,56 @@
+//! A relay's options as a deserializable value.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use super::poison::PoisonPolicy;
+use crate::{
+    backoff::RetryPolicy,
+    retention::{CleanupConfig, Retention},
+    settings::{Bounds, optional_duration},
+};
+
+/// A relay's options from a configuration file, for [`RelayBuilder::settings`](crate::RelayBuilder::settings).
+///
+/// Each key is the name of a builder method that takes plain values. Durations are strings such as `"30s"` or
+/// `"1h 30m"`, and `poll` and `backoff` have the keys `min` and `max`. All keys are optional, and an unknown key is an
+/// error.
+///
+/// ```
+/// let settings: outbox_runtime::RelaySettings = serde_json::from_value(serde_json::json!({
+///     "lease": "30s",
+///     "poll": { "max": "500ms" },
+///     "retries": { "max_attempts": 5 },
+///     "poison": "retry-forever",
+///     "retention": "30d",
+/// }))?;
+/// # Ok::<(), serde_json::Error>(())
+/// ```
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RelaySettings {
+    pub(super) relay_id: Option<String>,
+    pub(super) expect_lanes: Option<u16>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) lease: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) publish_timeout: Option<Duration>,
+    #[serde(deserialize_with = "optional_duration")]
+    pub(super) shutdown_timeout: Option<Duration>,
+    pub(super) batch: Option<usize>,
+    pub(super) max_buffer_bytes: Option<usize>,
+    pub(super) max_in_flight: Option<usize>,
+    pub(super) rejection_threshold: Option<usize>,
+    pub(super) retries: Option<RetryPolicy>,
+    pub(super) poison: Option<PoisonPolicy>,
+    pub(super) retention: Option<Retention>,
+    pub(super) audit_publications: Option<bool>,
+    pub(super) cleanup_config: Option<CleanupConfig>,
+    pub(super) poll: Bounds,
+    pub(super) backoff: Bounds,
+    #[cfg(feature = "postgres")]
+    pub(super) listen: Option<bool>,
+    #[cfg(feature = "cdc")]
+    pub(super) cdc: Option<bool>,
+}

@@ -1,0 +1,77 @@
+//! Deserialized options of consumers.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    CleanupConfig, Consumer, ConsumerBuilder, ConsumerSettings, OlderVersions, OrderPolicy, RetryPolicy, UnknownTypes,
+};
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, from_value, json};
+
+fn billing() -> ConsumerBuilder {
+    Consumer::builder(DatabaseConnection::default(), "billing")
+}
+
+fn configured(settings: Value) -> String {
+    format!("{:?}", billing().settings(from_value(settings).unwrap()))
+}
+
+#[test]
+fn every_key_has_the_effect_of_its_method() {
+    let seconds = Duration::from_secs;
+    let expected = billing()
+        .retries(RetryPolicy::default().max_attempts(2))
+        .order(OrderPolicy::Reject)
+        .gap_alert_after(seconds(3))
+        .unknown_types(UnknownTypes::Park)
+        .older_versions(OlderVersions::Skip)
+        .upgrade_retry_interval(seconds(4))
+        .concurrency(5)
+        .handler_timeout(seconds(6))
+        .shutdown_timeout(seconds(7))
+        .max_buffer_bytes(8)
+        .batch(9)
+        .join_mid_stream(true)
+        .accept_foreign_events(true)
+        .redelivery_window(seconds(10))
+        .inbox_retention(seconds(11))
+        .cleanup_config(CleanupConfig::default().interval(seconds(12)));
+    let settings = json!({
+        "retries": { "max_attempts": 2 },
+        "order": "reject",
+        "gap_alert_after": "3s",
+        "unknown_types": "park",
+        "older_versions": "skip",
+        "upgrade_retry_interval": "4s",
+        "concurrency": 5,
+        "handler_timeout": "6s",
+        "shutdown_timeout": "7s",
+        "max_buffer_bytes": 8,
+        "batch": 9,
+        "join_mid_stream": true,
+        "accept_foreign_events": true,
+        "redelivery_window": "10s",
+        "inbox_retention": "11s",
+        "cleanup_config": { "interval": "12s" },
+    });
+    assert_eq!(configured(settings), format!("{expected:?}"));
+}
+
+#[test]
+fn omitted_keys_keep_their_defaults_and_values_are_clamped() {
+    assert_eq!(configured(json!({})), format!("{:?}", billing()));
+    let expected = billing().concurrency(1).batch(256).handler_timeout(Duration::from_hours(24));
+    let settings = json!({ "concurrency": 0, "batch": 1_000, "handler_timeout": "7d" });
+    assert_eq!(configured(settings), format!("{expected:?}"));
+}
+
+#[test]
+fn unknown_keys_and_policies_that_need_a_callback_are_errors() {
+    for (settings, expected) in [
+        (json!({ "timeout": "1s" }), "unknown field `timeout`"),
+        (json!({ "order": "reconcile" }), "unknown variant `reconcile`"),
+    ] {
+        let error = from_value::<ConsumerSettings>(settings).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}

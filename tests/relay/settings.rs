@@ -1,0 +1,126 @@
+//! Deserialized options of relays, retries and retention.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    BoxPublisher, CleanupConfig, PoisonPolicy, Publisher as _, Relay, RelayBuilder, RelaySettings, Retention,
+    RetryPolicy,
+};
+use sea_orm::DatabaseConnection;
+use serde_json::{Value, from_value, json};
+
+use crate::support::{Kind, TestDb, publisher::Recorder};
+
+fn builder() -> RelayBuilder<BoxPublisher> {
+    Relay::builder(DatabaseConnection::default(), Recorder::new().boxed())
+}
+
+fn configured(settings: Value) -> String {
+    format!("{:?}", builder().settings(from_value(settings).unwrap()))
+}
+
+#[test]
+fn every_key_has_the_effect_of_its_method() {
+    let seconds = Duration::from_secs;
+    let expected = builder()
+        .relay_id("a")
+        .expect_lanes(8)
+        .lease(seconds(90))
+        .publish_timeout(seconds(2))
+        .shutdown_timeout(seconds(3))
+        .batch(4)
+        .max_buffer_bytes(5)
+        .max_in_flight(6)
+        .poll(seconds(7), seconds(8))
+        .backoff(seconds(9), seconds(10))
+        .rejection_threshold(11)
+        .retries(RetryPolicy::default().max_attempts(12).delays(seconds(13), seconds(14)))
+        .poison(PoisonPolicy::RetryForever)
+        .retention(Retention::For(seconds(15)))
+        .audit_publications(true)
+        .cleanup_config(CleanupConfig::default().interval(seconds(16)).batch(17).pause_factor(18))
+        .listen(true)
+        .cdc(true);
+    let settings = json!({
+        "relay_id": "a",
+        "expect_lanes": 8,
+        "lease": "1m 30s",
+        "publish_timeout": "2s",
+        "shutdown_timeout": "3000ms",
+        "batch": 4,
+        "max_buffer_bytes": 5,
+        "max_in_flight": 6,
+        "poll": { "min": "7s", "max": "8s" },
+        "backoff": { "min": "9s", "max": "10s" },
+        "rejection_threshold": 11,
+        "retries": { "max_attempts": 12, "delays": { "min": "13s", "max": "14s" } },
+        "poison": "retry-forever",
+        "retention": "15s",
+        "audit_publications": true,
+        "cleanup_config": { "interval": "16s", "batch": 17, "pause_factor": 18 },
+        "listen": true,
+        "cdc": true,
+    });
+    assert_eq!(configured(settings), format!("{expected:?}"));
+}
+
+#[test]
+fn omitted_keys_keep_their_values() {
+    let empty = json!({ "lease": null, "poll": {}, "retries": { "delays": {} }, "cleanup_config": {} });
+    assert_eq!(configured(empty), format!("{:?}", builder()));
+
+    let (second, minute) = (Duration::from_secs(1), Duration::from_mins(1));
+    let settings = from_value(json!({ "poll": { "max": "1m" } })).unwrap();
+    let merged = builder().lease(minute).poll(second, second).settings(settings);
+    assert_eq!(format!("{merged:?}"), format!("{:?}", builder().lease(minute).poll(second, minute)));
+}
+
+#[test]
+fn values_are_clamped_like_arguments() {
+    let hour = Duration::from_hours(1);
+    let expected = builder()
+        .max_in_flight(1)
+        .rejection_threshold(2)
+        .backoff(hour, hour)
+        .retries(RetryPolicy::default().max_attempts(1).delays(hour, hour))
+        .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(10)));
+    let settings = json!({
+        "max_in_flight": 0,
+        "rejection_threshold": 0,
+        "backoff": { "min": "1h" },
+        "retries": { "max_attempts": 0, "delays": { "min": "1h" } },
+        "cleanup_config": { "interval": "0s" },
+    });
+    assert_eq!(configured(settings), format!("{expected:?}"));
+}
+
+#[test]
+fn unknown_keys_and_ambiguous_values_are_errors() {
+    for (settings, expected) in [
+        (json!({ "leas": "1s" }), "unknown field `leas`"),
+        (json!({ "poll": { "maximum": "1s" } }), "unknown field `maximum`"),
+        (json!({ "retries": { "attempts": 1 } }), "unknown field `attempts`"),
+        (json!({ "cleanup_config": { "every": "1s" } }), "unknown field `every`"),
+        (json!({ "lease": 30 }), "expected a duration such as `30s`"),
+        (json!({ "lease": "30" }), "expected a duration such as `30s`"),
+        (json!({ "retention": "none" }), "expected a positive duration"),
+        (json!({ "retention": "0s" }), "expected a positive duration"),
+    ] {
+        let error = from_value::<RelaySettings>(settings).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn unlimited_and_immediate_retention_have_names() {
+    let retentions: [Retention; 2] = from_value(json!(["forever", "delete-on-ack"])).unwrap();
+    assert_eq!(retentions, [Retention::Forever, Retention::None]);
+}
+
+#[tokio::test]
+async fn start_validates_settings() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let settings = from_value(json!({ "lease": "99ms" })).unwrap();
+    let error = Relay::builder(db.conn.clone(), Recorder::new()).settings(settings).start().await.unwrap_err();
+    assert!(error.to_string().contains("at least 100 ms"), "{error}");
+}
