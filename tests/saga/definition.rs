@@ -27,7 +27,7 @@ fn invalid_definition_names_the_step() {
     let shipped = || ship(started("test"), "ship", HOUR).irreversible();
     let charged = |builder| charge(builder, "charge").done_on(|event: &Charged| event.order);
     let refund = |builder: Builder, timeout| builder.compensate(timeout, |state| Refund { order: state.order });
-    let refunded = |builder, timeout| refund(builder, timeout).done_on(|event: &Refunded| event.order);
+    let refunded = |builder, timeout| refund(builder, timeout).compensation_done_on(|event: &Refunded| event.order);
     let mistakes = [
         ship(started("a/b"), "ship", HOUR).irreversible(),
         ship(started("order"), "ship", HOUR).irreversible(),
@@ -48,6 +48,8 @@ fn invalid_definition_names_the_step() {
         refunded(charged(started("test")), Duration::ZERO),
         refunded(charged(shipped()), HOUR),
         shipped().failed_on(|event: &Ship| event.order),
+        refunded(charged(started("test")), HOUR).failed_on(|event: &Declined| event.order),
+        charged(started("test")).compensation_failed_on(|event: &RefundFailed| event.order),
     ];
     expect![[r"
         invalid saga `a/b`: the name must have 1 to 64 ASCII letters, digits, `.`, `_` or `-`
@@ -65,10 +67,12 @@ fn invalid_definition_names_the_step() {
         invalid saga `test` at step `ship`: `purchase.placed` is already a start event or a reply; use a separate event type
         invalid saga `test` at step `ship`: another step has the same name
         invalid saga `test` at step `charge`: there is no success reply; call `done_on` after `step`
-        invalid saga `test` at step `charge`: the compensation has no success reply; call `done_on` after `compensate`
+        invalid saga `test` at step `charge`: the compensation has no success reply; call `compensation_done_on`
         invalid saga `test` at step `charge`: the timeout of the compensation must be greater than zero
         invalid saga `test` at step `charge`: the compensation can never run, because an earlier step is irreversible; reorder the steps
         invalid saga `test` at step `ship`: a command is also a start event or a reply; use a separate event type
+        invalid saga `test` at step `charge`: a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or `compensation_failed_on`
+        invalid saga `test` at step `charge`: call `compensate` before declaring its replies
     "]].assert_eq(&mistakes.map(|builder| format!("{}\n", builder.build().unwrap_err())).concat());
 }
 

@@ -162,7 +162,7 @@ fn new_release(step: &'static str) -> Saga {
         .step(step, HOUR, |state| ReserveStock { order: state.order, discs: 1 })
         .done_on(|event: &StockReserved| event.order)
         .compensate(HOUR, |state| ReleaseStock { order: state.order })
-        .done_on(|event: &StockReleased| event.order)
+        .compensation_done_on(|event: &StockReleased| event.order)
         .step("charge", HOUR, |state| Charge { order: state.order, cents: state.total })
         .done_on(|event: &Charged| event.order)
         .irreversible()
@@ -225,7 +225,7 @@ each_database! {
                 assert_ne!(state.order, 1, "unlucky");
                 ReleaseStock { order: state.order }
             })
-            .done_on(|event: &StockReleased| event.order);
+            .compensation_done_on(|event: &StockReleased| event.order);
         let mut shop = Orchestrator::start(&db.conn, saga.build().unwrap()).await;
         for order in 1..=3 {
             shop.send(placed(order)).await;

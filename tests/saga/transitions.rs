@@ -179,7 +179,7 @@ fn reserve(builder: SagaBuilder<Checkout, i32>) -> SagaBuilder<Checkout, i32> {
         .step("reserve", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
         .done_on(|event: &StockReserved| event.order)
         .compensate(HOUR, |state| ReleaseStock { order: state.order })
-        .done_on(|event: &StockReleased| event.order)
+        .compensation_done_on(|event: &StockReleased| event.order)
 }
 
 #[test]

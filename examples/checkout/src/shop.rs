@@ -41,14 +41,14 @@ pub fn checkout(start_point: StartPoint, timeout: Duration) -> SagaBuilder<Check
         .done_on(|event: &StockReserved| event.order)
         .failed_on(|event: &OutOfStock| event.order)
         .compensate(timeout, |state| ReleaseStock { order: state.order })
-        .done_on(|event: &StockReleased| event.order)
+        .compensation_done_on(|event: &StockReleased| event.order)
         // Charge the card.
         .step("charge", timeout, |state| Charge { order: state.order, cents: state.cents })
         .done_with(|event: &Charged| event.order, |state, event| state.receipt = Some(event.receipt.clone()))
         .failed_on(|event: &Declined| event.order)
         .compensate(timeout, |state| Refund { order: state.order })
-        .done_on(|event: &Refunded| event.order)
-        .failed_on(|event: &RefundFailed| event.order)
+        .compensation_done_on(|event: &Refunded| event.order)
+        .compensation_failed_on(|event: &RefundFailed| event.order)
         // Ship the parcel, which cannot be recalled.
         .step("ship", timeout, |state| Ship { order: state.order })
         .done_on(|event: &Shipped| event.order)

@@ -97,8 +97,9 @@ impl fmt::Debug for Saga {
 /// The state is declared and versioned like an event. The key identifies an instance by its `Display` output, which
 /// must have 1 to 255 characters. Closures must be free of side effects, because they may run more than once.
 ///
-/// Replies belong to the preceding [`step`](Self::step) or [`compensate`](Self::compensate). Each step must be
-/// compensated, [`irreversible`](Self::irreversible) or [`read_only`](Self::read_only).
+/// Each [`step`](Self::step) is followed by its replies, and must be [compensated](Self::compensate),
+/// [`irreversible`](Self::irreversible) or [`read_only`](Self::read_only). The replies of a compensation have their own
+/// methods, so the order of calls never changes the meaning of a reply.
 ///
 /// ```
 /// use std::time::Duration;
@@ -118,7 +119,7 @@ impl fmt::Debug for Saga {
 ///     .done_on(|event: &Reserved| event.trip)
 ///     .failed_on(|event: &Full| event.trip)
 ///     .compensate(60 * minute, |state| Release { trip: state.trip })
-///     .done_on(|event: &Released| event.trip)
+///     .compensation_done_on(|event: &Released| event.trip)
 ///     .step("ticket", 5 * minute, |state| Issue { trip: state.trip })
 ///     .done_on(|event: &Issued| event.trip)
 ///     .irreversible()
@@ -158,9 +159,9 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
-    /// Declares `E` as a success reply. `key` returns the key of the instance that the event belongs to.
+    /// Declares `E` as a success reply to the step. `key` returns the key of the instance that the event belongs to.
     pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
-        self.add_reply(true, key, None);
+        self.add_reply(Phase::Running, true, key, None);
         self
     }
 
@@ -173,20 +174,14 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         key: impl Fn(&E) -> K + Send + Sync + 'static,
         update: impl Fn(&mut S, &E) + Send + Sync + 'static,
     ) -> Self {
-        let update: UpdateFn = Box::new(move |state, event| {
-            let mut state = load_state(state)?;
-            update(&mut state, &load_event(event)?);
-            store_state(&state)
-        });
-        self.add_reply(true, key, Some(update));
+        self.add_reply(Phase::Running, true, key, Some(state_update(update)));
         self
     }
 
-    /// Declares `E` as a failure reply, which states that the command had no effect.
-    ///
-    /// After a failed step, the earlier steps are compensated. After a failed compensation, the instance is stuck.
+    /// Declares `E` as a failure reply to the step, which states that the command had no effect. The earlier steps are
+    /// then compensated.
     pub fn failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
-        self.add_reply(false, key, None);
+        self.add_reply(Phase::Running, false, key, None);
         self
     }
 
@@ -198,6 +193,28 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
         self.set_undo(Undo::Compensate(action(timeout, command)));
+        self
+    }
+
+    /// Declares `E` as a success reply to the step's [compensation](Self::compensate).
+    pub fn compensation_done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
+        self.add_reply(Phase::Compensating, true, key, None);
+        self
+    }
+
+    /// Declares a success reply to the step's compensation, and updates the state like [`done_with`](Self::done_with).
+    pub fn compensation_done_with<E: Payload>(
+        mut self,
+        key: impl Fn(&E) -> K + Send + Sync + 'static,
+        update: impl Fn(&mut S, &E) + Send + Sync + 'static,
+    ) -> Self {
+        self.add_reply(Phase::Compensating, true, key, Some(state_update(update)));
+        self
+    }
+
+    /// Declares `E` as a failure reply to the step's compensation. The instance is then stuck.
+    pub fn compensation_failed_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
+        self.add_reply(Phase::Compensating, false, key, None);
         self
     }
 
@@ -280,14 +297,23 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     fn add_reply<E: Payload>(
         &mut self,
+        phase: Phase,
         is_success: bool,
         key: impl Fn(&E) -> K + Send + Sync + 'static,
         update: Option<UpdateFn>,
     ) {
         let Some(step) = self.current_step() else { return };
-        let phase = if matches!(step.undo, Some(Undo::Compensate(_))) { Phase::Compensating } else { Phase::Running };
+        let (name, is_compensated) = (step.name, matches!(step.undo, Some(Undo::Compensate(_))));
+        if is_compensated && phase == Phase::Running {
+            // A reader would take this for a reply to the compensation.
+            let problem = "a reply to the step follows `compensate`; move it up, or use `compensation_done_on` or \
+                           `compensation_failed_on`";
+            self.fail(Some(name), problem.into());
+        } else if !is_compensated && phase == Phase::Compensating {
+            self.fail(Some(name), "call `compensate` before declaring its replies".into());
+        }
         let key = Box::new(move |event: &Envelope| encode_key(&key(&load_event(event)?)));
-        let reply = Reply { step: step.name, phase, is_success, key, update };
+        let reply = Reply { step: name, phase, is_success, key, update };
         self.subscribe::<E>(Trigger::Reply(reply));
     }
 
@@ -371,7 +397,7 @@ fn step_problem(definition: &Definition, step: &Step, is_past_irreversible: bool
             "the timeout of the compensation must be greater than zero"
         }
         Some(Undo::Compensate(_)) if !has_success_reply(Phase::Compensating) => {
-            "the compensation has no success reply; call `done_on` after `compensate`"
+            "the compensation has no success reply; call `compensation_done_on`"
         }
         Some(Undo::Compensate(_)) if is_past_irreversible && !step.is_disabled => {
             "the compensation can never run, because an earlier step is irreversible; reorder the steps"
@@ -385,6 +411,14 @@ fn action<S: DomainEvent, C: DomainEvent>(
     command: impl Fn(&S) -> C + Send + Sync + 'static,
 ) -> Action {
     Action { event_type: C::TYPE, timeout, command: Box::new(move |state| message(&command(&load_state(state)?))) }
+}
+
+fn state_update<S: DomainEvent, E: Payload>(update: impl Fn(&mut S, &E) + Send + Sync + 'static) -> UpdateFn {
+    Box::new(move |state, event| {
+        let mut state = load_state(state)?;
+        update(&mut state, &load_event(event)?);
+        store_state(&state)
+    })
 }
 
 fn message<E: DomainEvent>(event: &E) -> Result<Message, TransitionError> {
