@@ -195,7 +195,7 @@ pub use telemetry::{Health, correlated, with_headers};
 #[cfg(feature = "transport")]
 pub use transport::{
     AckFuture, Acknowledge, BoxPublisher, ConsumerInfo, Incoming, LocalBus, LocalBusError, LocalSource, PublishError,
-    Publisher, Router, Source, SourceError, Transport, decode_message,
+    Publisher, Router, Routes, Source, SourceError, Transport, decode_message,
 };
 
 /// Asserts that all event schemas match their lock files. Requires the `testing` feature.

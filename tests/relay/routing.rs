@@ -9,7 +9,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher as _, Router, SKIPPED_EVENT,
+    Envelope, PublishError, Publisher, Router, SKIPPED_EVENT,
     admin::repair::{self, Audit, Change, Target},
     save_all,
 };
@@ -112,26 +112,43 @@ each_database! {
     }
 }
 
-fn event_of(aggregate_type: &str, event_type: &str) -> Envelope {
-    let mut event = Envelope::new(event_type, 1, json!({}));
-    event.context.aggregate_type = aggregate_type.into();
-    event
+/// A wrapper that forwards batches, but not `routes`.
+struct Wrapper(Router);
+
+impl Publisher for Wrapper {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        self.0.publish(event).await
+    }
+    async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
+        self.0.publish_batch(events).await
+    }
+    fn max_batch_size(&self) -> usize {
+        8
+    }
 }
 
-#[test]
-fn sequence_keeps_its_route_across_event_types_and_renames() {
-    let router = Router::new(Recorder::new()).when(|key| key.name == "item", Recorder::new());
-    let mut renamed = event_of("article", "item.paid");
-    renamed.context.sequence_name = Some("item".into());
-    let events = [event_of("item", "item.placed"), event_of("item", "audit.viewed"), renamed, event_of("user", "a")];
-    assert_eq!(events.map(|event| router.route(&event)), [1, 1, 1, 0]);
+each_database! {
+    async fn wrapper_that_hides_routes_does_not_misroute(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        let id = save_orders(&db, 1, 20).await[0].to_string();
+        let (odd, even) = (Recorder::new(), Recorder::new());
+        let router = Router::new(odd.clone()).split_unordered(|event| event.context.aggregate_sequence % 2 == 0, even.clone());
+        let relay = long_lease_relay(&db.conn, Wrapper(router)).start().await.unwrap();
+        with_timeout("all events", relay.status().wait_for(|status| status.published == 20)).await.unwrap();
+        relay.stop().await.unwrap();
+        assert_eq!(odd.sequences(&id), (1..=19).step_by(2).collect::<Vec<i64>>());
+        assert_eq!(even.sequences(&id), (2..=20).step_by(2).collect::<Vec<i64>>());
+    }
 }
 
-/// The relay forms batches and detects outages per route.
-#[test]
-fn nested_routers_have_distinct_routes() {
-    let inner = Router::new(Recorder::new()).when(|key| key.name == "b", Recorder::new());
-    let router = Router::new(inner).when(|key| key.name == "c", Recorder::new());
-    assert_eq!(router.routes(), 3);
-    assert_eq!(["a", "b", "c"].map(|name| router.route(&event_of(name, "any"))), [0, 1, 2]);
+#[tokio::test]
+async fn batch_with_several_routes_stops_at_the_first_failure() {
+    let decide =
+        |event: &Envelope| if event.event_type == "b.bad" { Err(PublishError::rejected("no")) } else { Ok(()) };
+    let (first, second) = (Recorder::new(), Failing { recorder: Recorder::new(), decide });
+    let router = Router::new(first.clone()).split_unordered(|event| event.event_type.starts_with('b'), second.clone());
+    let events = ["a.one", "a.two", "b.good", "b.bad", "a.late"].map(|name| Envelope::new(name, 1, json!({})));
+    let (acknowledged, result) = router.publish_batch(&events).await;
+    assert!(result.is_err());
+    assert_eq!((acknowledged, first.log().len(), second.recorder.log().len()), (3, 2, 1));
 }

@@ -17,7 +17,6 @@ use super::{
 };
 use crate::{
     db::{StoreError, with_timeout},
-    event::Envelope,
     fault::{FaultPoint, reach},
     notify::signal,
     retention::Retention,
@@ -32,10 +31,8 @@ use crate::{
         },
     },
     telemetry::{metrics, quiet, span},
-    transport::{PublishError, Publisher, publish_with_timeout},
+    transport::{PublishError, Publisher, Routes, publish_with_timeout},
 };
-
-type RouteFn = dyn Fn(&Envelope) -> usize + Send + Sync;
 
 /// The database side of a relay. It is not generic over the publisher, so it is compiled once.
 pub(super) struct Executor {
@@ -43,7 +40,7 @@ pub(super) struct Executor {
     relay_id: String,
     config: RelayConfig,
     lanes: Lanes,
-    route: Box<RouteFn>,
+    routes: Routes,
     /// When the database's settings last passed their check.
     settings_checked_at: Mutex<Option<Instant>>,
 }
@@ -53,11 +50,11 @@ impl Executor {
         db: DatabaseConnection,
         relay_id: String,
         config: RelayConfig,
-        route: Box<RouteFn>,
+        routes: Routes,
     ) -> Result<Self, StoreError> {
         let lanes =
             Lanes::new(db.clone(), relay_id.clone(), config.lease, config.retention.map(Retention::retention_ms))?;
-        Ok(Self { db, relay_id, config, lanes, route, settings_checked_at: Mutex::new(None) })
+        Ok(Self { db, relay_id, config, lanes, routes, settings_checked_at: Mutex::new(None) })
     }
 
     pub(super) fn relay_id(&self) -> &str {
@@ -174,7 +171,8 @@ impl Executor {
     fn with_routes<T>(&self, page: Page<T>, row: impl Fn(&T) -> Option<&PendingRow>) -> Page<Routed<T>> {
         let with_route = |item| {
             let envelope = row(&item).filter(|row| !row.is_held).and_then(|row| row.event.as_ref().ok());
-            let route = envelope.and_then(|envelope| catch_unwind(AssertUnwindSafe(|| (self.route)(envelope))).ok());
+            let route =
+                envelope.and_then(|envelope| catch_unwind(AssertUnwindSafe(|| self.routes.index_of(envelope))).ok());
             (item, route)
         };
         Page { rows: page.rows.into_iter().map(with_route).collect(), is_truncated: page.is_truncated }

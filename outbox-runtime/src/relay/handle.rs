@@ -24,7 +24,7 @@ use super::{
 use crate::{
     backoff::RetryPolicy,
     db::{Dialect, StoreError, pool::RelayPool},
-    event::{Envelope, check_emitted_events},
+    event::check_emitted_events,
     notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     settings::apply_settings,
@@ -450,7 +450,7 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Like [`start`](Self::start), but the relay claims no lanes until `gate` is cancelled.
     pub(crate) async fn start_after(self, gate: Option<CancellationToken>) -> Result<Relay, RelayError> {
         let gate = gate.filter(|gate| !gate.is_cancelled());
-        let (publisher, mut config) = (Arc::new(self.publisher), self.config);
+        let (publisher, mut config) = (self.publisher, self.config);
         config.max_in_flight = publisher.max_in_flight().unwrap_or(usize::MAX).clamp(1, config.max_in_flight);
         check_emitted_events()?;
         config.validate(publisher.client_timeout())?;
@@ -481,12 +481,10 @@ impl<P: Publisher> RelayBuilder<P> {
         }
         drop(listener);
 
-        let (routes, max_batch_size) = (publisher.routes().max(1), publisher.max_batch_size());
-        let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes, max_batch_size };
+        let (routes, max_batch_size) = (publisher.routes(), publisher.max_batch_size());
+        let topology = Topology { dialect: Dialect::of(&db)?, lanes, routes: routes.count(), max_batch_size };
         let state = RelayState::new(id.clone(), config.clone(), topology, Instant::now());
-        let routing = Arc::clone(&publisher);
-        let route = Box::new(move |envelope: &Envelope| routing.route(envelope).min(routes - 1));
-        let executor = Executor::new(db.clone(), id.clone(), config.clone(), route)?;
+        let executor = Executor::new(db.clone(), id.clone(), config.clone(), routes)?;
         let (sender, status) = watch::channel(state.status(Instant::now()));
         let driver = Box::pin(Driver::register(state, executor, sender.clone(), gate.is_some())).await?;
 
@@ -495,7 +493,7 @@ impl<P: Publisher> RelayBuilder<P> {
         let signals = Signals::new(shutdown.clone(), notifications);
         let task = tokio::spawn(async move {
             let _in_use = in_use;
-            driver.run(&*publisher, publish_timeout, gate, signals).await
+            driver.run(&publisher, publish_timeout, gate, signals).await
         });
         Ok(Relay { id, lease, shutdown_timeout, shutdown, status, task: Some(task), cleanup, pool_closed })
     }

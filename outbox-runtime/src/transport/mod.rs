@@ -9,6 +9,7 @@ mod factory;
 mod local;
 mod publisher;
 mod router;
+mod routes;
 mod source;
 mod timeout;
 
@@ -18,5 +19,6 @@ pub use factory::Transport;
 pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
+pub use routes::Routes;
 pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source};
 pub(crate) use timeout::publish_with_timeout;

@@ -4,7 +4,7 @@ use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, FutureExt as _};
 
-use super::error::PublishError;
+use super::{error::PublishError, routes::Routes};
 use crate::event::Envelope;
 
 /// Publishes events to a broker.
@@ -76,17 +76,12 @@ pub trait Publisher: Send + Sync + 'static {
         1
     }
 
-    /// Returns the number of routes, which are destinations that can fail independently. Defaults to 1.
+    /// Returns the destinations that can fail independently. Defaults to a single one.
     ///
-    /// See [`Router`](crate::Router).
-    fn routes(&self) -> usize {
-        1
-    }
-
-    /// Returns the index of the route for `event`, which must be less than [`routes`](Self::routes).
-    fn route(&self, event: &Envelope) -> usize {
-        let _ = event;
-        0
+    /// A wrapper should forward this, in case it contains a [`Router`](crate::Router). Otherwise every event still
+    /// reaches the right broker, but an outage of one broker can delay the others.
+    fn routes(&self) -> Routes {
+        Routes::single()
     }
 
     /// Returns the client's own timeout for a publish, if it has one.
@@ -135,8 +130,7 @@ trait DynPublisher: Send + Sync {
     fn publish<'p>(&'p self, event: &'p Envelope) -> BoxFuture<'p, Result<(), PublishError>>;
     fn publish_batch<'p>(&'p self, events: &'p [Envelope]) -> BoxFuture<'p, (usize, Result<(), PublishError>)>;
     fn max_batch_size(&self) -> usize;
-    fn routes(&self) -> usize;
-    fn route(&self, event: &Envelope) -> usize;
+    fn routes(&self) -> Routes;
     fn client_timeout(&self) -> Option<Duration>;
     fn max_in_flight(&self) -> Option<usize>;
 }
@@ -151,11 +145,8 @@ impl<P: Publisher> DynPublisher for P {
     fn max_batch_size(&self) -> usize {
         Publisher::max_batch_size(self)
     }
-    fn routes(&self) -> usize {
+    fn routes(&self) -> Routes {
         Publisher::routes(self)
-    }
-    fn route(&self, event: &Envelope) -> usize {
-        Publisher::route(self, event)
     }
     fn client_timeout(&self) -> Option<Duration> {
         Publisher::client_timeout(self)
@@ -175,11 +166,8 @@ impl Publisher for BoxPublisher {
     fn max_batch_size(&self) -> usize {
         self.0.max_batch_size()
     }
-    fn routes(&self) -> usize {
+    fn routes(&self) -> Routes {
         self.0.routes()
-    }
-    fn route(&self, event: &Envelope) -> usize {
-        self.0.route(event)
     }
     fn client_timeout(&self) -> Option<Duration> {
         self.0.client_timeout()
@@ -208,11 +196,8 @@ impl<P: Publisher> Publisher for Arc<P> {
     fn max_batch_size(&self) -> usize {
         P::max_batch_size(self)
     }
-    fn routes(&self) -> usize {
+    fn routes(&self) -> Routes {
         P::routes(self)
-    }
-    fn route(&self, event: &Envelope) -> usize {
-        P::route(self, event)
     }
     fn client_timeout(&self) -> Option<Duration> {
         P::client_timeout(self)

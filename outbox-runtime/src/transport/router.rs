@@ -5,6 +5,7 @@ use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 use super::{
     error::PublishError,
     publisher::{BoxPublisher, Publisher},
+    routes::Routes,
 };
 use crate::event::{Envelope, OrderingKey, SKIPPED_EVENT, SPLIT_HEADER};
 
@@ -117,30 +118,36 @@ impl Publisher for Router {
         }
     }
 
-    /// Forwards the batch to the route of its first event. The relay never mixes routes in a batch.
+    /// Forwards each run of events to its route. A batch can mix routes if a wrapper hides them from the relay.
     async fn publish_batch(&self, events: &[Envelope]) -> (usize, Result<(), PublishError>) {
-        match events.first().and_then(|event| self.publisher(event)) {
-            Some(publisher) if self.is_split => {
-                publisher.publish_batch(&events.iter().map(with_split_header).collect::<Vec<_>>()).await
+        let (mut acknowledged, mut rest) = (0, events);
+        while let Some((first, later)) = rest.split_first() {
+            let index = self.route_index(first);
+            let length = 1 + later.iter().take_while(|event| self.route_index(event) == index).count();
+            let (run, tail) = rest.split_at(length);
+            let (count, result) = match self.routes.get(index) {
+                Some((_, publisher)) if self.is_split => {
+                    publisher.publish_batch(&run.iter().map(with_split_header).collect::<Vec<_>>()).await
+                }
+                Some((_, publisher)) => publisher.publish_batch(run).await,
+                None => (0, Err(PublishError::unavailable("the router has no publisher"))),
+            };
+            acknowledged += count.min(length);
+            if result.is_err() || count < length {
+                return (acknowledged, result);
             }
-            Some(publisher) => publisher.publish_batch(events).await,
-            None => (0, Ok(())),
+            rest = tail;
         }
+        (acknowledged, Ok(()))
     }
 
     fn max_batch_size(&self) -> usize {
         self.publishers().map(Publisher::max_batch_size).min().unwrap_or(1)
     }
 
-    fn routes(&self) -> usize {
-        self.publishers().map(|publisher| publisher.routes().max(1)).sum()
-    }
-
-    fn route(&self, event: &Envelope) -> usize {
-        // A publisher can have several routes of its own.
-        let index = self.route_index(event);
-        let first: usize = self.publishers().take(index).map(|publisher| publisher.routes().max(1)).sum();
-        first + self.publishers().nth(index).map_or(0, |publisher| publisher.route(event))
+    fn routes(&self) -> Routes {
+        let router = self.clone();
+        Routes::concat(self.publishers().map(Publisher::routes).collect(), move |event| router.route_index(event))
     }
 
     fn client_timeout(&self) -> Option<Duration> {
@@ -155,5 +162,45 @@ impl Publisher for Router {
 impl fmt::Debug for Router {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Router").field("publishers", &self.routes.len()).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    struct Discard;
+
+    impl Publisher for Discard {
+        async fn publish(&self, _: &Envelope) -> Result<(), PublishError> {
+            Ok(())
+        }
+    }
+
+    fn event_of(aggregate_type: &str, event_type: &str) -> Envelope {
+        let mut event = Envelope::new(event_type, 1, json!({}));
+        event.context.aggregate_type = aggregate_type.into();
+        event
+    }
+
+    #[test]
+    fn sequence_keeps_its_route_across_event_types_and_renames() {
+        let router = Router::new(Discard).when(|key| key.name == "item", Discard);
+        let mut renamed = event_of("article", "item.paid");
+        renamed.context.sequence_name = Some("item".into());
+        let events =
+            [event_of("item", "item.placed"), event_of("item", "audit.viewed"), renamed, event_of("user", "a")];
+        assert_eq!(events.map(|event| router.routes().index_of(&event)), [1, 1, 1, 0]);
+    }
+
+    /// The relay forms batches and detects outages per route.
+    #[test]
+    fn nested_routers_have_distinct_routes() {
+        let inner = Router::new(Discard).when(|key| key.name == "b", Discard);
+        let router = Router::new(inner).when(|key| key.name == "c", Discard);
+        assert_eq!(router.routes().count(), 3);
+        assert_eq!(["a", "b", "c"].map(|name| router.routes().index_of(&event_of(name, "any"))), [0, 1, 2]);
     }
 }

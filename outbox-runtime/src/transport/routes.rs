@@ -1,0 +1,48 @@
+//! Tells a relay which events share a destination.
+
+use std::{fmt, sync::Arc};
+
+use crate::event::Envelope;
+
+type IndexFn = dyn Fn(&Envelope) -> usize + Send + Sync;
+
+/// The destinations of a publisher that can fail independently. See [`Publisher::routes`](crate::Publisher::routes).
+///
+/// Only a [`Router`](crate::Router) has more than one.
+#[derive(Clone)]
+pub struct Routes {
+    count: usize,
+    index: Arc<IndexFn>,
+}
+
+impl Routes {
+    pub(super) fn single() -> Self {
+        Self { count: 1, index: Arc::new(|_: &Envelope| 0) }
+    }
+
+    /// Concatenates the routes of several publishers. `select` returns the position of an event's publisher in `parts`.
+    pub(super) fn concat(parts: Vec<Self>, select: impl Fn(&Envelope) -> usize + Send + Sync + 'static) -> Self {
+        let count = parts.iter().map(Self::count).sum();
+        let index = move |event: &Envelope| {
+            let selected = select(event);
+            let first: usize = parts.iter().take(selected).map(Self::count).sum();
+            parts.get(selected).map_or(0, |part| first + part.index_of(event))
+        };
+        Self { count, index: Arc::new(index) }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Returns the index of the event's route, which is less than [`count`](Self::count).
+    pub(crate) fn index_of(&self, event: &Envelope) -> usize {
+        (self.index)(event)
+    }
+}
+
+impl fmt::Debug for Routes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Routes").field("count", &self.count).finish_non_exhaustive()
+    }
+}
