@@ -153,7 +153,7 @@ const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
     false
 }
 
-/// Registers an `EventDescriptor`, including the fields after the braces, which require `testing` or `catalogue`.
+/// Registers an `EventDescriptor`, including the fields after the braces, which require `schema-lock` or `catalogue`.
 #[cfg(feature = "_schemas")]
 #[doc(hidden)]
 #[macro_export]
@@ -168,7 +168,7 @@ macro_rules! __describe_event {
     };
 }
 
-/// Registers an `EventDescriptor` without the fields that require `testing` or `catalogue`.
+/// Registers an `EventDescriptor` without the fields that require `schema-lock` or `catalogue`.
 #[cfg(not(feature = "_schemas"))]
 #[doc(hidden)]
 #[macro_export]

@@ -5,7 +5,7 @@
 //! # Feature flags
 //!
 //! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and [`CloudEvents`], and
-//! does not depend on SeaORM, sqlx or tokio. No feature is enabled by default. All features except `testing` and
+//! does not depend on SeaORM, sqlx or tokio. No feature is enabled by default. All features except `schema-lock` and
 //! `transport` require a database feature. The broker adapters are in the crate `outbox-brokers`.
 //!
 //! | Feature | Enables |
@@ -18,7 +18,8 @@
 //! | `opentelemetry` | Trace context propagation from `emit` to the consumer's handler |
 //! | `metrics` | Counters, histograms and gauges through the `metrics` facade |
 //! | `catalogue` | Descriptions of the linked event types (`admin::catalogue`), for tools such as `outbox-dashboard` |
-//! | `testing` | Test utilities (`testing`) and event schema compatibility checks (`schema`) |
+//! | `schema-lock` | Event schema compatibility checks (`schema`) |
+//! | `testing` | Test utilities and fault injection (`testing`). Includes `schema-lock` |
 
 extern crate self as outbox_runtime;
 
@@ -53,7 +54,7 @@ pub mod replay;
 mod retention;
 #[cfg(feature = "_database")]
 pub mod saga;
-#[cfg(feature = "testing")]
+#[cfg(feature = "schema-lock")]
 pub mod schema;
 #[cfg(feature = "_database")]
 mod service;
@@ -198,13 +199,13 @@ pub use transport::{
     Publisher, Router, Routes, Source, SourceError, Transport, decode_message,
 };
 
-/// Asserts that all event schemas match their lock files. Requires the `testing` feature.
-#[cfg(not(feature = "testing"))]
+/// Asserts that all event schemas match their lock files. Requires the `schema-lock` feature.
+#[cfg(not(feature = "schema-lock"))]
 #[macro_export]
 macro_rules! assert_schemas_locked {
     ($($directory:tt)*) => {
         ::core::compile_error!(
-            "`assert_schemas_locked!` requires the `testing` feature of `outbox-runtime`; enable it in \
+            "`assert_schemas_locked!` requires the `schema-lock` feature of `outbox-runtime`; enable it in \
              `[dev-dependencies]`"
         )
     };

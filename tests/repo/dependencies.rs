@@ -62,6 +62,14 @@ fn ring_is_the_only_crypto_provider() {
     }
 }
 
+#[test]
+fn cli_that_checks_schemas_has_no_fault_injection() {
+    let crates = crates("--package=outbox-cli --features=sqlite,schema-lock --edges=normal --format={p}:{f}");
+    let runtime = crates.iter().find(|name| name.starts_with("outbox-runtime ")).unwrap();
+    let features: Vec<_> = runtime.rsplit(':').next().unwrap().split(',').collect();
+    assert!(features.contains(&"schema-lock") && !features.contains(&"testing"), "{runtime}");
+}
+
 /// Cargo selects one compatible version per build, so a cap conflicts with applications that need a later one.
 #[test]
 fn published_crates_have_no_upper_bounds() {

@@ -237,7 +237,7 @@ check_missing_database_errors() {
 
 # Checks each feature and each example without the features that the rest of the workspace enables.
 stage_features() {
-  for features in '' testing transport; do
+  for features in '' schema-lock testing transport; do
     echo "no database${features:+, $features}"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
     RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
@@ -246,7 +246,7 @@ stage_features() {
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
-  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,testing,catalogue}; do
+  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,schema-lock,testing,catalogue}; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
   done

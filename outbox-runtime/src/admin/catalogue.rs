@@ -1,4 +1,4 @@
-//! The event types that are linked into this program. Requires the `catalogue` or `testing` feature.
+//! The event types that are linked into this program. Requires the `catalogue` or `schema-lock` feature.
 
 use std::collections::BTreeMap;
 

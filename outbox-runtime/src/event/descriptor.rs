@@ -112,7 +112,8 @@ impl EventDescriptor {
         inventory::iter::<Self>.into_iter()
     }
 
-    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `testing` or `catalogue`.
+    /// Returns each version with the JSON Schema of its serialized form, oldest first. Requires `schema-lock` or
+    /// `catalogue`.
     #[cfg(feature = "_schemas")]
     pub fn schemas(&self) -> impl Iterator<Item = (u16, Schema)> {
         (self.oldest_version..).zip(self.schemas.iter().map(|schema| schema(Contract::Serialize)))

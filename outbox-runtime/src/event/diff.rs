@@ -16,7 +16,7 @@ const MAX_DISPLAY_CHARS: usize = 80;
 /// let new = json!({ "type": "object", "properties": { "pieces": { "type": "string" } } });
 /// assert_eq!(diff(&old, &new), ["~ pieces: integer → string"]);
 /// ```
-#[allow(unreachable_pub, reason = "exported only with `testing`")]
+#[allow(unreachable_pub, reason = "exported only with `schema-lock`")]
 pub fn diff(old: &Value, new: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     compare("", old, new, &mut lines);

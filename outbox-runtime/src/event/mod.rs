@@ -45,11 +45,11 @@ pub use redact::redacted;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
 #[cfg(feature = "_schemas")]
 pub use show::Show;
-#[cfg(feature = "testing")]
+#[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::LocalUpcasters;
 pub use upcaster::{ExternalFrom, ExternalFromJson, ExternalStep, Upcaster, UpcasterDescriptor, UpcasterError};
-#[cfg(feature = "testing")]
+#[cfg(feature = "schema-lock")]
 pub(crate) use validate::find_key;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
 pub(crate) use validate::{to_payload, to_validated_json};
