@@ -209,8 +209,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `version = column`: enables optimistic locking with an integer column that every save increments. `load` takes no
 ///   lock, and `save` reports a concurrent change as a conflict.
 /// - `formerly = "…"`: the aggregate's original `name`, so that its sequences continue after a rename.
-/// - `stream = "…"`: numbers the events in one sequence with those of all aggregates in the named stream, so that they
-///   are published and applied in commit order. Transactions that write to a stream run one at a time.
+/// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
+///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
 /// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too, and passes `ModelEx` to `emit_with`
 ///   and `Saved`. Requires `#[sea_orm::model]`. With `nested(lines, lines.discounts)`, `load` also reads these relations.
 /// - `skip_hooks`: saves and deletes without calling the entity's `ActiveModelBehavior`, as SeaORM's `insert_many` does.

@@ -12,8 +12,8 @@ pub(crate) const MAX_AGGREGATE_TYPE: usize = 64;
 /// The prefix of the library's own event types, such as `outbox.skipped`.
 const RESERVED_PREFIX: &str = "outbox.";
 
-/// The prefix of a stream's sequence name. Must match `event/envelope.rs` in the runtime.
-pub(crate) const STREAM_PREFIX: &str = "outbox.stream.";
+/// The prefix of a shared sequence's name. Must match `event/envelope.rs` in the runtime.
+pub(crate) const SHARED_SEQUENCE_PREFIX: &str = "outbox.shared.";
 
 pub(crate) fn check_event_type(event_type: &LitStr, errors: &Diagnostics) {
     if event_type.value().starts_with(RESERVED_PREFIX) {
@@ -34,16 +34,16 @@ pub(crate) fn check_former_event_type(event_type: &LitStr, errors: &Diagnostics)
 }
 
 pub(crate) fn check_aggregate_name(name: &LitStr, errors: &Diagnostics) {
-    if name.value().starts_with(STREAM_PREFIX) {
-        errors.push_spanned(name, format!("the aggregate name prefix `{STREAM_PREFIX}` is reserved"));
+    if name.value().starts_with(SHARED_SEQUENCE_PREFIX) {
+        errors.push_spanned(name, format!("the aggregate name prefix `{SHARED_SEQUENCE_PREFIX}` is reserved"));
     } else if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE) {
         errors.push_spanned(name, format!("aggregate name {problem}"));
     }
 }
 
-pub(crate) fn check_stream_name(name: &LitStr, errors: &Diagnostics) {
-    if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE - STREAM_PREFIX.len()) {
-        errors.push_spanned(name, format!("stream name {problem}"));
+pub(crate) fn check_sequence_name(name: &LitStr, errors: &Diagnostics) {
+    if let Err(problem) = check_name(&name.value(), MAX_AGGREGATE_TYPE - SHARED_SEQUENCE_PREFIX.len()) {
+        errors.push_spanned(name, format!("sequence name {problem}"));
     }
 }
 

@@ -78,14 +78,14 @@ impl FailureBackoff {
 /// Defaults to 8 attempts, with delays from 1 second to 5 minutes. Retry times are stored in the database and use its
 /// clock, so they survive a restart.
 ///
-/// Deserializes from a map such as `{ "max_attempts": 5, "delays": { "min": "2s", "max": "2m" } }`. Omitted keys have
+/// Deserializes from a map such as `{ "max_attempts": 5, "backoff": { "min": "2s", "max": "2m" } }`. Omitted keys have
 /// their defaults.
 ///
 /// ```
 /// use std::time::Duration;
 /// use outbox_runtime::RetryPolicy;
 ///
-/// let policy = RetryPolicy::default().max_attempts(5).delays(Duration::from_secs(2), Duration::from_secs(120));
+/// let policy = RetryPolicy::default().max_attempts(5).backoff(Duration::from_secs(2), Duration::from_secs(120));
 /// ```
 #[derive(Clone, Copy, Debug)]
 #[doc(alias("backoff", "redelivery policy"))]
@@ -109,7 +109,7 @@ impl RetryPolicy {
     }
 
     /// Sets the initial and maximum delay. The delay doubles after each attempt, with jitter.
-    pub fn delays(mut self, min: Duration, max: Duration) -> Self {
+    pub fn backoff(mut self, min: Duration, max: Duration) -> Self {
         self.min_delay = min;
         self.max_delay = max.max(min);
         self
@@ -135,15 +135,15 @@ impl RetryPolicy {
 #[serde(default, deny_unknown_fields, expecting = "a retry policy")]
 struct RetrySettings {
     max_attempts: Option<u32>,
-    delays: Bounds,
+    backoff: Bounds,
 }
 
 impl<'de> Deserialize<'de> for RetryPolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (settings, mut policy) = (RetrySettings::deserialize(deserializer)?, Self::default());
         apply_settings!(policy, settings, [max_attempts]);
-        let (min, max) = settings.delays.or(policy.min_delay, policy.max_delay);
-        Ok(policy.delays(min, max))
+        let (min, max) = settings.backoff.or(policy.min_delay, policy.max_delay);
+        Ok(policy.backoff(min, max))
     }
 }
 

@@ -184,7 +184,7 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
-pub use relay::{PoisonPolicy, Quarantined, Relay, RelayBuilder, RelayError, RelaySettings, RelayStatus};
+pub use relay::{QuarantinePolicy, Quarantined, Relay, RelayBuilder, RelayError, RelaySettings, RelayStatus};
 #[cfg(feature = "_database")]
 pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
 #[cfg(feature = "_database")]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
-    Envelope, PoisonPolicy, PublishError, SKIPPED_EVENT, SaveError,
+    Envelope, PublishError, QuarantinePolicy, SKIPPED_EVENT, SaveError,
     admin::{
         self, AdminError, Cleanup, CleanupError, Publication, Schema, Severity, SlotState, debezium,
         events::{self, EventFilter, EventState},
@@ -91,7 +91,8 @@ async fn enabling_is_refused_if_it_would_publish_early_or_abandon_a_slot() {
     save_orders(&db, 1, 1).await;
     let decide =
         |event: &Envelope| if event.event_type == SKIPPED_EVENT { Ok(()) } else { Err(PublishError::rejected("no")) };
-    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).poison(PoisonPolicy::Skip);
+    let relay =
+        fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).quarantine_policy(QuarantinePolicy::Skip);
     let relay = relay.start().await.unwrap();
     db.until("SELECT count(*) FROM outbox_pending", 0).await;
     relay.stop().await.unwrap();

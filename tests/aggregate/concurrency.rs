@@ -22,7 +22,7 @@ use crate::{
 const WRITERS: usize = 32;
 
 fn many_retries() -> TxPolicy {
-    TxPolicy::default().max_attempts(500).delays(Duration::from_millis(1), Duration::from_millis(10))
+    TxPolicy::default().max_attempts(500).backoff(Duration::from_millis(1), Duration::from_millis(10))
 }
 
 each_database! {

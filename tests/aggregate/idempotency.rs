@@ -26,7 +26,7 @@ use crate::{
 };
 
 fn many_retries() -> TxPolicy {
-    TxPolicy::default().max_attempts(100).delays(Duration::from_millis(1), Duration::from_millis(20))
+    TxPolicy::default().max_attempts(100).backoff(Duration::from_millis(1), Duration::from_millis(20))
 }
 
 /// Places an order with a new ID, so the response identifies the execution that produced it.

@@ -92,7 +92,7 @@ impl Plan {
     }
 
     async fn run(self, db: &DatabaseConnection, attempt: Attempt) -> Result<(), Failed> {
-        let policy = TxPolicy::default().delays(Duration::from_millis(1), Duration::from_millis(20));
+        let policy = TxPolicy::default().backoff(Duration::from_millis(1), Duration::from_millis(20));
         match self.command {
             // A standalone save, which fails if the tally already exists.
             0 => {

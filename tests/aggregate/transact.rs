@@ -19,7 +19,7 @@ use crate::{
 };
 
 fn fast_retries() -> TxPolicy {
-    TxPolicy::default().delays(Duration::from_millis(1), Duration::from_millis(5))
+    TxPolicy::default().backoff(Duration::from_millis(1), Duration::from_millis(5))
 }
 
 async fn create_two_tallies(db: &TestDb) {

@@ -59,7 +59,7 @@ async fn relay(db: DatabaseConnection, publisher: impl Publisher) {
 /// Runs a consumer. Instance 0 applies events individually and instance 1 in batches.
 async fn consume(db: DatabaseConnection, source: impl Source) {
     let batch = if setting("INSTANCE") == "0" { 1 } else { 50 };
-    let consumer = Consumer::builder(db, "orders").concurrency(8).batch(batch).on(record_effect);
+    let consumer = Consumer::builder(db, "orders").concurrency(8).batch_size(batch).on(record_effect);
     let mut status = consumer.status();
     let report_progress = async {
         loop {

@@ -62,7 +62,7 @@ each_database! {
         let (log, outside) = (Log::default(), db.connect().await);
         let source = prefilled_source(&events, &log).await;
         let seen = Arc::clone(&log);
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(50).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 record(&seen, &delivery);
                 add(event, delivery, tx).await?;
@@ -97,7 +97,7 @@ each_database! {
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(fast_retries().max_attempts(1))
             .concurrency(1)
-            .batch(50)
+            .batch_size(50)
             .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
                 record(&seen, &delivery);
                 let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
@@ -121,7 +121,7 @@ each_database! {
         make_ledger(&db.conn).await;
         let events: Vec<_> = (1..=3).flat_map(|sequence| ["a", "b"].map(|id| event(id, sequence))).collect();
         let source = prefilled_source(&events, &Log::default()).await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(50).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(50).on(
             async |event: Added, delivery: Delivery, tx: &Tx| {
                 let fails = delivery.aggregate_id() == "b" && delivery.aggregate_sequence() == 2;
                 add(event, delivery, tx).await?;
@@ -143,7 +143,7 @@ each_database! {
             let (db, log) = (db.conn.clone(), Arc::clone(&log));
             async move {
                 let source = prefilled_source(&events, &log).await;
-                let consumer = Consumer::builder(db, "billing").concurrency(1).batch(50).on(add::<1>);
+                let consumer = Consumer::builder(db, "billing").concurrency(1).batch_size(50).on(add::<1>);
                 let status = consumer.status();
                 within(consumer.run(source)).await.unwrap();
                 *status.borrow()
@@ -179,7 +179,7 @@ each_database! {
         let mut runs = Vec::new();
         for _ in 0..2 {
             let source = prefilled_source(&events, &Log::default()).await;
-            let consumer = Consumer::builder(db.connect().await, "billing").batch(7).concurrency(3).on(
+            let consumer = Consumer::builder(db.connect().await, "billing").batch_size(7).concurrency(3).on(
                 async |event: Added, delivery: Delivery, tx: &Tx| {
                     // Lock contended rows in event order.
                     let aggregate = delivery.aggregate_id().to_owned();
@@ -221,7 +221,7 @@ each_database! {
         let source = prefilled_source(&events, &log).await;
         let (entered, inside) = oneshot::channel();
         let entered = Arc::new(Mutex::new(Some(entered)));
-        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).batch(9).on(
+        let consumer = Consumer::builder(db.connect().await, "billing").concurrency(1).batch_size(9).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 let is_last = delivery.aggregate_sequence() == 3;
                 add(event, delivery, tx).await?;
@@ -238,7 +238,7 @@ each_database! {
         assert!(within(run).await.expect_err("aborted").is_cancelled());
         assert!(log.lock().unwrap().is_empty());
         let source = prefilled_source(&events, &log).await;
-        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(9).on(add::<1>).run(source)).await.unwrap();
+        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).on(add::<1>).run(source)).await.unwrap();
         assert_eq!(effects(&db.conn, "a").await, [1, 2, 3]);
         assert_eq!(*log.lock().unwrap(), ["ack a1", "ack a2", "ack a3"]);
     }
@@ -257,7 +257,7 @@ each_database! {
             assert_eq!(delivery.response("count")?, Some(event.amount));
             add(event, delivery, tx).await
         };
-        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(9).effects(call).on(check).run(source))
+        within(Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(9).effects(call).on(check).run(source))
             .await
             .unwrap();
         assert_eq!((effects(&db.conn, "a").await, effects(&db.conn, "b").await), (vec![1, 2, 3], vec![1, 2, 3]));
@@ -280,16 +280,16 @@ async fn count_transactions(configure: impl FnOnce(ConsumerBuilder) -> ConsumerB
 #[tokio::test]
 #[ignore = "requires PostgreSQL"]
 async fn batching_is_opt_in_and_respects_the_key() {
-    let (all, mixed) = count_transactions(|consumer| consumer.batch(16)).await;
+    let (all, mixed) = count_transactions(|consumer| consumer.batch_size(16)).await;
     assert!(all < 400 && mixed > 0, "{all} transactions, {mixed} mixed");
     let by_tenant =
-        |consumer: ConsumerBuilder| consumer.batch(16).batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
+        |consumer: ConsumerBuilder| consumer.batch_size(16).batch_key(|event| Some(event.aggregate_id[..1].to_owned()));
     let (all, mixed) = count_transactions(by_tenant).await;
     assert!(all < 400 && mixed == 0, "{all} transactions, {mixed} mixed");
     assert_eq!(count_transactions(|consumer| consumer).await, (400, 0));
-    assert_eq!(count_transactions(|consumer| consumer.batch(16).batch_key(|_| None)).await, (400, 0));
+    assert_eq!(count_transactions(|consumer| consumer.batch_size(16).batch_key(|_| None)).await, (400, 0));
     assert_eq!(
-        count_transactions(|consumer| consumer.batch(16).batch_key(|_| panic!("injected panic"))).await,
+        count_transactions(|consumer| consumer.batch_size(16).batch_key(|_| panic!("injected panic"))).await,
         (400, 0)
     );
 }
@@ -305,7 +305,7 @@ each_database! {
             .retries(fast_retries().max_attempts(1))
             .handler_timeout(Duration::from_secs(3))
             .concurrency(1)
-            .batch(4)
+            .batch_size(4)
             .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
                 record(&seen, &delivery);
                 if delivery.aggregate_id() == "c" {
@@ -329,7 +329,7 @@ async fn locked_row_delays_only_its_own_event() {
     let lock = db.conn.begin().await.unwrap();
     lock.execute_unprepared("UPDATE total SET count = 0 WHERE id = 'b'").await.unwrap();
     let source = prefilled_source(&["a", "b", "c", "d", "e", "f"].map(|id| event(id, 1)), &Log::default()).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).batch(6).on(
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(2).batch_size(6).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
             let id = delivery.aggregate_id();
             tx.execute_unprepared(&format!("UPDATE total SET count = count + 1 WHERE id = '{id}'")).await?;
@@ -350,7 +350,7 @@ async fn slow_statement_cannot_keep_a_cancelled_batch_open() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     let source = prefilled_source(&["a", "b"].map(|id| event(id, 1)), &Log::default()).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(2);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(2);
     let consumer =
         consumer.handler_timeout(Duration::from_hours(1)).on(async |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "b" {
@@ -386,7 +386,7 @@ async fn batch_skips_aggregates_that_are_parked_during_its_statement() {
     .await;
     let events = [event("a", 1), event("known", 2), event("new", 1)];
     let source = prefilled_source(&events, &Log::default()).await;
-    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(3).on(add::<1>);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(3).on(add::<1>);
     let batch = tokio::spawn(consumer.run(source));
     let sleeping =
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";

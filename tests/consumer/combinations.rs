@@ -53,7 +53,7 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
         db.run("CREATE PROCEDURE commits() COMMIT").await;
         make_ledger(&db.conn).await;
         db.run("CREATE TABLE scratch (id integer)").await;
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(size).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(size).on(
             async move |event: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 2 {
                     add(event, delivery, tx).await?;
@@ -70,7 +70,10 @@ async fn implicit_commit_in_a_batch_loses_no_event() {
         let (applied, waiting) = (effects(&db.conn, "a").await, parked(&db.conn, "a").await);
         let is_parked = |sequence: i64| waiting.iter().any(|row| row.starts_with(&format!("{sequence} ")));
         let lost: Vec<i64> = (1..=10_i64).filter(|n| !applied.contains(n) && !is_parked(*n)).collect();
-        assert!(lost.is_empty(), "`{sql}` with batch({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}");
+        assert!(
+            lost.is_empty(),
+            "`{sql}` with batch_size({size}) lost {lost:?}; applied {applied:?}, parked {waiting:?}"
+        );
     }
 }
 
@@ -89,7 +92,7 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
         make_ledger(&db.conn).await;
         let order = if is_ordered { OrderPolicy::Ordered } else { OrderPolicy::Ignore };
         let consumer =
-            Consumer::builder(db.conn.clone(), "billing").batch(size).order(order).retries(fast_retries()).on(
+            Consumer::builder(db.conn.clone(), "billing").batch_size(size).order(order).retries(fast_retries()).on(
                 async move |event: Added, delivery: Delivery, tx: &Tx| {
                     let sequence = delivery.aggregate_sequence();
                     anyhow::ensure!(sequence != 2 || delivery.attempt() > failing_attempts, "not yet");
@@ -230,7 +233,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         save_orders(&db, 100, 4).await;
         published_long_ago(&db).await;
-        let slow = CleanupConfig::default().interval(Duration::from_millis(100)).batch(1).pause_factor(20);
+        let slow = CleanupConfig::default().interval(Duration::from_millis(100)).delete_batch_size(1).pause_factor(20);
         let old = Relay::builder(db.conn.clone(), Recorder::new()).retention(Retention::For(HOUR)).cleanup_config(slow);
         let old = old.start().await.unwrap();
         let mut status = old.status();
@@ -260,7 +263,7 @@ async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() 
         fixtures::create_tables(&db).await;
         let model = Tally::open(1, 0).save(&db.conn).await.unwrap().model;
         let pool = db.conn.clone();
-        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch(size).on(
+        let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(1).batch_size(size).on(
             async move |_: Added, delivery: Delivery, tx: &Tx| {
                 if delivery.aggregate_sequence() == 1 {
                     drop(Tally::load(tx, 1).await?);
@@ -274,6 +277,6 @@ async fn batch_injects_no_outside_transaction_error_that_a_handler_can_ignore() 
         );
         let source = backlog(2).await;
         soon(consumer.run(source)).await.unwrap();
-        assert_eq!((db.rows("processed_events").await, db.rows("outbox_events").await), (2, 2), "batch({size})");
+        assert_eq!((db.rows("processed_events").await, db.rows("outbox_events").await), (2, 2), "batch_size({size})");
     }
 }

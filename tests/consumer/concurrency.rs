@@ -230,7 +230,7 @@ async fn handler_transactions_have_idle_timeout() {
     };
     let run = async |conn: &sea_orm::DatabaseConnection, batch: usize, aggregate: &str| {
         let consumer =
-            Consumer::builder(conn.clone(), "billing").retries(fast_retries()).batch(batch).on(record_timeout);
+            Consumer::builder(conn.clone(), "billing").retries(fast_retries()).batch_size(batch).on(record_timeout);
         let mut status = consumer.status();
         let (mut broker, source) = Broker::new();
         for sequence in 1..=3 {

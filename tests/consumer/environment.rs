@@ -17,7 +17,7 @@ use crate::{
 
 const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];
 /// The default, and the opt-in.
-const MODES: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [|consumer| consumer, |consumer| consumer.batch(64)];
+const MODES: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [|consumer| consumer, |consumer| consumer.batch_size(64)];
 
 /// Delivers 100 events without a handler, and then a backlog of 100 events with the aggregate IDs `0` to `99`.
 async fn deliver_backlog(broker: &Broker, status: &mut watch::Receiver<ConsumerStatus>) -> ConsumerStatus {
@@ -293,7 +293,7 @@ async fn write_after_a_swallowed_batch_deadlock_is_not_repeated() {
            UPDATE total SET count = count + 1 WHERE id = n % 7 % 3; DO SLEEP(0.003); END",
     )
     .await;
-    let consumer = Consumer::builder(db.connect_with(8).await, "billing").batch(64).on(
+    let consumer = Consumer::builder(db.connect_with(8).await, "billing").batch_size(64).on(
         async |event: Added, delivery: Delivery, tx: &Tx| {
             tx.execute_unprepared(&format!("CALL bump({})", delivery.aggregate_id())).await?;
             add(event, delivery, tx).await

@@ -101,7 +101,7 @@ pub async fn until(
 
 /// Returns a policy of three attempts with short delays.
 pub fn fast_retries() -> RetryPolicy {
-    RetryPolicy::default().max_attempts(3).delays(Duration::from_millis(10), Duration::from_millis(20))
+    RetryPolicy::default().max_attempts(3).backoff(Duration::from_millis(10), Duration::from_millis(20))
 }
 
 pub async fn make_ledger(db: &DatabaseConnection) {

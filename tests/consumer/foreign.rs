@@ -38,7 +38,7 @@ fn start(db: &TestDb, order: OrderPolicy) -> (Broker, watch::Receiver<ConsumerSt
     let consumer = Consumer::builder(db.conn.clone(), "billing")
         .accept_foreign_events(true)
         .order(order)
-        .batch(8)
+        .batch_size(8)
         .retries(fast_retries())
         .on(async |event: Added, delivery: Delivery, tx: &Tx| {
             let id = delivery.headers().get("id").cloned().unwrap_or_default();

@@ -315,7 +315,7 @@ each_database! {
     /// The database cannot add `Duration::MAX` to its clock.
     async fn maximum_retry_delay_can_be_stored(db: TestDb) {
         make_ledger(&db.conn).await;
-        let forever = outbox_runtime::RetryPolicy::default().delays(std::time::Duration::MAX, std::time::Duration::MAX);
+        let forever = outbox_runtime::RetryPolicy::default().backoff(std::time::Duration::MAX, std::time::Duration::MAX);
         let consumer = Consumer::builder(db.conn.clone(), "billing")
             .retries(forever)
             .on(async |_: Added, _: Delivery, _: &Tx| Err(anyhow::anyhow!("never")));

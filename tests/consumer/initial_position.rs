@@ -23,7 +23,7 @@ async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {
     let repaired = Arc::new(AtomicBool::new(false));
     let is_repaired = Arc::clone(&repaired);
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .batch(batch)
+        .batch_size(batch)
         .retries(fast_retries().max_attempts(1))
         .on(async move |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "a" && !is_repaired.load(Ordering::SeqCst) {
@@ -88,7 +88,7 @@ each_database! {
     async fn first_deliveries_are_reordered(db: TestDb) {
         make_ledger(&db.conn).await;
         for (name, batch) in [("single", 1), ("batched", 50)] {
-            let consumer = Consumer::builder(db.conn.clone(), name).batch(batch).on(add::<1>);
+            let consumer = Consumer::builder(db.conn.clone(), name).batch_size(batch).on(add::<1>);
             let mut status = consumer.status();
             let (broker, source) = Broker::new();
             for sequence in [2, 1, 3] {

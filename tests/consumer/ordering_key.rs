@@ -18,7 +18,7 @@ const BILLING: Target<'static> = Target::Consumer("billing");
 const AUDIT: Audit<'static> = Audit::new("ada", "invalid");
 
 fn start(db: &TestDb, batch: usize) -> (Broker, watch::Receiver<ConsumerStatus>) {
-    let consumer = Consumer::builder(db.conn.clone(), "billing").batch(batch).on(add::<1>).on(book);
+    let consumer = Consumer::builder(db.conn.clone(), "billing").batch_size(batch).on(add::<1>).on(book);
     let status = consumer.status();
     let (broker, source) = Broker::new();
     tokio::spawn(consumer.run(source));

@@ -167,7 +167,7 @@ each_database! {
             let sequences = vec![1, 3, 4, 5, 6, 2, 7, 8].into_iter();
             let source = LargeEvents { sequences, token: Arc::default(), limit };
             let name = format!("billing-{bytes}-{batch}");
-            let consumer = Consumer::builder(db.conn.clone(), name).max_buffer_bytes(bytes).batch(batch).on(add::<1>);
+            let consumer = Consumer::builder(db.conn.clone(), name).max_buffer_bytes(bytes).batch_size(batch).on(add::<1>);
             within(tokio::spawn(consumer.run(source))).await.expect("task panicked").expect("consumer failed");
             assert_eq!(effects(&db.conn, "a").await, (1..=8).collect::<Vec<_>>());
             db.run("DELETE FROM ledger").await;

@@ -77,7 +77,7 @@ each_database! {
         for event in &others {
             broker.deliver(event).await;
         }
-        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").batch(50).on(add::<1>).run(source));
+        tokio::spawn(Consumer::builder(db.conn.clone(), "billing").batch_size(50).on(add::<1>).run(source));
         for _ in 0..3 {
             assert_ne!(broker.acknowledged().await, others[0].context.event_id);
         }

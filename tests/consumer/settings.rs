@@ -30,7 +30,7 @@ fn every_key_has_the_effect_of_its_method() {
         .handler_timeout(seconds(6))
         .shutdown_timeout(seconds(7))
         .max_buffer_bytes(8)
-        .batch(9)
+        .batch_size(9)
         .join_mid_stream(true)
         .accept_foreign_events(true)
         .redelivery_window(seconds(10))
@@ -47,7 +47,7 @@ fn every_key_has_the_effect_of_its_method() {
         "handler_timeout": "6s",
         "shutdown_timeout": "7s",
         "max_buffer_bytes": 8,
-        "batch": 9,
+        "batch_size": 9,
         "join_mid_stream": true,
         "accept_foreign_events": true,
         "redelivery_window": "10s",
@@ -60,8 +60,8 @@ fn every_key_has_the_effect_of_its_method() {
 #[test]
 fn omitted_keys_keep_their_defaults_and_values_are_clamped() {
     assert_eq!(configured(json!({})), format!("{:?}", billing()));
-    let expected = billing().concurrency(1).batch(256).handler_timeout(Duration::from_hours(24));
-    let settings = json!({ "concurrency": 0, "batch": 1_000, "handler_timeout": "7d" });
+    let expected = billing().concurrency(1).batch_size(256).handler_timeout(Duration::from_hours(24));
+    let settings = json!({ "concurrency": 0, "batch_size": 1_000, "handler_timeout": "7d" });
     assert_eq!(configured(settings), format!("{expected:?}"));
 }
 

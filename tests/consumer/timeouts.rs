@@ -56,7 +56,7 @@ each_database! {
 each_database! {
     async fn timeout_in_batch_charges_only_the_slow_event(db: TestDb) {
         make_ledger(&db.conn).await;
-        let consumer = billing(&db, 1).batch(8).on(hang_if_slow);
+        let consumer = billing(&db, 1).batch_size(8).on(hang_if_slow);
         let mut status = consumer.status();
         let (broker, source) = Broker::new();
         for aggregate in ["a", "slow", "z"] {

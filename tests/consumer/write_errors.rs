@@ -178,7 +178,7 @@ async fn fatal_source_error_stops_consumer_during_write_retries() {
     let db = TestDb::new(Kind::Postgres).await;
     make_ledger(&db.conn).await;
     for batch in [1, 10] {
-        let consumer = Consumer::builder(db.conn.clone(), "billing").batch(batch).on(add::<1>);
+        let consumer = Consumer::builder(db.conn.clone(), "billing").batch_size(batch).on(add::<1>);
         let mut status = consumer.status();
         let (broker, source) = Broker::new();
         let run = tokio::spawn(consumer.run(FailOnClose(source)));

@@ -1,4 +1,4 @@
-//! Checks the global order of a stream on every database and broker while relays and consumers are killed.
+//! Checks the global order of a shared sequence on every database and broker while relays and consumers are killed.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ async fn run(backends: Backends) {
     };
     let mut children: Vec<Child> = roles.iter().map(start).collect();
     let kill_all = async {
-        // Only one relay and one consumer work on the stream, so kill every process.
+        // Only one relay and one consumer work on the shared sequence, so kill every process.
         for applied in [50, 150] {
             until(&stack.consumer, TIMEOUT, APPLIED, |count| count >= applied).await;
             for (child, role) in children.iter_mut().zip(roles) {

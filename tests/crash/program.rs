@@ -228,7 +228,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
             .publish_timeout(Duration::from_millis(6_200))
             .poll(Duration::from_millis(5), Duration::from_millis(200))
             .backoff(Duration::from_millis(20), Duration::from_millis(200))
-            .retries(RetryPolicy::default().max_attempts(1_000).delays(max_retry_delay / 10, max_retry_delay));
+            .retries(RetryPolicy::default().max_attempts(1_000).backoff(max_retry_delay / 10, max_retry_delay));
         if let Some(millis) = numeric_setting("RETENTION") {
             relay = relay
                 .retention(Retention::For(Duration::from_millis(millis)))
@@ -259,11 +259,11 @@ async fn consume(db: DatabaseConnection, source: impl Source) {
     // The local bus has no journal to check for order. Quarantine out-of-order events, so that the checker counts them.
     let order = if setting("BROKER").unwrap() == "local" { OrderPolicy::Reject } else { OrderPolicy::Ordered };
     let retries =
-        RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(5), Duration::from_millis(50));
+        RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(5), Duration::from_millis(50));
     let consumer = Consumer::builder(db, "orders").retries(retries).order(order).on(record_effect).on(record_booking);
     let consumer = match numeric_setting("BATCH") {
         // With one transaction at a time, deliveries queue up and form batches.
-        Some(batch) => consumer.concurrency(1).batch(batch.try_into().unwrap()),
+        Some(batch) => consumer.concurrency(1).batch_size(batch.try_into().unwrap()),
         None => consumer.concurrency(4),
     };
     notify_parent("consumer");
@@ -288,7 +288,7 @@ async fn record_effect(_: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(),
     }
 }
 
-/// Records the ID of an event of the `ledger` stream in place of its aggregate.
+/// Records the ID of an event of the `ledger` sequence in place of its aggregate.
 async fn record_booking(_: Booked, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {
     tx.execute_unprepared(&format!("INSERT INTO effects (aggregate_id) VALUES ('{}')", delivery.event_id())).await?;
     Ok(())

@@ -1,6 +1,6 @@
 """Usage: browser.py QUICKSTART SCREENSHOT_DIRECTORY
 
-Starts `quickstart --dashboard` and repairs its poison event with headless Chromium. Saves a screenshot of every page in
+Starts `quickstart --dashboard` and repairs its quarantined event with headless Chromium. Saves a screenshot of every page in
 the light theme, the dark theme and at phone width.
 """
 
@@ -68,13 +68,13 @@ def replace_in_payload(old, new):
 def run(url):
     browser.get(url)
     follow("Pause")
-    assert shows("Open the dead letters")
+    assert shows("Open the quarantine")
     capture("overview")
-    follow("Open the dead letters")
-    capture("dead-letters")
+    follow("Open the quarantine")
+    capture("quarantine")
     press_enter(select("tbody a"))
     assert shows("the amount must be positive") and shows("#2") and shows("#3") and not shows("DE02")
-    capture("dead-letter")
+    capture("quarantined-event")
     follow("Edit payload")
     select("#replace [name=reason]").send_keys("The sign was wrong")
     replace_in_payload("-2933", '"2933"')
@@ -90,7 +90,7 @@ def run(url):
         time.sleep(0.5)
     assert shows("Parked by consumers\n0") and shows("Processed by refunds\n3 events"), select("main").text
     for link, name, text in [
-        ("Dead letters", "empty-state", "Nothing is stuck"),
+        ("Quarantine", "empty-state", "Nothing is quarantined"),
         ("Sagas", "sagas", "No matching sagas"),
         ("Catalogue", "catalogue", "refund.requested"),
         ("Audit log", "audit", "The sign was wrong"),

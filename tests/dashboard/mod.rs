@@ -21,7 +21,7 @@ use crate::{
     support::TestDb,
 };
 
-const PAGES: [&str; 6] = ["overview", "events", "dead-letters", "sagas", "catalogue", "audit"];
+const PAGES: [&str; 6] = ["overview", "events", "quarantine", "sagas", "catalogue", "audit"];
 const SECRET: &str = "4111-secret";
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -136,9 +136,9 @@ impl Site {
         request.header("content-type", "application/x-www-form-urlencoded").body(body)
     }
 
-    /// Opens the page of a stuck event, and returns a request that submits one of its forms.
+    /// Opens the page of a quarantined event, and returns a request that submits one of its forms.
     async fn repair(&self, user: &str, consumer: &str, id: &str, fields: &[(&str, &str)]) -> RequestBuilder {
-        let page = self.get("admin", &format!("dead-letter?consumer={consumer}&id={id}")).await;
+        let page = self.get("admin", &format!("quarantined-event?consumer={consumer}&id={id}")).await;
         let hidden = [("consumer", consumer), ("id", id), ("revision", page.input("revision"))];
         self.form(user, "repair", &[&hidden, fields].concat())
     }
@@ -152,6 +152,6 @@ async fn audit_log(db: &TestDb) -> Vec<String> {
     entries.iter().rev().map(|entry| format!("{} {} {}", entry.actor, entry.kind, entry.reason)).collect()
 }
 
-async fn stuck_events(db: &TestDb) -> Vec<repair::StuckEvent> {
+async fn quarantined_events(db: &TestDb) -> Vec<repair::QuarantinedEvent> {
     repair::list(&db.conn, repair::Target::Consumer("billing"), None, 100).await.unwrap()
 }

@@ -18,13 +18,13 @@ each_database! {
     async fn invalid_repairs_are_refused_and_a_valid_payload_unblocks_the_aggregate(db: TestDb) {
         let (site, mut billing) = (Site::start(&db.conn).await, Billing::start(&db));
         let id = billing.poison("a").await;
-        site.get("reader", "overview").await.assert(200, "Open the dead letters");
-        site.get("reader", &format!("dead-letter?consumer=billing&id={id}")).await.assert(200, "#2");
+        site.get("reader", "overview").await.assert(200, "Open the quarantine");
+        site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await.assert(200, "#2");
         let submit = async |user, action, reason, confirm, payload: &str| {
             let fields = [("action", action), ("reason", reason), ("confirm", confirm), ("payload", payload)];
             Page::fetch(site.repair(user, "billing", &id, &fields).await).await
         };
-        let (before, valid) = (stuck_events(&db).await, json!({ "cents": 1, "number": "", "note": "" }).to_string());
+        let (before, valid) = (quarantined_events(&db).await, json!({ "cents": 1, "number": "", "note": "" }).to_string());
         for action in ["skip", "replace", "accept_gap"] {
             submit("admin", action, "typo", "false", &valid).await.assert(422, "confirm this repair");
             submit("admin", action, " ", "true", &valid).await.assert(422, "Enter a reason");
@@ -37,13 +37,13 @@ each_database! {
         assert!(alert.contains("cents"), "{alert}");
         page.assert(422, "lots&quot;");
         page.assert(422, "value=\"typo\"");
-        assert_eq!((stuck_events(&db).await, audit_log(&db).await), (before, vec![]));
+        assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
 
         submit("admin", "replace", "typo", "true", &valid).await.assert(303, "");
         until(&mut billing.status, |status| status.applied == 2).await;
         assert_eq!(audit_log(&db).await, ["admin replace typo"]);
         site.get("reader", "audit").await.assert(200, "typo");
-        site.get("reader", "dead-letters").await.assert(200, "Nothing is stuck");
+        site.get("reader", "quarantine").await.assert(200, "Nothing is quarantined");
     }
 }
 
@@ -70,19 +70,19 @@ each_database! {
         let after_gap = charge("c", 3, 1);
         billing.broker.settle(&after_gap).await;
         billing.stop().await;
-        let page = site.get("operator", "dead-letters").await;
+        let page = site.get("operator", "quarantine").await;
         page.assert(200, "Retry all 2");
         page.assert(200, "Sequence 1 has not arrived");
         let fields = [("consumer", "billing"), ("events", page.input("events")), ("reason", "fixed")];
-        Page::fetch(site.form("operator", "dead-letters", &fields[..2])).await.assert(422, "Enter a reason");
+        Page::fetch(site.form("operator", "quarantine", &fields[..2])).await.assert(422, "Enter a reason");
         for status in [303, 409] {
-            Page::fetch(site.form("operator", "dead-letters", &fields)).await.assert(status, "");
+            Page::fetch(site.form("operator", "quarantine", &fields)).await.assert(status, "");
         }
         let fields = [("action", "accept_gap"), ("reason", "lost"), ("confirm", "true")];
         let id = after_gap.context.event_id.to_string();
         Page::fetch(site.repair("operator", "billing", &id, &fields).await).await.assert(303, "");
         assert_eq!(audit_log(&db).await, ["operator retry fixed", "operator retry fixed", "operator accept_gap lost"]);
-        site.get("reader", "dead-letters").await.assert(200, "will apply the event shortly");
+        site.get("reader", "quarantine").await.assert(200, "will apply the event shortly");
         until(&mut Billing::start(&db).status, |status| (status.applied, status.quarantined) == (1, 2)).await;
     }
 }
@@ -204,7 +204,7 @@ async fn timeline_shows_the_event_that_blocks_a_consumer() {
     for event in recorder.log() {
         billing.broker.settle(&event).await;
         let page = site.get("reader", &format!("event?id={}", event.context.event_id)).await;
-        page.assert(200, "stuck in billing");
+        page.assert(200, "quarantined in billing");
         page.assert(200, "blocked by #1 in billing");
     }
 }
@@ -217,6 +217,6 @@ async fn group_shows_each_error_if_they_differ_in_numbers() {
         let id = billing.poison(status).await;
         db.run(&format!("UPDATE consumer_parked SET last_error = 'HTTP {status}' WHERE event_id = '{id}'")).await;
     }
-    let page = site.get("admin", "dead-letters").await;
+    let page = site.get("admin", "quarantine").await;
     ["HTTP 401", "HTTP 413", "Retry all 2"].iter().for_each(|text| page.assert(200, text));
 }

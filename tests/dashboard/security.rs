@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use outbox_runtime::{PoisonPolicy, PublishError};
+use outbox_runtime::{PublishError, QuarantinePolicy};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;
@@ -19,15 +19,15 @@ use crate::{
 async fn unauthorized_requests_are_rejected_and_change_nothing() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (site, id) = (Site::start(&db.conn).await, Billing::start(&db).poison("a").await);
-    let before = stuck_events(&db).await;
+    let before = quarantined_events(&db).await;
     for user in ["anonymous", "blank"] {
-        for path in PAGES.into_iter().chain(["event", "dead-letter", "saga", "style.css"]) {
+        for path in PAGES.into_iter().chain(["event", "quarantined-event", "saga", "style.css"]) {
             site.get(user, path).await.assert(403, "");
         }
     }
     for user in ["anonymous", "reader"] {
         Page::fetch(site.repair(user, "billing", &id, &SKIP).await).await.assert(403, "");
-        for path in ["dead-letters", "saga"] {
+        for path in ["quarantine", "saga"] {
             Page::fetch(site.form(user, path, &SKIP)).await.assert(403, "");
         }
     }
@@ -37,9 +37,9 @@ async fn unauthorized_requests_are_rejected_and_change_nothing() {
         Page::fetch(site.repair("admin", "billing", &id, &SKIP).await.header(header, value)).await.assert(403, "");
     }
     site.get("admin", &format!("repair?consumer=billing&id={id}&action=skip")).await.assert(405, "");
-    assert_eq!((stuck_events(&db).await, audit_log(&db).await), (before, vec![]));
+    assert_eq!((quarantined_events(&db).await, audit_log(&db).await), (before, vec![]));
 
-    let page = site.get("reader", &format!("dead-letter?consumer=billing&id={id}")).await;
+    let page = site.get("reader", &format!("quarantined-event?consumer=billing&id={id}")).await;
     assert!(!page.body.contains("<form") && page.headers["cache-control"] == "no-store", "{page:?}");
     assert!(page.headers["content-security-policy"].to_str().unwrap().starts_with("default-src 'none'"));
     let same_origin = site.repair("operator", "billing", &id, &SKIP).await.header("sec-fetch-site", "same-origin");
@@ -64,9 +64,9 @@ each_database! {
         .unwrap();
         let logged = db.texts("SELECT CAST(event_id AS text) FROM outbox_events").await.remove(0);
         let details = [
-            format!("dead-letter?consumer=billing&id={id}"),
+            format!("quarantined-event?consumer=billing&id={id}"),
             format!("event?id={logged}"),
-            format!("dead-letter?consumer=billing&id={}", mistyped.context.event_id),
+            format!("quarantined-event?consumer=billing&id={}", mistyped.context.event_id),
         ];
         let search = "events?event_type=%22%3E%3Cscript%3E";
         for path in PAGES.into_iter().chain(details.iter().map(String::as_str)).chain([search]) {
@@ -77,7 +77,7 @@ each_database! {
                 assert!(!page.body.contains("411155559999"), "{path}: {page:?}");
             }
         }
-        site.get("admin", "dead-letters").await.assert(200, "&lt;script&gt;error");
+        site.get("admin", "quarantine").await.assert(200, "&lt;script&gt;error");
         site.get("reader", "events").await.assert(200, "&lt;script&gt;id");
         assert!(!site.get("admin", &details[1]).await.body.contains(SECRET));
         for path in &details[..2] {
@@ -98,10 +98,10 @@ each_database! {
         let index = Page::fetch(site.client.get(&site.base).header("x-user", "reader")).await;
         assert_eq!(index.headers["location"], "./outbox/overview");
         let id = uuid::Uuid::now_v7();
-        for path in [format!("event?id={id}"), format!("dead-letter?id={id}"), "saga?name=a&key=b".into()] {
+        for path in [format!("event?id={id}"), format!("quarantined-event?id={id}"), "saga?name=a&key=b".into()] {
             site.get("reader", &path).await.assert(404, "");
         }
-        site.get("reader", "dead-letters?consumer=typo").await.assert(404, "no consumer named typo");
+        site.get("reader", "quarantine?consumer=typo").await.assert(404, "no consumer named typo");
         for path in ["events?id=7", "events?from=yesterday", "events?aggregate_id=%00"] {
             site.get("reader", path).await.assert(422, "");
         }
@@ -149,7 +149,7 @@ async fn many_tabs_run_two_queries_which_time_out_on_the_server() {
 async fn standalone_command_is_local_secret_and_read_only_by_default() {
     let db = TestDb::new(Kind::Sqlite).await;
     let id = Billing::start(&db).poison("a").await;
-    let revision = stuck_events(&db).await[0].revision.to_string();
+    let revision = quarantined_events(&db).await[0].revision.to_string();
     for (options, status) in [(&[][..], 403), (&["--allow-repairs", "--actor", "ada"], 303)] {
         let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_outbox-cli"));
         command.args(["--database-url", &db.url, "dashboard", "--json", "--port", "0"]).args(options);
@@ -161,7 +161,7 @@ async fn standalone_command_is_local_secret_and_read_only_by_default() {
         site.get("", "overview").await.assert(200, "billing");
         site.get("", "../overview").await.assert(403, "");
         // The command links no event types, so it cannot know which fields are safe to show.
-        let path = format!("dead-letter?consumer=billing&id={id}");
+        let path = format!("quarantined-event?consumer=billing&id={id}");
         assert!(!site.get("", &path).await.body.contains(SECRET));
         site.get("", &format!("{path}&reveal=true")).await.assert(403, "");
         let hidden = [("consumer", "billing"), ("id", &id), ("revision", &revision)];
@@ -180,7 +180,8 @@ async fn publisher_errors_require_the_reveal_permission() {
         "order.raised" => Err(PublishError::unavailable(SECRET)),
         _ => Ok(()),
     };
-    let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).poison(PoisonPolicy::Skip);
+    let relay =
+        fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide }).quarantine_policy(QuarantinePolicy::Skip);
     let (_relay, site) = (relay.start().await.unwrap(), Site::start(&db.conn).await);
     let id = db.texts("SELECT event_id FROM outbox_events ORDER BY aggregate_sequence").await.remove(0);
     for path in ["audit", &format!("event?id={id}"), "overview"] {

@@ -23,7 +23,7 @@ async fn assert_no_duplicates(kind: Kind, events: i64) {
             .lease(lease)
             .publish_timeout(Duration::from_secs(2))
             .poll(Duration::from_millis(1), Duration::from_millis(1))
-            .batch(500);
+            .fetch_size(500);
         relays.push(relay.start().await.unwrap());
     }
     recorder.wait_for(usize::try_from(events).unwrap()).await;

@@ -70,12 +70,12 @@ fn start_consumers(db: &DatabaseConnection, bus: &LocalBus) -> [RunningConsumer;
     ["billing", "loyalty"].map(|name| {
         let consumer = Consumer::builder(db.clone(), name)
             .retries(
-                RetryPolicy::default().max_attempts(50).delays(Duration::from_millis(5), Duration::from_millis(50)),
+                RetryPolicy::default().max_attempts(50).backoff(Duration::from_millis(5), Duration::from_millis(50)),
             )
             .concurrency(4)
             // Reordering in the consumer would hide ordering bugs in the relay.
             .order(OrderPolicy::Reject)
-            .batch(16)
+            .batch_size(16)
             .on(async move |_: OrderEvent, delivery: Delivery, tx: &Tx| {
                 record_effect(name, &delivery, tx).await?;
                 // Every seventh event fails its first attempt after writing its effect.

@@ -101,8 +101,8 @@ async fn n8_pipeline_works_through_pooler() {
     let mut consumers = Vec::new();
     for name in ["billing", "loyalty"] {
         let pool = pooler.connect(&db, 4).await;
-        let consumer =
-            Consumer::builder(pool, name).batch(16).on(async move |event: OrderEvent, delivery: Delivery, tx: &Tx| {
+        let consumer = Consumer::builder(pool, name).batch_size(16).on(
+            async move |event: OrderEvent, delivery: Delivery, tx: &Tx| {
                 let cents = match event {
                     OrderEvent::OrderPlaced(placed) => placed.total_cents,
                     OrderEvent::OrderRaised(raised) => raised.by_cents,
@@ -111,7 +111,8 @@ async fn n8_pipeline_works_through_pooler() {
                 let id = delivery.event_id();
                 tx.execute_unprepared(&format!("INSERT INTO effects VALUES ('{name}', '{id}', {cents})")).await?;
                 Ok(())
-            });
+            },
+        );
         let status = consumer.status();
         consumers.push((tokio::spawn(consumer.run(bus.source(name).unwrap())), status));
     }

@@ -86,7 +86,7 @@ impl Pipeline {
             db.run(&format!("CREATE TABLE effects (nth {nth}, aggregate_id text, sequence bigint, cents bigint)"))
                 .await;
             let bus = LocalBus::new(["orders"]).unwrap();
-            let consumer = Consumer::builder(db.conn.clone(), "orders").batch(16).on(effect);
+            let consumer = Consumer::builder(db.conn.clone(), "orders").batch_size(16).on(effect);
             let (status, source) = (consumer.status(), bus.source("orders").unwrap());
             tokio::spawn(consumer.run(source));
             let broker =

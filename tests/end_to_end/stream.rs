@@ -1,4 +1,4 @@
-//! Global ordering of the aggregates in a stream.
+//! Global ordering of the aggregates in a shared sequence.
 
 use std::sync::{
     Arc, Mutex,
@@ -73,7 +73,7 @@ each_database! {
     async fn events_are_applied_in_commit_order_without_deadlocks(db: TestDb) {
         let (bus, applied) = (LocalBus::new(["audit"]).unwrap(), Arc::new(Mutex::new(Vec::new())));
         let (inbox, journal) = (TestDb::new(Kind::Sqlite).await, Arc::clone(&applied));
-        let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch(16).on(async move |_: Booked, event: Delivery, _: &Tx| {
+        let consumer = Consumer::builder(inbox.conn.clone(), "audit").batch_size(16).on(async move |_: Booked, event: Delivery, _: &Tx| {
             assert!(event.aggregate_type() == "wallet" && event.aggregate_id().parse::<i64>().is_ok());
             journal.lock().unwrap().push((event.aggregate_sequence(), event.event_id().to_string()));
             Ok(())
@@ -89,7 +89,7 @@ each_database! {
     }
 }
 
-/// Stores the events `wallet 1`, `wallet 2`, `fee 1` and `wallet 1` in the stream, and one event outside it.
+/// Stores the events `wallet 1`, `wallet 2`, `fee 1` and `wallet 1` in the shared sequence, and one event outside it.
 async fn fill(db: &TestDb) {
     fixtures::create_tables(db).await;
     db.create_table(ledger::Entity).await;
@@ -158,7 +158,7 @@ each_database! {
         repair::apply(&db.conn, Target::Outbox, stuck[0].event_id, None, Change::Skip, Audit::new("ada", "poison")).await.unwrap();
         within(recorder.wait_for(5)).await;
         let published = recorder.log();
-        let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.stream.ledger");
+        let stream = published.iter().filter(|event| event.context.ordering_key().name == "outbox.shared.ledger");
         assert_eq!(stream.map(|event| event.context.aggregate_sequence).collect::<Vec<_>>(), [1, 2, 3, 4]);
         relay.stop().await.unwrap();
     }
@@ -170,7 +170,7 @@ async fn scheduled_event_is_refused() {
     db.create_table(ledger::Entity).await;
     let mut wallet = Wallet::open(1);
     wallet.emit_at(chrono::Utc::now(), Booked { cents: 1 });
-    let Err(SaveError::ScheduledInStream { event_id, .. }) = wallet.save(&db.conn).await else {
+    let Err(SaveError::ScheduledInSharedSequence { event_id, .. }) = wallet.save(&db.conn).await else {
         panic!("it was saved")
     };
     assert_eq!(db.stored("wallets").await, [0; 4]);
@@ -186,7 +186,7 @@ async fn sql_function_appends_to_the_stream() {
     db.run(r#"SELECT outbox_append('fee', '9', 'wallet.booked', 1, '{"cents": 1}')"#).await;
     let sql = "SELECT concat_ws(' ', p.lane, e.sequence_id, max(e.aggregate_sequence))
                FROM outbox_events e JOIN outbox_pending p USING (event_id)
-               WHERE e.sequence_name = 'outbox.stream.ledger' GROUP BY p.lane, e.sequence_id";
+               WHERE e.sequence_name = 'outbox.shared.ledger' GROUP BY p.lane, e.sequence_id";
     let groups = db.texts(sql).await;
     assert!(groups.len() == 1 && groups[0].ends_with(" all 5"), "{groups:?}");
 }

@@ -62,7 +62,7 @@ async fn one_trace_covers_request_retry_and_handler() {
     let mut status = billing.status();
     tokio::spawn(billing.run(bus.source("billing").unwrap()));
     let relay = Relay::builder(conn, RejectOnce(bus, AtomicBool::new(true)));
-    let retries = RetryPolicy::default().delays(Duration::from_millis(10), Duration::from_millis(10));
+    let retries = RetryPolicy::default().backoff(Duration::from_millis(10), Duration::from_millis(10));
     let relay = relay.retries(retries).start().await.unwrap();
 
     let request = async { Order::place(4_200).save(&db.conn).await.unwrap() };

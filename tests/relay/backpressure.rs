@@ -35,7 +35,7 @@ each_database! {
         save_scheduled_orders(&db, count, Utc::now() + hour).await;
         let gated = Gated::new();
         gated.let_through(count);
-        let relay = long_lease_relay(&db.conn, gated.clone()).batch(50).max_in_flight(10).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, gated.clone()).fetch_size(50).max_in_flight(10).start().await.unwrap();
         gated.recorder.wait_for(count).await;
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1_500).await;
         advance_clock(&db.conn, hour).await.unwrap();
@@ -123,7 +123,7 @@ async fn backlog_of_unavailable_route_is_not_rescanned_on_each_commit() {
     let (tap, pool) = Wiretap::on(&db).await;
     let (up, down) = (Recorder::new(), Outage::new());
     let router = Router::new(down.clone()).split_unordered(|event| event.event_type == "order.raised", up.clone());
-    let relay = long_lease_relay(&pool, router).batch(100).start().await.unwrap();
+    let relay = long_lease_relay(&pool, router).fetch_size(100).start().await.unwrap();
     relay.status().wait_for(|status| status.paused_routes == 1).await.unwrap();
     let mut reads = 0;
     for nth in 1..=100 {

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy,
+    Envelope, PublishError, Publisher, QuarantinePolicy, RetryPolicy,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
@@ -120,9 +120,9 @@ each_database! {
     async fn skip_policy_does_not_override_concurrent_replacement(db: TestDb) {
         let event_id = save_poison_event(&db).await;
         let (publisher, responder) = ScriptedPublisher::new();
-        let retries = RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(5));
+        let retries = RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5));
         let relay = long_lease_relay(&db.conn, publisher.clone())
-            .poison(PoisonPolicy::Skip)
+            .quarantine_policy(QuarantinePolicy::Skip)
             .retries(retries)
             .start()
             .await
@@ -178,7 +178,7 @@ each_database! {
             .await;
         let recorder = Recorder::new();
         // This batch size limits an aggregate queue to five events, so most events are prefetched by sequence.
-        let relay = fast_relay(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(20).start().await.unwrap();
         recorder.wait_for(40).await;
         relay.stop().await.unwrap();
         let log = recorder.log();

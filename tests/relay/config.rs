@@ -38,8 +38,8 @@ each_database! {
         );
         let too_long = Relay::builder(db.conn.clone(), Recorder::new()).lease(Duration::MAX).start().await.unwrap_err();
         assert!(setting_error(too_long).contains("maximum of one day"));
-        let too_large = Relay::builder(db.conn.clone(), Recorder::new()).batch(usize::MAX).start().await.unwrap_err();
-        assert!(setting_error(too_large).contains("batch"));
+        let too_large = Relay::builder(db.conn.clone(), Recorder::new()).fetch_size(usize::MAX).start().await.unwrap_err();
+        assert!(setting_error(too_large).contains("fetch_size"));
         setting_error(Relay::builder(db.conn.clone(), WithClientTimeout).relay_id("").start().await.unwrap_err());
     }
 }

@@ -54,7 +54,7 @@ each_database! {
         db.run("ALTER TABLE outbox_holds RENAME TO hidden_holds").await;
         let relay = long_lease_relay(&db.conn, publisher.clone())
             .poll(Duration::from_millis(5), MAX_POLL_INTERVAL)
-            .retries(RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(5)))
+            .retries(RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(5)))
             .start()
             .await
             .unwrap();
@@ -115,7 +115,7 @@ async fn read_timeout_reduces_batch_size() {
     )
     .await;
     let recorder = Recorder::new();
-    let relay = fast_relay(&db.conn, recorder.clone()).batch(200).start().await.unwrap();
+    let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(200).start().await.unwrap();
     with_timeout("all events", recorder.wait_for(200)).await;
     drop(relay);
 }

@@ -44,7 +44,7 @@ async fn c3_serializable_default_isolation_causes_no_errors() {
     }
     let pool = db.connect().await;
     assert_eq!(isolation(&pool).await, "serializable");
-    let policy = TxPolicy::default().max_attempts(100).delays(Duration::from_millis(1), Duration::from_millis(50));
+    let policy = TxPolicy::default().max_attempts(100).backoff(Duration::from_millis(1), Duration::from_millis(50));
     let write = |pool: sea_orm::DatabaseConnection| async move {
         for cents in 0..ROUNDS {
             let placed = transact(&pool, policy, async |tx: &Tx| {

@@ -85,7 +85,7 @@ each_database! {
             .retries(
                 RetryPolicy::default()
                     .max_attempts(1_000)
-                    .delays(Duration::from_millis(10), Duration::from_millis(100)),
+                    .backoff(Duration::from_millis(10), Duration::from_millis(100)),
             )
             .start()
             .await

@@ -162,7 +162,7 @@ each_database! {
         // Each attempt trims the aggregate queues. The pause leaves time to observe the full buffer.
         let pause = Duration::from_millis(200);
         let relay =
-            long_lease_relay(&db.conn, publisher.clone()).batch(200).backoff(pause, pause).start().await.unwrap();
+            long_lease_relay(&db.conn, publisher.clone()).fetch_size(200).backoff(pause, pause).start().await.unwrap();
         relay.status().wait_for(|status| status.paused_routes == 1 && status.in_memory > 150).await.unwrap();
         for nth in 1..=3 {
             Order::place(1).save(&db.conn).await.unwrap();

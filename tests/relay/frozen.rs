@@ -110,7 +110,9 @@ async fn frozen_repair_does_not_stall_relay(kind: Kind) {
     let publisher = Failing { recorder: Recorder::new(), decide };
     let relay = fast_relay(&db.conn, publisher.clone())
         .lease(Duration::from_secs(6))
-        .retries(RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(5), Duration::from_millis(20)))
+        .retries(
+            RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(5), Duration::from_millis(20)),
+        )
         .start()
         .await
         .unwrap();

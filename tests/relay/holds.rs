@@ -10,7 +10,7 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PoisonPolicy, PublishError, Publisher, RetryPolicy, SKIPPED_EVENT,
+    Envelope, PublishError, Publisher, QuarantinePolicy, RetryPolicy, SKIPPED_EVENT,
     admin::repair::{self, Change, Target},
 };
 use tokio::sync::{mpsc, watch};
@@ -58,7 +58,7 @@ each_database! {
         let publisher = rejecting(&bad, &is_failing, false);
         let (alert_sender, mut alerts) = mpsc::unbounded_channel();
         let relay = fast_relay(&db.conn, publisher.clone())
-            .retries(RetryPolicy::default().max_attempts(3).delays(Duration::from_millis(5), Duration::from_millis(20)))
+            .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_millis(5), Duration::from_millis(20)))
             .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
             .start()
             .await
@@ -109,7 +109,7 @@ each_database! {
         };
         // Long enough to stop a relay between two attempts.
         let pause = Duration::from_millis(300);
-        let policy = RetryPolicy::default().max_attempts(6).delays(pause, pause);
+        let policy = RetryPolicy::default().max_attempts(6).backoff(pause, pause);
         let mut relays = Vec::new();
         for nth in 1..=3 {
             let relay = long_lease_relay(&db.conn, publisher.clone()).retries(policy).start().await.unwrap();
@@ -139,7 +139,7 @@ each_database! {
                 _ => Ok(()),
             },
         };
-        let relay = long_lease_relay(&db.conn, publisher.clone()).poison(PoisonPolicy::Skip).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).quarantine_policy(QuarantinePolicy::Skip).start().await.unwrap();
         publisher.recorder.wait_for(3).await;
         relay.stop().await.unwrap();
         let log = publisher.recorder.log();
@@ -168,8 +168,8 @@ each_database! {
             },
         };
         let relay = fast_relay(&db.conn, publisher.clone())
-            .retries(RetryPolicy::default().max_attempts(2).delays(Duration::from_millis(5), Duration::from_millis(20)))
-            .poison(PoisonPolicy::RetryForever)
+            .retries(RetryPolicy::default().max_attempts(2).backoff(Duration::from_millis(5), Duration::from_millis(20)))
+            .quarantine_policy(QuarantinePolicy::RetryForever)
             .start()
             .await
             .unwrap();
@@ -189,7 +189,7 @@ each_database! {
         let id = saved[0].id;
         let is_failing = Arc::new(AtomicBool::new(true));
         let publisher = rejecting(&id.to_string(), &is_failing, true);
-        let relay = long_lease_relay(&db.conn, publisher.clone()).batch(200).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher.clone()).fetch_size(200).start().await.unwrap();
         relay.status().wait_for(|status| status.quarantined == 1).await.unwrap();
         let head = repair::list(&db.conn, Target::Outbox, None, 10).await.unwrap().remove(0);
         let (conn, stop) = (db.conn.clone(), watch::Sender::new(false));

@@ -112,7 +112,7 @@ async fn cleanup_deletions_and_failures_are_counted() {
     // Make the next run due immediately.
     age(&db, "outbox_cleanup_leases", "next_due", 2, "1 = 1").await;
     let relay = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
-        .cleanup_config(fast_cleanup().batch(2))
+        .cleanup_config(fast_cleanup().delete_batch_size(2))
         .archive(RecordingSink::new(SinkMode::Succeed))
         .start()
         .await

@@ -48,7 +48,7 @@ each_database! {
         };
         let publisher = Failing { recorder: Recorder::new(), decide };
         let relay = long_lease_relay(&db.conn, publisher.clone())
-            .batch(20)
+            .fetch_size(20)
             .backoff(Duration::from_millis(10), Duration::from_millis(50));
         let running = relay.start().await.unwrap();
         with_timeout("failed orders", failures.subscribe().wait_for(|failures| *failures >= 3)).await.unwrap();
@@ -75,7 +75,7 @@ each_database! {
         let publisher = Failing { recorder: Recorder::new(), decide };
         let relay = || {
             long_lease_relay(&db.conn, publisher.clone())
-                .batch(20)
+                .fetch_size(20)
                 .backoff(Duration::from_millis(10), Duration::from_secs(1))
         };
         let mut sent = 0;

@@ -47,7 +47,7 @@ pub fn fast_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) -> RelayB
         .lease(Duration::from_millis(1_500))
         .publish_timeout(Duration::from_secs(1))
         .backoff(Duration::from_millis(10), Duration::from_millis(100))
-        .retries(RetryPolicy::default().delays(Duration::from_millis(10), Duration::from_millis(100)))
+        .retries(RetryPolicy::default().backoff(Duration::from_millis(10), Duration::from_millis(100)))
         .poll(Duration::from_millis(5), Duration::from_millis(100))
 }
 

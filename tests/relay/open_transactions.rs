@@ -74,7 +74,7 @@ each_database! {
         let relay = fast_relay(&db.conn, Failing { recorder: recorder.clone(), decide })
             .rejection_threshold(1_000)
             .retries(
-                RetryPolicy::default().max_attempts(1_000).delays(Duration::from_millis(10), Duration::from_millis(50)),
+                RetryPolicy::default().max_attempts(1_000).backoff(Duration::from_millis(10), Duration::from_millis(50)),
             )
             .on_quarantine(move |event| drop(alert_sender.send(event.clone())))
             .start();
@@ -127,7 +127,7 @@ each_database! {
         let open = save_uncommitted(&db, ids[7]).await;
         let relay = fast_relay(&db.conn, Recorder::new())
             .retention(Retention::For(Duration::from_hours(1)))
-            .cleanup_config(CleanupConfig::default().batch(7).interval(Duration::from_millis(50)))
+            .cleanup_config(CleanupConfig::default().delete_batch_size(7).interval(Duration::from_millis(50)))
             .start();
         let relay = with_timeout("start", relay).await.unwrap();
         with_timeout("cleanup", db.until("SELECT count(*) FROM outbox_events", 0)).await;

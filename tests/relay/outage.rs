@@ -96,7 +96,7 @@ each_database! {
         save_all(&mut tallies, &db.conn).await.unwrap();
         let orders = save_orders(&db, 60, 2).await;
         let outage = Outage::new();
-        let relay = long_lease_relay(&db.conn, outage.clone()).batch(20).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, outage.clone()).fetch_size(20).start().await.unwrap();
         outage.failed_calls.subscribe().wait_for(|calls| calls.len() >= 80).await.unwrap();
         assert_eq!((db.rows("outbox_holds").await, pending(&db).await), (0, 240));
         outage.is_down.store(false, Ordering::SeqCst);
@@ -194,7 +194,7 @@ each_database! {
         let router =
             Router::new(up.clone()).split_unordered(move |event| routed_ids.contains(&event.context.aggregate_id), down.clone());
         // The batch is smaller than the backlog of the unavailable route.
-        let relay = long_lease_relay(&db.conn, router).batch(50).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, router).fetch_size(50).start().await.unwrap();
         up.wait_for(300).await;
         assert_eq!(relay.status().borrow().paused_routes, 1);
         assert_eq!(db.rows("outbox_holds").await, 0);
@@ -283,8 +283,13 @@ async fn events_blocked_by_unavailable_route_do_not_fill_buffer() {
     );
     // Prevent retries for the duration of the test.
     let never = Duration::from_hours(1);
-    let relay =
-        long_lease_relay(&db.conn, router).backoff(never, never).batch(200).max_in_flight(256).start().await.unwrap();
+    let relay = long_lease_relay(&db.conn, router)
+        .backoff(never, never)
+        .fetch_size(200)
+        .max_in_flight(256)
+        .start()
+        .await
+        .unwrap();
     up.wait_for(300).await;
     assert_eq!(relay.status().borrow().paused_routes, 1);
     relay.stop().await.unwrap();

@@ -66,7 +66,7 @@ async fn relay_with_outdated_plans(
     let mut options = sea_orm::ConnectOptions::new(&db.url);
     options.max_connections(connections).map_sqlx_postgres_opts(|options| options.application_name("outbox relay"));
     let (pool, recorder) = (sea_orm::Database::connect(options).await.unwrap(), Recorder::new());
-    let relay = long_lease_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    let relay = long_lease_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
     // PostgreSQL caches a plan after five executions on a connection.
     for saved in 1..=30 {
         save_orders(db, 1, 1).await;
@@ -133,7 +133,7 @@ async fn drains_by_index(analyze_empty_queue: bool) {
     let (buffers, before) = (db.buffers("outbox_%").await, scanned(&db).await);
     let pool = db.connect().await;
     let recorder = Recorder::new();
-    let relay = fast_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    let relay = fast_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
     relay.status().wait_for(|status| status.published == EVENTS.unsigned_abs()).await.unwrap();
     relay.stop().await.unwrap();
     pool.close().await.unwrap();
@@ -167,7 +167,7 @@ async fn burst_with_many_holds_uses_indexes_after_quiet_period() {
     db.run("ALTER TABLE outbox_pending SET (autovacuum_enabled = false)").await;
     db.run("ALTER TABLE outbox_holds SET (autovacuum_enabled = false)").await;
     let (pool, recorder) = (db.connect().await, Recorder::new());
-    let relay = long_lease_relay(&pool, recorder.clone()).batch(500).start().await.unwrap();
+    let relay = long_lease_relay(&pool, recorder.clone()).fetch_size(500).start().await.unwrap();
     // Save more events than a short read returns, so that the other read statements are planned too.
     for nth in 1..=20 {
         save_orders(&db, 100, 1).await;

@@ -45,7 +45,7 @@ each_database! {
                 let ids = save_orders(&db, 2, 60).await;
                 permute(&db, order).await;
                 let (recorder, poll) = (Recorder::new(), Duration::from_secs(3));
-                let relay = long_lease_relay(&db.conn, recorder.clone()).batch(batch).max_buffer_bytes(bytes);
+                let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(batch).max_buffer_bytes(bytes);
                 let relay = relay.poll(poll, poll).start().await.unwrap();
                 let drained = tokio::time::timeout(poll * 10, recorder.wait_for(120)).await;
                 assert!(drained.is_ok(), "order {order}, batch {batch}, {bytes} bytes");
@@ -68,7 +68,7 @@ each_database! {
         };
         let recorder = Recorder::new();
         let publisher = Failing { recorder: recorder.clone(), decide };
-        let relay = long_lease_relay(&db.conn, publisher).batch(8).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, publisher).fetch_size(8).start().await.unwrap();
         recorder.wait_for(40).await;
         relay.stop().await.unwrap();
         assert_in_order(&recorder, &ids, 40);

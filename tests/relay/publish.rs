@@ -40,7 +40,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let ids = save_orders(&db, 300, 10).await;
         let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone()).batch(100).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(100).start().await.unwrap();
         relay.status().wait_for(|status| status.published >= 3_000 && status.caught_up).await.unwrap();
         let log = recorder.log();
         assert_eq!(log.len(), 3_000, "events must not be duplicated without a failure");
@@ -57,7 +57,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let ids = save_orders(&db, 1, 2_000).await;
         let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).batch(50).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(50).start().await.unwrap();
         recorder.wait_for(2_000).await;
         assert_eq!(recorder.sequences(&ids[0].to_string()), (1..=2_000).collect::<Vec<_>>());
         relay.stop().await.unwrap();
@@ -75,7 +75,7 @@ each_database! {
         let publisher = SlowForAggregate { slow: slow.clone(), gated: gated.clone(), others: Recorder::new() };
         let relay = fast_relay(&db.conn, publisher.clone())
             .publish_timeout(std::time::Duration::from_millis(1_100))
-            .batch(20)
+            .fetch_size(20)
             .start()
             .await
             .unwrap();

@@ -62,7 +62,7 @@ each_database! {
         hot.save(&db.conn).await.unwrap();
         save_orders(&db, 300, 5).await;
         let recorder = Recorder::new();
-        let relay = fast_relay(&db.conn, recorder.clone()).batch(60).start().await.unwrap();
+        let relay = fast_relay(&db.conn, recorder.clone()).fetch_size(60).start().await.unwrap();
         let status =
             relay.status().wait_for(|status| status.published >= 3_000 && status.caught_up).await.unwrap().clone();
         assert_eq!((recorder.log().len(), status.published), (3_000, 3_000));
@@ -90,7 +90,7 @@ each_database! {
             },
         };
         let relay = fast_relay(&db.conn, publisher.clone())
-            .retries(RetryPolicy::default().delays(Duration::from_millis(40), Duration::from_secs(10)))
+            .retries(RetryPolicy::default().backoff(Duration::from_millis(40), Duration::from_secs(10)))
             .start()
             .await
             .unwrap();
@@ -138,7 +138,7 @@ each_database! {
             },
         };
         // The batch is smaller than the backlog of the rejected aggregates.
-        let relay = fast_relay(&db.conn, publisher.clone()).batch(20).start().await.unwrap();
+        let relay = fast_relay(&db.conn, publisher.clone()).fetch_size(20).start().await.unwrap();
         publisher.recorder.wait_for((all.len() - poison.len()) * 30).await;
         relay.status().wait_for(|status| status.quarantined == poison.len() as u64).await.unwrap();
         drop(relay);
@@ -155,8 +155,12 @@ async fn full_aggregate_queue_is_not_rescanned_in_busy_loop() {
     save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
     let (tap, pool) = Wiretap::on(&db).await;
     let gated = Gated::new();
-    let relay =
-        fast_relay(&pool, gated.clone()).publish_timeout(Duration::from_millis(400)).batch(200).start().await.unwrap();
+    let relay = fast_relay(&pool, gated.clone())
+        .publish_timeout(Duration::from_millis(400))
+        .fetch_size(200)
+        .start()
+        .await
+        .unwrap();
     // Three publish timeouts take about 1.5 s.
     gated.wait_for_arrivals(4).await;
     let reads = tap.take().iter().filter(|sql| sql.contains("CROSS JOIN LATERAL")).count();

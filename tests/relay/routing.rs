@@ -99,7 +99,7 @@ each_database! {
         for route in 1..=UNAVAILABLE_ROUTES {
             router = router.split_unordered(move |event| event.payload["total_cents"] == route, down.clone());
         }
-        let relay = long_lease_relay(&db.conn, router).batch(20).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, router).fetch_size(20).start().await.unwrap();
         with_timeout("paused routes", relay.status().wait_for(|status| status.paused_routes == 12)).await.unwrap();
         for nth in 1..=5 {
             Order::place(0).save(&db.conn).await.unwrap();

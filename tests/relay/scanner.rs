@@ -40,7 +40,7 @@ async fn assert_late_predecessor_is_published_first(name: &str) {
         }
     }
     let gated = Gated::new();
-    let relay = fast_relay(&db.conn, gated.clone()).batch(8).start().await.unwrap();
+    let relay = fast_relay(&db.conn, gated.clone()).fetch_size(8).start().await.unwrap();
     // Commit once the cursor has passed the predecessor's position.
     gated.wait_for_arrivals(8).await;
     late.commit().await.unwrap();

@@ -62,7 +62,7 @@ each_database! {
         }
         save_all(&mut scheduled, &db.conn).await.unwrap();
         let recorder = Recorder::new();
-        let relay = long_lease_relay(&db.conn, recorder.clone()).batch(20).start().await.unwrap();
+        let relay = long_lease_relay(&db.conn, recorder.clone()).fetch_size(20).start().await.unwrap();
         save_orders(&db, 100, 2).await;
         recorder.wait_for(500).await;
         relay.status().wait_for(|status| status.published == 500 && status.caught_up).await.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    BoxPublisher, CleanupConfig, PoisonPolicy, Publisher as _, Relay, RelayBuilder, RelaySettings, Retention,
+    BoxPublisher, CleanupConfig, Publisher as _, QuarantinePolicy, Relay, RelayBuilder, RelaySettings, Retention,
     RetryPolicy,
 };
 use sea_orm::DatabaseConnection;
@@ -28,17 +28,17 @@ fn every_key_has_the_effect_of_its_method() {
         .lease(seconds(90))
         .publish_timeout(seconds(2))
         .shutdown_timeout(seconds(3))
-        .batch(4)
+        .fetch_size(4)
         .max_buffer_bytes(5)
         .max_in_flight(6)
         .poll(seconds(7), seconds(8))
         .backoff(seconds(9), seconds(10))
         .rejection_threshold(11)
-        .retries(RetryPolicy::default().max_attempts(12).delays(seconds(13), seconds(14)))
-        .poison(PoisonPolicy::RetryForever)
+        .retries(RetryPolicy::default().max_attempts(12).backoff(seconds(13), seconds(14)))
+        .quarantine_policy(QuarantinePolicy::RetryForever)
         .retention(Retention::For(seconds(15)))
         .audit_publications(true)
-        .cleanup_config(CleanupConfig::default().interval(seconds(16)).batch(17).pause_factor(18))
+        .cleanup_config(CleanupConfig::default().interval(seconds(16)).delete_batch_size(17).pause_factor(18))
         .listen(true)
         .cdc(true);
     let settings = json!({
@@ -47,17 +47,17 @@ fn every_key_has_the_effect_of_its_method() {
         "lease": "1m 30s",
         "publish_timeout": "2s",
         "shutdown_timeout": "3000ms",
-        "batch": 4,
+        "fetch_size": 4,
         "max_buffer_bytes": 5,
         "max_in_flight": 6,
         "poll": { "min": "7s", "max": "8s" },
         "backoff": { "min": "9s", "max": "10s" },
         "rejection_threshold": 11,
-        "retries": { "max_attempts": 12, "delays": { "min": "13s", "max": "14s" } },
-        "poison": "retry-forever",
+        "retries": { "max_attempts": 12, "backoff": { "min": "13s", "max": "14s" } },
+        "quarantine_policy": "retry-forever",
         "retention": "15s",
         "audit_publications": true,
-        "cleanup_config": { "interval": "16s", "batch": 17, "pause_factor": 18 },
+        "cleanup_config": { "interval": "16s", "delete_batch_size": 17, "pause_factor": 18 },
         "listen": true,
         "cdc": true,
     });
@@ -66,7 +66,7 @@ fn every_key_has_the_effect_of_its_method() {
 
 #[test]
 fn omitted_keys_keep_their_values() {
-    let empty = json!({ "lease": null, "poll": {}, "retries": { "delays": {} }, "cleanup_config": {} });
+    let empty = json!({ "lease": null, "poll": {}, "retries": { "backoff": {} }, "cleanup_config": {} });
     assert_eq!(configured(empty), format!("{:?}", builder()));
 
     let (second, minute) = (Duration::from_secs(1), Duration::from_mins(1));
@@ -82,13 +82,13 @@ fn values_are_clamped_like_arguments() {
         .max_in_flight(1)
         .rejection_threshold(2)
         .backoff(hour, hour)
-        .retries(RetryPolicy::default().max_attempts(1).delays(hour, hour))
+        .retries(RetryPolicy::default().max_attempts(1).backoff(hour, hour))
         .cleanup_config(CleanupConfig::default().interval(Duration::from_millis(10)));
     let settings = json!({
         "max_in_flight": 0,
         "rejection_threshold": 0,
         "backoff": { "min": "1h" },
-        "retries": { "max_attempts": 0, "delays": { "min": "1h" } },
+        "retries": { "max_attempts": 0, "backoff": { "min": "1h" } },
         "cleanup_config": { "interval": "0s" },
     });
     assert_eq!(configured(settings), format!("{expected:?}"));

@@ -250,7 +250,7 @@ each_database! {
             }
         };
         let relay = fast_relay(&db.conn, Failing { recorder: Recorder::new(), decide })
-            .retries(RetryPolicy::default().delays(TIMEOUT, TIMEOUT));
+            .retries(RetryPolicy::default().backoff(TIMEOUT, TIMEOUT));
         let relay = relay.start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_holds WHERE state = 'retrying'", 1).await;
         db.until("SELECT count(*) FROM outbox_pending", 2).await;

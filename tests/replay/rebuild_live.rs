@@ -19,7 +19,7 @@ use crate::{
 
 macro_rules! billing {
     ($db:expr) => {
-        Consumer::builder($db.conn.clone(), "billing").batch(16).retries(fast_retries()).on(book)
+        Consumer::builder($db.conn.clone(), "billing").batch_size(16).retries(fast_retries()).on(book)
     };
 }
 

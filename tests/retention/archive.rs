@@ -137,7 +137,7 @@ each_database! {
         published_long_ago(&db).await;
         let sink = RecordingSink::new(SinkMode::Block);
         let first = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
-            .cleanup_config(fast_cleanup().batch(5))
+            .cleanup_config(fast_cleanup().delete_batch_size(5))
             .archive(sink.clone())
             .start()
             .await
@@ -151,7 +151,7 @@ each_database! {
         sink.set_mode(SinkMode::Succeed);
         sink.gate.add_permits(1);
         let second = relay_with_retention(&db, Recorder::new(), Retention::For(HOUR))
-            .cleanup_config(fast_cleanup().batch(5))
+            .cleanup_config(fast_cleanup().delete_batch_size(5))
             .archive(sink.clone())
             .start()
             .await
@@ -177,7 +177,7 @@ each_database! {
         age(&db, "outbox_events", "recorded_at", 2, "1 = 1").await;
         let sink = RecordingSink::new(SinkMode::Succeed);
         let cleanup =
-            Cleanup::older_than(HOUR).config(CleanupConfig::default().batch(3).pause_factor(0)).archive(sink.clone());
+            Cleanup::older_than(HOUR).config(CleanupConfig::default().delete_batch_size(3).pause_factor(0)).archive(sink.clone());
         let pool = db.connect_with(1).await;
         for polls in 1..40 {
             drop_after(polls, false, cleanup.run(&pool)).await;

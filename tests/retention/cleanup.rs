@@ -82,7 +82,7 @@ each_database! {
             FROM outbox_events) t)",
         )
         .await;
-        let report = Cleanup::older_than(HOUR).config(CleanupConfig::default().batch(10)).run(&db.conn).await.unwrap();
+        let report = Cleanup::older_than(HOUR).config(CleanupConfig::default().delete_batch_size(10)).run(&db.conn).await.unwrap();
         assert_eq!((report.deleted, report.kept), (25, 45));
         assert_eq!((db.rows("outbox_events").await, pending(&db).await), (45, 45));
     }
@@ -109,7 +109,7 @@ each_database! {
         }
         age(&db, "outbox_events", "recorded_at", 2, "aggregate_id NOT IN ('0', '1', '2', '3')").await;
         let sink = RecordingSink::new(SinkMode::Succeed);
-        let config = CleanupConfig::default().batch(8);
+        let config = CleanupConfig::default().delete_batch_size(8);
         let report = Cleanup::older_than(HOUR).config(config).archive(sink.clone()).run(&db.conn).await.unwrap();
         assert_eq!((report.deleted, db.rows("outbox_events").await), (36, 4));
         let kept: Vec<_> = sink.batches().into_iter().flatten().collect();
@@ -191,7 +191,7 @@ each_database! {
         }
         let before: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
         let queued = pending(&db).await;
-        let config = CleanupConfig::default().batch(random.random_range(1..200)).pause_factor(0);
+        let config = CleanupConfig::default().delete_batch_size(random.random_range(1..200)).pause_factor(0);
         let report = Cleanup::older_than(4 * HOUR).config(config).run(&db.conn).await.unwrap();
         let after: HashSet<String> = db.log().await.into_iter().map(|event| event.event_id).collect();
         let deleted: HashSet<String> = before.difference(&after).cloned().collect();

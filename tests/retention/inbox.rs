@@ -13,7 +13,7 @@ use crate::{
 const HOUR: Duration = Duration::from_hours(1);
 
 fn small_batch_cleanup() -> CleanupConfig {
-    CleanupConfig::default().interval(Duration::from_millis(20)).batch(3).pause_factor(0)
+    CleanupConfig::default().interval(Duration::from_millis(20)).delete_batch_size(3).pause_factor(0)
 }
 
 each_database! {

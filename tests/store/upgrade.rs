@@ -144,7 +144,7 @@ async fn drain_inbox(db: &TestDb) {
     let bus = LocalBus::new(["billing"]).unwrap();
     let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let consumer = Consumer::builder(db.conn.clone(), "billing")
-        .retries(RetryPolicy::default().delays(Duration::from_millis(5), Duration::from_millis(50)))
+        .retries(RetryPolicy::default().backoff(Duration::from_millis(5), Duration::from_millis(50)))
         .on(async move |_: OrderEvent, delivery: Delivery, _: &Tx| {
             sender.send(delivery.aggregate_sequence()).unwrap();
             Ok(())

@@ -80,7 +80,7 @@ async fn main() -> Result<(), BoxError> {
     let url = gateway.clone().serve().await?;
     let billing = move |consumer: ConsumerBuilder| {
         consumer
-            .retries(RetryPolicy::default().delays(Duration::from_millis(100), Duration::from_secs(1)))
+            .retries(RetryPolicy::default().backoff(Duration::from_millis(100), Duration::from_secs(1)))
             .effects(async move |event: OrderEvent, _: Delivery, effects: Effects| {
                 let OrderEvent::OrderPlaced(OrderPlaced { cents }) = event;
                 let effects = effects.timeout(Duration::from_secs(1)); // after this, the call is retried

@@ -10,7 +10,7 @@ pub enum Fault {
     /// Stop the relay so that no events are published
     Relay,
     /// Make the broker permanently reject the first event
-    Poison,
+    Quarantine,
     /// Produce events faster than the broker accepts them
     Backlog,
 }

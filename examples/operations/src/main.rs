@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cargo run -p operations                        # SQLite, ./operations.db; http://127.0.0.1:9464/metrics
-//! cargo run -p operations -- --fault poison      # simulate a fault: `poison`, `relay` or `backlog`
+//! cargo run -p operations -- --fault quarantine      # simulate a fault: `quarantine`, `relay` or `backlog`
 //! cargo run -p operations -- --database-url postgres://postgres@127.0.0.1/shop
 //! ```
 //!

@@ -39,7 +39,7 @@ impl Parcel {
 /// Sends 10 parcels per second, or 200 when simulating a backlog.
 pub async fn send(db: &DatabaseConnection, fault: Option<Fault>) {
     let batch_size = if fault == Some(Fault::Backlog) { 20 } else { 1 };
-    let mut town = if fault == Some(Fault::Poison) { INVALID_TOWN } else { "Ghent" };
+    let mut town = if fault == Some(Fault::Quarantine) { INVALID_TOWN } else { "Ghent" };
     let mut ticker = tokio::time::interval(Duration::from_millis(100));
     loop {
         ticker.tick().await;

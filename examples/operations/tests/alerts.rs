@@ -150,7 +150,7 @@ async fn stopped_relay_fires_alerts() {
 #[tokio::test]
 #[ignore = "requires promtool"]
 async fn poison_event_fires_only_quarantine_alert() {
-    let program = Program::start(&["--fault", "poison"]).await;
+    let program = Program::start(&["--fault", "quarantine"]).await;
     let mut scrapes = Vec::new();
     program.wait_until_above(r#"outbox_held_aggregates{state="quarantined"}"#, 0.0).await;
     for _ in 0..MINUTES {

@@ -65,7 +65,7 @@ struct Args {
     crash_after: Option<u32>,
     /// Let up to this many events share a consumer's transaction.
     #[arg(long, value_name = "EVENTS", default_value_t = 1)]
-    batch: usize,
+    batch_size: usize,
     /// Afterwards, serve the dashboard with a quarantined event to repair.
     #[arg(long)]
     dashboard: bool,
@@ -74,7 +74,7 @@ struct Args {
 #[tokio::main]
 #[expect(clippy::print_stdout, reason = "the example prints its results")]
 async fn main() -> Result<ExitCode> {
-    let Args { database_url, fresh, crash_after, batch, dashboard } = Args::parse();
+    let Args { database_url, fresh, crash_after, batch_size, dashboard } = Args::parse();
     tracing_subscriber::fmt().with_writer(io::stderr).with_max_level(LevelFilter::WARN).init();
 
     let purchases = input::purchases()?;
@@ -100,7 +100,7 @@ async fn main() -> Result<ExitCode> {
 
     let bar = progress_bar(missing.sum())?;
     let counter = PurchaseCounter::new(crash_after.map(usize::try_from).transpose()?, bar.clone());
-    pipeline::run(&db, &remaining, missing, batch, &counter, &bar).await?;
+    pipeline::run(&db, &remaining, missing, batch_size, &counter, &bar).await?;
     bar.finish_and_clear();
 
     println!("\n2. Read one stored event from the outbox_events table");

@@ -39,15 +39,15 @@ pub async fn run(
     db: &DatabaseConnection,
     remaining: &[Purchase],
     missing: MissingEvents,
-    batch: usize,
+    batch_size: usize,
     counter: &PurchaseCounter,
     bar: &ProgressBar,
 ) -> Result<()> {
     let service = Service::builder(db.clone(), LocalBus::default())
         .relay(|relay| relay.lease(LEASE).publish_timeout(PUBLISH_TIMEOUT).max_in_flight(MAX_IN_FLIGHT))
-        .consumer(revenue::NAME, |consumer| consumer.batch(batch).on(revenue::handle))
-        .consumer(loyalty::NAME, |consumer| consumer.batch(batch).on(loyalty::handle))
-        .consumer(tiers::NAME, |consumer| consumer.batch(batch).on(tiers::handle))
+        .consumer(revenue::NAME, |consumer| consumer.batch_size(batch_size).on(revenue::handle))
+        .consumer(loyalty::NAME, |consumer| consumer.batch_size(batch_size).on(loyalty::handle))
+        .consumer(tiers::NAME, |consumer| consumer.batch_size(batch_size).on(tiers::handle))
         .start()
         .await?;
     let status = service.status();

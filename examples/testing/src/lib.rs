@@ -104,6 +104,6 @@ pub async fn start_relay<P: Publisher>(db: &DatabaseConnection, publisher: P) ->
     let relay = Relay::builder(db.clone(), publisher)
         .lease(Duration::from_millis(1_500))
         .publish_timeout(Duration::from_secs(1))
-        .retries(RetryPolicy::default().max_attempts(3).delays(Duration::from_mins(1), Duration::from_mins(10)));
+        .retries(RetryPolicy::default().max_attempts(3).backoff(Duration::from_mins(1), Duration::from_mins(10)));
     Ok(relay.start().await?)
 }

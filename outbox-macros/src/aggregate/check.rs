@@ -100,8 +100,8 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         attributes,
         vis: vis.clone(),
         root,
-        sequence_name: match (args.stream, args.formerly) {
-            (Some(stream), _) => format!("{}{}", names::STREAM_PREFIX, stream.value()),
+        sequence_name: match (args.sequence, args.formerly) {
+            (Some(sequence), _) => format!("{}{}", names::SHARED_SEQUENCE_PREFIX, sequence.value()),
             (None, Some(formerly)) => formerly.value(),
             (None, None) => name.clone(),
         },
@@ -208,10 +208,10 @@ fn check_names(args: &Args, errors: &Diagnostics) {
     for name in args.name.iter().chain(&args.formerly) {
         names::check_aggregate_name(name, errors);
     }
-    if let Some(stream) = &args.stream {
-        names::check_stream_name(stream, errors);
+    if let Some(sequence) = &args.sequence {
+        names::check_sequence_name(sequence, errors);
         if let Some(formerly) = &args.formerly {
-            errors.push_spanned(formerly, "a stream's sequence does not depend on `name`; remove `formerly`");
+            errors.push_spanned(formerly, "a shared sequence does not depend on `name`; remove `formerly`");
         }
     } else if let (Some(name), Some(formerly)) = (&args.name, &args.formerly)
         && name.value() == formerly.value()

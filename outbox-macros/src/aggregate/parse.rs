@@ -21,7 +21,7 @@ const KEYS: [&str; 12] = [
     "reads",
     "version",
     "formerly",
-    "stream",
+    "sequence",
     "nested",
     "skip_hooks",
     "crate",
@@ -41,7 +41,7 @@ pub(super) struct Args {
     pub(super) reads: Vec<ReadEntry>,
     pub(super) version: Option<Ident>,
     pub(super) formerly: Option<LitStr>,
-    pub(super) stream: Option<LitStr>,
+    pub(super) sequence: Option<LitStr>,
     pub(super) nested: Option<Nested>,
     pub(super) skip_hooks: Option<Span>,
     pub(super) krate: Option<Path>,
@@ -65,7 +65,7 @@ pub(super) enum ReadEntry {
 }
 
 pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
-    let (mut entity, mut key_type, mut stream, mut skip_hooks) =
+    let (mut entity, mut key_type, mut sequence, mut skip_hooks) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
     let (mut root, mut name, mut events, mut reads) =
         (SingleValue::default(), SingleValue::default(), SingleValue::default(), SingleValue::default());
@@ -82,7 +82,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
                 "reads" => reads.set(key, key.list(input, READS_EXAMPLE, |list| read_list(list, errors))?, errors),
                 "version" => version.set(key, key.ident(input, "version = column")?, errors),
                 "formerly" => formerly.set(key, key.string(input, r#"formerly = "old_name""#)?, errors),
-                "stream" => stream.set(key, key.string(input, r#"stream = "ledger""#)?, errors),
+                "sequence" => sequence.set(key, key.string(input, r#"sequence = "ledger""#)?, errors),
                 "nested" => {
                     let children = if input.peek(syn::token::Paren) || input.peek(Token![=]) {
                         key.list(input, NESTED_EXAMPLE, |list| child_list(list, errors))?
@@ -107,7 +107,7 @@ pub(super) fn args(tokens: TokenStream, errors: &Diagnostics) -> Args {
         reads: reads.into_inner().unwrap_or_default(),
         version: version.into_inner(),
         formerly: formerly.into_inner(),
-        stream: stream.into_inner(),
+        sequence: sequence.into_inner(),
         nested: nested.into_inner(),
         skip_hooks: skip_hooks.into_inner(),
         krate: krate.into_inner(),

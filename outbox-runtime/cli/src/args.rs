@@ -596,8 +596,8 @@ pub(super) struct RelayArgs {
     #[arg(long, value_name = "DURATION", env = "OUTBOX_SHUTDOWN_TIMEOUT", default_value = "20s")]
     pub(super) shutdown_timeout: humantime::Duration,
     /// Target number of events per read
-    #[arg(long, value_name = "EVENTS", env = "OUTBOX_BATCH", default_value_t = 2_000)]
-    pub(super) batch: usize,
+    #[arg(long, value_name = "EVENTS", env = "OUTBOX_FETCH_SIZE", default_value_t = 2_000)]
+    pub(super) fetch_size: usize,
     /// Approximate memory limit for buffered events
     #[arg(long, value_name = "BYTES", env = "OUTBOX_MAX_BUFFER_BYTES", default_value_t = 64 << 20)]
     pub(super) max_buffer_bytes: usize,
@@ -608,12 +608,12 @@ pub(super) struct RelayArgs {
     #[arg(long, value_name = "COUNT", env = "OUTBOX_MAX_ATTEMPTS", default_value_t = 8)]
     pub(super) max_attempts: u32,
     /// Policy for events that are rejected permanently or exhaust their attempts
-    #[arg(long, value_enum, value_name = "POLICY", env = "OUTBOX_POISON", default_value_t = Poison::Quarantine)]
-    pub(super) poison: Poison,
+    #[arg(long, value_enum, value_name = "POLICY", env = "OUTBOX_QUARANTINE_POLICY", default_value_t = QuarantinePolicyArg::Quarantine)]
+    pub(super) quarantine_policy: QuarantinePolicyArg,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(super) enum Poison {
+pub(super) enum QuarantinePolicyArg {
     Quarantine,
     RetryForever,
     Skip,

@@ -17,7 +17,7 @@ use outbox_runtime::{
     EventDescriptor,
     admin::{
         self, AdminError,
-        repair::{self, Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target},
+        repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
     },
 };
 
@@ -232,7 +232,7 @@ async fn accept_gap(
     Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
 }
 
-async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<StuckEvent, CliError> {
+async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<QuarantinedEvent, CliError> {
     if let Some(event) = repair::find(db, target, event_id).await? {
         return Ok(event);
     }
@@ -264,19 +264,19 @@ fn read_payload(file: &Path) -> Result<Value, CliError> {
     serde_json::from_str(&text).map_err(|error| CliError::from(format!("invalid JSON in {}: {error}", file.display())))
 }
 
-fn report(event: &StuckEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
+fn report(event: &QuarantinedEvent, action: &str, outcome: &str, dry_run: bool) -> Output {
     let verb = if dry_run { "would be" } else { "was" };
     let text = format!("Event {} {verb} {outcome}.", describe(event));
     Output::new(text, json!({ "event_id": event.event_id, "action": action, "dry_run": dry_run }))
 }
 
-fn describe(event: &StuckEvent) -> String {
-    let StuckEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
+fn describe(event: &QuarantinedEvent) -> String {
+    let QuarantinedEvent { event_id, event_type, aggregate_sequence, aggregate_type, aggregate_id, .. } = event;
     format!("{event_id} (`{event_type}`, sequence {aggregate_sequence} of {aggregate_type} {aggregate_id})")
 }
 
 /// Returns the event's last error, or else a description of the condition that it is waiting for.
-fn explain(event: &StuckEvent) -> Option<String> {
+fn explain(event: &QuarantinedEvent) -> Option<String> {
     event.error.clone().or_else(|| match event.reason {
         Reason::Gap if event.last_applied_sequence.unwrap_or(0) == 0 => Some(format!(
             "{}; if the consumer needs no history, set `ConsumerBuilder::join_mid_stream`",
@@ -289,7 +289,7 @@ fn explain(event: &StuckEvent) -> Option<String> {
     })
 }
 
-fn describe_gap(event: &StuckEvent) -> String {
+fn describe_gap(event: &QuarantinedEvent) -> String {
     let (first, last) = (event.last_applied_sequence.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1);
     match last - first {
         0 => format!("sequence {first} of its aggregate is missing"),
@@ -299,7 +299,7 @@ fn describe_gap(event: &StuckEvent) -> String {
     }
 }
 
-fn to_json(event: &StuckEvent) -> Value {
+fn to_json(event: &QuarantinedEvent) -> Value {
     json!({
         "event_id": event.event_id,
         "event_type": event.event_type,

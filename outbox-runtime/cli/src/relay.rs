@@ -5,13 +5,14 @@ use std::{io, pin::pin, time::Duration};
 use sea_orm::DatabaseConnection;
 
 use super::{
-    args::{Poison, RelayArgs},
+    args::{QuarantinePolicyArg, RelayArgs},
     broker::{self, Connect},
     error::{CliError, error_chain},
     monitoring::{self, Endpoints},
 };
 use outbox_runtime::{
-    BoxPublisher, PoisonPolicy, Relay, RelayError, RetryPolicy, Service, ServiceBuilder, ServiceError, admin::Sampler,
+    BoxPublisher, QuarantinePolicy, Relay, RelayError, RetryPolicy, Service, ServiceBuilder, ServiceError,
+    admin::Sampler,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -50,14 +51,14 @@ async fn start(
         .lease(*args.lease)
         .publish_timeout(*args.publish_timeout)
         .shutdown_timeout(*args.shutdown_timeout)
-        .batch(args.batch)
+        .fetch_size(args.fetch_size)
         .max_buffer_bytes(args.max_buffer_bytes)
         .max_in_flight(args.max_in_flight)
         .retries(RetryPolicy::default().max_attempts(args.max_attempts))
-        .poison(match args.poison {
-            Poison::Quarantine => PoisonPolicy::Quarantine,
-            Poison::RetryForever => PoisonPolicy::RetryForever,
-            Poison::Skip => PoisonPolicy::Skip,
+        .quarantine_policy(match args.quarantine_policy {
+            QuarantinePolicyArg::Quarantine => QuarantinePolicy::Quarantine,
+            QuarantinePolicyArg::RetryForever => QuarantinePolicy::RetryForever,
+            QuarantinePolicyArg::Skip => QuarantinePolicy::Skip,
         });
     if let Some(id) = &args.relay_id {
         relay = relay.relay_id(id);

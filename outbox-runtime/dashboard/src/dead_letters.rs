@@ -13,7 +13,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{badge, dead_letter_url, empty, event_url, message, short_id, submit, table, target, time, url},
+    html::{badge, empty, event_url, message, quarantined_event_url, short_id, submit, table, target, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
 };
@@ -21,11 +21,11 @@ use outbox_runtime::{
     Envelope, EventDescriptor,
     admin::{
         self, AdminError, Schema, catalogue,
-        repair::{self, Change, Reason, Replacement, StuckEvent},
+        repair::{self, Change, QuarantinedEvent, Reason, Replacement},
     },
 };
 
-const SECTION: &str = "dead-letters";
+const SECTION: &str = "quarantine";
 /// The number of events per page, for each consumer and for the relay.
 const EVENTS_PER_PAGE: u32 = 100;
 /// Larger groups are collapsed.
@@ -66,15 +66,15 @@ pub(super) async fn list(Extension(context): Extension<Context>, Query(listing):
             }
         }
         @if sections.is_empty() {
-            (empty("Nothing is stuck", "Events appear here when a relay cannot publish them or a consumer cannot apply them."))
+            (empty("Nothing is quarantined", "Events appear here when a relay cannot publish them or a consumer cannot apply them."))
         }
         @for section in sections { (section) }
     };
-    Ok(context.page(SECTION, "Dead letters", &body))
+    Ok(context.page(SECTION, "Quarantine", &body))
 }
 
-fn section(context: &Context, consumer: &str, events: &[StuckEvent]) -> Markup {
-    let mut groups = BTreeMap::<_, Vec<&StuckEvent>>::new();
+fn section(context: &Context, consumer: &str, events: &[QuarantinedEvent]) -> Markup {
+    let mut groups = BTreeMap::<_, Vec<&QuarantinedEvent>>::new();
     for event in events {
         groups.entry((event.reason.to_string(), &event.event_type, error_pattern(event))).or_default().push(event);
     }
@@ -91,18 +91,18 @@ fn section(context: &Context, consumer: &str, events: &[StuckEvent]) -> Markup {
 }
 
 /// Returns the words of an event's error that contain no digit, so that errors that only differ in IDs are grouped.
-fn error_pattern(event: &StuckEvent) -> Vec<&str> {
+fn error_pattern(event: &QuarantinedEvent) -> Vec<&str> {
     let words = event.error.as_deref().unwrap_or_default().split_whitespace();
     words.filter(|word| !word.bytes().any(|byte| byte.is_ascii_digit())).collect()
 }
 
-fn group(context: &Context, consumer: &str, events: &[&StuckEvent]) -> Markup {
+fn group(context: &Context, consumer: &str, events: &[&QuarantinedEvent]) -> Markup {
     let Some(first) = events.first() else { return html! {} };
     let errors_differ = events.iter().any(|event| event.error != first.error);
     let rows = html! {
         @for event in events {
             tr {
-                td { a href=(dead_letter_url(consumer, event.event_id)) { (short_id(event.event_id)) } }
+                td { a href=(quarantined_event_url(consumer, event.event_id)) { (short_id(event.event_id)) } }
                 td { (event.aggregate_type) " " (event.aggregate_id) }
                 td { (event.aggregate_sequence) }
                 td { (event.attempts) }
@@ -142,7 +142,7 @@ fn reason_badge(reason: &Reason) -> Markup {
     badge(if resolves_itself { "warning" } else { "problem" }, reason)
 }
 
-fn raw_event(event: &StuckEvent) -> Envelope {
+fn raw_event(event: &QuarantinedEvent) -> Envelope {
     let mut raw = Envelope::new(&event.event_type, event.schema_version, event.payload.clone());
     let context = &mut raw.context;
     (context.event_id, context.aggregate_sequence) = (event.event_id, event.aggregate_sequence);
@@ -151,8 +151,9 @@ fn raw_event(event: &StuckEvent) -> Envelope {
     raw
 }
 
-/// Explains why an event is stuck. The stored error may be hidden, so a decoding error is reproduced here instead.
-fn explanation(context: &Context, event: &StuckEvent) -> Markup {
+/// Explains why an event is quarantined. The stored error may be hidden, so a decoding error is reproduced here
+/// instead.
+fn explanation(context: &Context, event: &QuarantinedEvent) -> Markup {
     let missing = event.last_applied_sequence.unwrap_or(0).saturating_add(1);
     let decode_error = || catalogue::upcast(&raw_event(event)).err().filter(|_| !context.access.may_reveal());
     html! {
@@ -220,7 +221,7 @@ pub(super) async fn show(Extension(context): Extension<Context>, Query(selection
     let Selection { consumer, id, reveal } = &selection;
     let visibility = Visibility::new(&context, *reveal, id)?;
     let Some(event) = repair::find(&context.db, target(consumer), *id).await? else {
-        let message = format!("Event {id} is not a dead letter. It was processed, or waits for an earlier event.");
+        let message = format!("Event {id} is not quarantined. It was processed, or waits for an earlier event.");
         return Err(PageError::NotFound(message));
     };
     render(&context, consumer, &event, visibility, None).await
@@ -280,24 +281,24 @@ pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): F
 }
 
 /// Returns the version that an edited payload must have: the stored one, unless this program is too old to check it.
-fn editable_version(event: &StuckEvent) -> Option<u16> {
+fn editable_version(event: &QuarantinedEvent) -> Option<u16> {
     let latest = EventDescriptor::find(&event.event_type)?.latest_version;
     // Only a consumer that is not upgraded can use an older version. Others would upcast it again.
     (event.schema_version <= latest || event.reason == Reason::NewerVersion)
         .then(|| event.schema_version.clamp(1, latest))
 }
 
-fn replacement(event: &StuckEvent, text: &str) -> Result<Replacement, String> {
+fn replacement(event: &QuarantinedEvent, text: &str) -> Result<Replacement, String> {
     let version = editable_version(event).ok_or("This program cannot validate the event's type and version.")?;
     let payload = serde_json::from_str(text).map_err(|error| format!("The payload is not valid JSON: {error}"))?;
     Replacement::from_json(&event.event_type, version, &payload).map_err(|error| error.to_string())
 }
 
-/// Renders a stuck event. `rejected` is a submitted form, whose input is kept, and the problem with it.
+/// Renders a quarantined event. `rejected` is a submitted form, whose input is kept, and the problem with it.
 async fn render(
     context: &Context,
     consumer: &str,
-    event: &StuckEvent,
+    event: &QuarantinedEvent,
     visibility: Visibility,
     rejected: Option<(&RepairForm, &str)>,
 ) -> PageResult {
@@ -311,7 +312,7 @@ async fn render(
         @if let Some((_, problem)) = rejected { p.notice.problem role="alert" { (message(problem)) } }
         dl {
             dt { "ID" } dd { code { (id) } }
-            dt { "Stuck in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
+            dt { "Quarantined in" } dd { @if consumer.is_empty() { "the relay" } @else { "consumer " code { (consumer) } } }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
             dt { "Since" } dd { (time(event.since)) ", attempts: " (event.attempts) }
             dt { "Cause" } dd { (reason_badge(&event.reason)) (explanation(context, event)) }
@@ -323,7 +324,7 @@ async fn render(
                 @if blocked.len() == MAX_BLOCKED as usize { "…" }
             }
         }
-        h2 { "Payload" (visibility.link(context, &dead_letter_url(consumer, id))) }
+        h2 { "Payload" (visibility.link(context, &quarantined_event_url(consumer, id))) }
         (payload::panels("Stored", &raw_event(event), visibility))
         @if context.access.may_repair() {
             h2 { "Repair" }
@@ -336,7 +337,7 @@ async fn render(
 fn forms(
     context: &Context,
     consumer: &str,
-    event: &StuckEvent,
+    event: &QuarantinedEvent,
     visibility: Visibility,
     input: Option<&RepairForm>,
 ) -> Markup {
@@ -374,7 +375,7 @@ fn forms(
                             (help("This program cannot validate the event. Mount the dashboard in a program that links its type."))
                         } @else if context.access.may_reveal() {
                             (help("Corrects the payload and retries the event. The editor shows redacted fields."))
-                            a.button href={ (dead_letter_url(consumer, event.event_id)) "&reveal=true#replace" } { "Edit payload" }
+                            a.button href={ (quarantined_event_url(consumer, event.event_id)) "&reveal=true#replace" } { "Edit payload" }
                         } @else {
                             (help("Editing a payload requires the reveal permission."))
                         }

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, dead_letter_url, empty, event_url, short_id, state_badge, table, time, url},
+    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, table, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
 };
@@ -108,8 +108,7 @@ pub(super) async fn search(Extension(context): Extension<Context>, Query(search)
         return Ok(Redirect::to(&event_url(id)).into_response());
     }
     if !context.has(Schema::Outbox).await? {
-        let body =
-            empty("This database has no outbox", "Events that its consumers have parked are under Dead letters.");
+        let body = empty("This database has no outbox", "Events that its consumers have parked are under Quarantine.");
         return Ok(context.page("events", "Events", &body));
     }
     let mut filter = EventFilter::default();
@@ -163,7 +162,7 @@ pub(super) async fn show(
     Query(Selection { id, reveal }): Query<Selection>,
 ) -> PageResult {
     let (db, visibility) = (&context.db, Visibility::new(&context, reveal, id)?);
-    let (mut parked_by, mut dead_letters) = (Vec::new(), Vec::new());
+    let (mut parked_by, mut quarantined) = (Vec::new(), Vec::new());
     if context.has(Schema::Inbox).await? {
         for consumer in admin::consumers(db).await? {
             let target = Target::Consumer(&consumer);
@@ -172,7 +171,7 @@ pub(super) async fn show(
             // The event may instead wait for an earlier one.
             let candidates =
                 if let Some(own) = own { vec![own] } else { repair::list(db, target, None, PAGE_SIZE).await? };
-            dead_letters.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
+            quarantined.extend(candidates.into_iter().map(|stuck| (consumer.clone(), stuck.event_id)));
         }
     }
     let found = if context.has(Schema::Outbox).await? { events::find(db, id).await? } else { None };
@@ -180,17 +179,17 @@ pub(super) async fn show(
         let missing =
             || format!("Event {id} is not in this database. It was never committed here, or cleanup has deleted it.");
         let (consumer, _) = parked_by.first().ok_or_else(|| PageError::NotFound(missing()))?;
-        return Ok(Redirect::to(&dead_letter_url(consumer, id)).into_response());
+        return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
     let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
-            p.notice.problem { "The relay could not publish this event. " a href=(dead_letter_url("", id)) { "Repair it" } }
+            p.notice.problem { "The relay could not publish this event. " a href=(quarantined_event_url("", id)) { "Repair it" } }
         }
         @for (consumer, reason) in &parked_by {
             p.notice.problem {
                 "Consumer " code { (consumer) } " has parked this event (" (reason) "). "
-                a href=(dead_letter_url(consumer, id)) { "Repair it" }
+                a href=(quarantined_event_url(consumer, id)) { "Repair it" }
             }
         }
         dl {
@@ -213,7 +212,7 @@ pub(super) async fn show(
             (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
         }
         h2 { "Timeline" }
-        (timeline_list(&timeline, id, &dead_letters))
+        (timeline_list(&timeline, id, &quarantined))
     };
     Ok(context.page("events", &event.event_type, &body))
 }
@@ -228,14 +227,14 @@ fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) 
     event
 }
 
-/// `dead_letters` lists consumers with events that they cannot apply.
-fn timeline_list(events: &[LoggedEvent], current: Uuid, dead_letters: &[(String, Uuid)]) -> Markup {
+/// `quarantined` lists consumers with events that they cannot apply.
+fn timeline_list(events: &[LoggedEvent], current: Uuid, quarantined: &[(String, Uuid)]) -> Markup {
     let is_held = |event: &&LoggedEvent| {
         matches!(event.state, EventState::Retrying | EventState::Scheduled | EventState::Quarantined)
     };
     let blocker = events.iter().find(is_held);
     let find = |id: &Uuid| events.iter().find(|event| event.event_id == *id);
-    let parked: Vec<_> = dead_letters.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();
+    let parked: Vec<_> = quarantined.iter().filter_map(|(consumer, id)| Some((consumer, find(id)?))).collect();
     html! {
         ol.timeline {
             @for event in events {
@@ -246,8 +245,8 @@ fn timeline_list(events: &[LoggedEvent], current: Uuid, dead_letters: &[(String,
                         span { "blocked by " a href=(event_url(blocker.event_id)) { "#" (blocker.aggregate_sequence) } }
                     }
                     @for (consumer, head) in parked.iter().filter(|(_, head)| head.aggregate_sequence <= event.aggregate_sequence) {
-                        a.badge.problem href=(dead_letter_url(consumer, head.event_id)) {
-                            @if head.event_id == event.event_id { "stuck" } @else { "blocked by #" (head.aggregate_sequence) }
+                        a.badge.problem href=(quarantined_event_url(consumer, head.event_id)) {
+                            @if head.event_id == event.event_id { "quarantined" } @else { "blocked by #" (head.aggregate_sequence) }
                             " in " (consumer)
                         }
                     }

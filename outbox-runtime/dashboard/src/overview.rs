@@ -112,7 +112,7 @@ fn issue(context: &Context, finding: &Finding) -> Markup {
     let (tone, label) =
         if finding.severity == Severity::Problem { ("problem", "Problem") } else { ("warning", "Warning") };
     let link = match finding.subject {
-        "quarantine" | "consumers" => Some(("dead-letters", "Open the dead letters")),
+        "quarantine" | "consumers" => Some(("quarantine", "Open the quarantine")),
         "broker" => Some(("events?state=unpublished", "Show unpublished events")),
         "sagas" => Some(("sagas?phase=stuck", "Show stuck sagas")),
         "relays" => Some(("#relays", "Show the relays")),
@@ -143,9 +143,9 @@ fn summary(status: &Status) -> Markup {
                 (tile("Pending events", pending, "events?state=unpublished", false))
                 (tile("Oldest pending", backlog.oldest.map_or("–".into(), duration), "events?state=unpublished", false))
                 (tile("Retrying", number(backlog.retrying()), "events?state=retrying", false))
-                (count("Quarantined", backlog.quarantined, "dead-letters"))
+                (count("Quarantined", backlog.quarantined, "quarantine"))
             }
-            (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "dead-letters"))
+            (count("Parked by consumers", status.parked.iter().map(|parked| parked.events).sum(), "quarantine"))
             (count("Stuck sagas", status.sagas.iter().map(|saga| saga.stuck).sum(), "sagas?phase=stuck"))
         }
     }
@@ -218,7 +218,7 @@ fn consumer_table(status: &Status, consumers: &[String]) -> Markup {
         @for name in consumers {
             @let parked: Vec<_> = status.parked.iter().filter(|parked| parked.consumer == *name).collect();
             tr {
-                td { a href=(url("dead-letters", &[("consumer", name)])) { (name) } }
+                td { a href=(url("quarantine", &[("consumer", name)])) { (name) } }
                 td {
                     @if status.rebuilds.iter().any(|rebuild| rebuild.consumer == *name) { (badge("note", "rebuilding")) " " }
                     @if parked.is_empty() { (badge("good", "none")) }

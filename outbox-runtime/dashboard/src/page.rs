@@ -18,7 +18,7 @@ use outbox_runtime::{
 const SECTIONS: [(&str, &str); 6] = [
     ("overview", "Overview"),
     ("events", "Events"),
-    ("dead-letters", "Dead letters"),
+    ("quarantine", "Quarantine"),
     ("sagas", "Sagas"),
     ("catalogue", "Catalogue"),
     ("audit", "Audit log"),

@@ -55,8 +55,8 @@ pub struct EventPage {
 
 /// Like [`list`], but stops after examining 5,000 events, so that its cost does not depend on the size of the log.
 ///
-/// The limit does not apply to a search for one aggregate outside a stream, or for retrying, scheduled or quarantined
-/// events, because these are found by index.
+/// The limit does not apply to a search for one aggregate outside a shared sequence, or for retrying, scheduled or
+/// quarantined events, because these are found by index.
 ///
 /// # Errors
 /// Returns [`StoreError`] if a query fails.
@@ -67,7 +67,7 @@ pub async fn search(db: &DatabaseConnection, filter: &EventFilter<'_>, limit: u3
     Ok(EventPage { events, next: last_listed.or(last_scanned) })
 }
 
-/// Returns `event` and up to `context` events before and after it in its aggregate or stream, in order.
+/// Returns `event` and up to `context` events before and after it in its aggregate or shared sequence, in order.
 ///
 /// If an event outside this range is retrying, scheduled or quarantined, the result includes that event too.
 ///

@@ -52,8 +52,8 @@ pub trait Append: Sized {
     /// Stores `event` in `tx` as the next event of the aggregate `id`, in the same sequence that `save` uses.
     ///
     /// The row is not read, locked or changed, and need not exist. If the transaction also writes it, do that first, so
-    /// that locks are taken in the same order as by `save`. In a stream, append first instead. `id` must match the
-    /// stored key exactly, including its case.
+    /// that locks are taken in the same order as by `save`. In a shared sequence, append first instead. `id` must match
+    /// the stored key exactly, including its case.
     ///
     /// To set headers, wrap the call in [`with_headers`](crate::with_headers).
     ///

@@ -10,7 +10,7 @@ use super::{
     root::Aggregate,
     row::{Write, WriteError, has_changes},
 };
-use crate::{db::ConnectionRef, event::is_stream};
+use crate::{db::ConnectionRef, event::is_shared_sequence};
 
 /// PostgreSQL's limit for one statement.
 const MAX_PARAMETERS: usize = u16::MAX as usize;
@@ -33,8 +33,8 @@ pub(super) fn fits_one_statement<A: Aggregate>(root: &A, write: Write) -> bool {
         && (write == Write::Insert || has_changes(row))
         && !state.pending().is_empty()
         && !state.pending().iter().any(super::pending::PendingEvent::needs_row)
-        // A stream must be locked before the row.
-        && !is_stream(A::SEQUENCE_NAME)
+        // A shared sequence must be locked before the row.
+        && !is_shared_sequence(A::SEQUENCE_NAME)
 }
 
 /// Returns the statement that writes and returns the row, and whether it checks a version.

@@ -133,7 +133,7 @@ pub enum SaveError {
         aggregate: &'static str,
     },
     /// The `transact` closure or handler that awaits this save has loaded, saved or appended to the aggregate or its
-    /// stream, but the save uses another connection of the pool. It would wait forever.
+    /// shared sequence, but the save uses another connection of the pool. It would wait forever.
     ///
     /// A lock taken with a plain query is not recorded, so such a save also fails if its statements take more than 10
     /// seconds. Nothing is saved.
@@ -185,13 +185,13 @@ pub enum SaveError {
         /// The event's type.
         event_type: &'static str,
     },
-    /// An aggregate in a stream used `emit_at`, which would delay the whole stream. Remove the event with
-    /// `retract(event_id)`.
+    /// An aggregate in a shared sequence used `emit_at`, which would delay the whole shared sequence. Remove the event
+    /// with `retract(event_id)`.
     #[error(
-        "cannot schedule event `{event_type}` ({event_id}) in a stream; emit it from an aggregate outside the stream"
+        "cannot schedule event `{event_type}` ({event_id}) in a shared sequence; emit it from an aggregate outside it"
     )]
     #[non_exhaustive]
-    ScheduledInStream {
+    ScheduledInSharedSequence {
         /// The event's type.
         event_type: &'static str,
         /// The event's ID.
@@ -282,8 +282,8 @@ pub enum LoadError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
-    /// An enclosing `transact` closure or handler has locked the aggregate or its stream in another transaction. The
-    /// load would wait forever.
+    /// An enclosing `transact` closure or handler has locked the aggregate or its shared sequence in another
+    /// transaction. The load would wait forever.
     #[error("cannot lock aggregate `{aggregate}` outside the enclosing transaction, which has locked it; pass `tx`")]
     #[non_exhaustive]
     OutsideTransaction {

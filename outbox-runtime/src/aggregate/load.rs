@@ -14,7 +14,7 @@ use super::{
     key, locks,
     root::Aggregate,
 };
-use crate::{db::ConnectionRef, event::is_stream, store::outbox::append::lock_stream};
+use crate::{db::ConnectionRef, event::is_shared_sequence, store::outbox::append::lock_shared_sequence};
 
 type KeyOf<A> = <<<A as Aggregate>::Entity as EntityTrait>::PrimaryKey as PrimaryKeyTrait>::ValueType;
 
@@ -52,12 +52,12 @@ where
     if locks::would_wait_forever(tx, A::SEQUENCE_NAME, || aggregate_id.clone()) {
         return Err(LoadError::OutsideTransaction { aggregate: A::NAME });
     }
-    lock_stream(tx, A::SEQUENCE_NAME).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
+    lock_shared_sequence(tx, A::SEQUENCE_NAME).await.map_err(|source| LoadError::Db { aggregate: A::NAME, source })?;
     // SQLite has no row locks. A `Tx` begins with `BEGIN IMMEDIATE`, which already excludes other writers.
     let query = A::Entity::find_by_id(KeyOf::<A>::from_value_tuple(id)).lock_exclusive();
     let found: Option<A> = read(query, tx, &LatestRows(tx)).await?;
     // PostgreSQL does not lock a missing row.
-    if found.is_some() || is_stream(A::SEQUENCE_NAME) || tx.get_database_backend() != DbBackend::Postgres {
+    if found.is_some() || is_shared_sequence(A::SEQUENCE_NAME) || tx.get_database_backend() != DbBackend::Postgres {
         locks::record(tx, A::SEQUENCE_NAME, &aggregate_id);
     }
     Ok(found)

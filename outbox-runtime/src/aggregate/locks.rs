@@ -9,14 +9,14 @@ use crate::{db::Locks, event::sequence_id};
 
 const ENCLOSED_SAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Records that `db` has locked an aggregate, or its stream, until it ends.
+/// Records that `db` has locked an aggregate, or its shared sequence, until it ends.
 pub(super) fn record(db: &impl OutboxConnection, sequence_name: &'static str, aggregate_id: &str) {
     if let ConnectionKind::Tx(tx) = db.connection_kind() {
         tx.locks().insert((sequence_name, sequence_id(sequence_name, aggregate_id).to_owned()));
     }
 }
 
-/// Returns whether another transaction that awaits the current future has locked the aggregate or its stream.
+/// Returns whether another transaction that awaits the current future has locked the aggregate or its shared sequence.
 pub(super) fn would_wait_forever(
     db: &impl OutboxConnection,
     sequence_name: &'static str,

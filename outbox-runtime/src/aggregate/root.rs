@@ -26,7 +26,7 @@ use crate::{
 pub trait Aggregate: From<Self::Model> + Sized + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
-    /// The aggregate's original name, which identifies its sequences across renames, or `outbox.stream.<name>`.
+    /// The aggregate's original name, which identifies its sequences across renames, or `outbox.shared.<name>`.
     const SEQUENCE_NAME: &'static str;
     #[doc(hidden)]
     const __ROOT_NAME: &'static str;

@@ -18,8 +18,8 @@ use super::{
 };
 use crate::{
     db::ConnectionRef,
-    event::is_stream,
-    store::outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_stream},
+    event::is_shared_sequence,
+    store::outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
     telemetry::span,
 };
 
@@ -29,7 +29,7 @@ use crate::{
 pub struct StoredEvent {
     /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
-    /// The event's position within its aggregate or stream, starting at 1.
+    /// The event's position within its aggregate or shared sequence, starting at 1.
     pub aggregate_sequence: i64,
 }
 
@@ -155,7 +155,9 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
     let work = async move |tx: ConnectionRef<'_>| {
-        lock_stream(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
+        lock_shared_sequence(&tx, A::SEQUENCE_NAME)
+            .await
+            .map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
         match A::__delete(row, tx).await {
             // Only a `nested` delete returns 0. Its hooks have run and may have written data.
             Ok(0) => return Err(SaveError::NotFound { aggregate: A::NAME, root: A::__ROOT_NAME }.into()),
@@ -198,8 +200,8 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
         if let Some(error) = event.payload_error() {
             return Err(SaveError::Payload { event_type, event_id, source: error.clone() });
         }
-        if event.available_at().is_some() && is_stream(A::SEQUENCE_NAME) {
-            return Err(SaveError::ScheduledInStream { event_type, event_id });
+        if event.available_at().is_some() && is_shared_sequence(A::SEQUENCE_NAME) {
+            return Err(SaveError::ScheduledInSharedSequence { event_type, event_id });
         }
     }
     let scope = match db.connection_kind() {
@@ -226,7 +228,7 @@ async fn write_all<A: Aggregate>(
     writes: &[Write],
     tx: ConnectionRef<'_>,
 ) -> Result<Vec<(A::Row, Saved<A::SavedModel>)>, SaveFailure> {
-    lock_stream(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
+    lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
     if roots.len() > 1 {
         in_key_order.sort_by_cached_key(|(_, (root, _))| {

@@ -60,7 +60,7 @@ impl TxPolicy {
 
     /// Sets the initial and maximum delay between attempts. The delay doubles after each attempt, with jitter. Defaults
     /// to 5 ms and 500 ms.
-    pub fn delays(mut self, initial: Duration, max: Duration) -> Self {
+    pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.initial_delay = initial;
         self.max_delay = max.max(initial);
         self

@@ -190,7 +190,7 @@ impl ConsumerBuilder {
                 handler_timeout,
                 shutdown_timeout,
                 max_buffer_bytes,
-                batch,
+                batch_size,
                 join_mid_stream,
                 accept_foreign_events,
                 redelivery_window,
@@ -323,19 +323,19 @@ impl ConsumerBuilder {
     /// logs a warning, closes the connection except on SQLite, and does not batch for 10 seconds.
     ///
     /// Events that are out of order, follow a parked event or have [`effects`](Self::effects) are never batched.
-    pub fn batch(mut self, deliveries: usize) -> Self {
+    pub fn batch_size(mut self, deliveries: usize) -> Self {
         self.config.batch_size = deliveries.clamp(1, 256);
         self
     }
 
-    /// Lets events share a [batch](Self::batch) only if `key` returns the same value for them. `None` gives an event its
-    /// own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
+    /// Lets events share a [batch](Self::batch_size) only if `key` returns the same value for them. `None` gives an
+    /// event its own transaction, as does a panic. Without a key, a batch can contain any events. This does not enable
     /// batching.
     ///
     /// ```
     /// # fn build(db: sea_orm::DatabaseConnection) {
     /// let consumer = outbox_runtime::Consumer::builder(db, "billing")
-    ///     .batch(64)
+    ///     .batch_size(64)
     ///     .batch_key(|event| event.headers.get("tenant").cloned());
     /// # drop(consumer);
     /// # }

@@ -39,7 +39,7 @@ pub struct ConsumerSettings {
     #[serde(deserialize_with = "optional_duration")]
     pub(super) shutdown_timeout: Option<Duration>,
     pub(super) max_buffer_bytes: Option<usize>,
-    pub(super) batch: Option<usize>,
+    pub(super) batch_size: Option<usize>,
     pub(super) join_mid_stream: Option<bool>,
     pub(super) accept_foreign_events: Option<bool>,
     #[serde(deserialize_with = "optional_duration")]

@@ -14,7 +14,7 @@
 pub struct AggregateDescriptor {
     /// The aggregate type stored with each event.
     pub name: &'static str,
-    /// The aggregate's original name, which identifies its sequences across renames, or `outbox.stream.<name>`.
+    /// The aggregate's original name, which identifies its sequences across renames, or `outbox.shared.<name>`.
     pub sequence_name: &'static str,
     /// The Rust path of the root type, for diagnostics.
     pub rust_path: &'static str,

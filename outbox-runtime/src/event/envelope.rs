@@ -24,19 +24,19 @@ const MAX_UNREADABLE_BYTES: usize = 64 << 10;
 /// The producer ID of [foreign](EventContext::is_foreign) events. The ID of an outbox cannot contain a colon.
 pub(crate) const FOREIGN_PRODUCER: &str = "outbox:foreign";
 
-/// The prefix of a stream's sequence name. Must match the macros and `outbox_append`.
-const STREAM_PREFIX: &str = "outbox.stream.";
-/// The ID of the only sequence in a stream.
-pub(crate) const STREAM_ID: &str = "all";
+/// The prefix of a shared sequence's name. Must match the macros and `outbox_append`.
+const SHARED_SEQUENCE_PREFIX: &str = "outbox.shared.";
+/// The ID of every shared sequence.
+pub(crate) const SHARED_SEQUENCE_ID: &str = "all";
 
-/// Returns whether a sequence name is that of a stream, which orders the events of several aggregates.
-pub(crate) fn is_stream(sequence_name: &str) -> bool {
-    sequence_name.starts_with(STREAM_PREFIX)
+/// Returns whether a sequence name is that of a shared sequence, which orders the events of several aggregates.
+pub(crate) fn is_shared_sequence(sequence_name: &str) -> bool {
+    sequence_name.starts_with(SHARED_SEQUENCE_PREFIX)
 }
 
 /// Returns the ID of the sequence that numbers an aggregate's events.
 pub(crate) fn sequence_id<'a>(sequence_name: &str, aggregate_id: &'a str) -> &'a str {
-    if is_stream(sequence_name) { STREAM_ID } else { aggregate_id }
+    if is_shared_sequence(sequence_name) { SHARED_SEQUENCE_ID } else { aggregate_id }
 }
 
 /// The maximum length of a producer ID, in characters.
@@ -79,10 +79,10 @@ pub struct EventContext {
     #[serde(default)]
     pub producer_id: String,
     /// The name of the event's sequence, if it differs from `aggregate_type`, as it does after a rename or in a
-    /// stream.
+    /// shared sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence_name: Option<String>,
-    /// The ID of the event's sequence, if it differs from `aggregate_id`, as it does in a stream.
+    /// The ID of the event's sequence, if it differs from `aggregate_id`, as it does in a shared sequence.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence_id: Option<String>,
     /// The time the event was emitted, by the producer's clock, with microsecond precision.
@@ -119,9 +119,9 @@ impl EventContext {
 pub struct OrderingKey<'a> {
     /// The ID of the outbox that numbers the sequence.
     pub producer_id: &'a str,
-    /// The aggregate's original name, or `outbox.stream.<name>` if the aggregate belongs to a stream.
+    /// The aggregate's original name, or `outbox.shared.<name>` if the aggregate belongs to a shared sequence.
     pub name: &'a str,
-    /// The aggregate's ID, or `all` in a stream.
+    /// The aggregate's ID, or `all` in a shared sequence.
     pub id: &'a str,
 }
 

@@ -35,7 +35,7 @@ pub use envelope::{
     COMPATIBLE_VERSION_HEADER, Envelope, EventContext, Headers, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE,
     MAX_PRODUCER_ID, OrderingKey, REPLAY_HEADER, SKIPPED_EVENT, UNREADABLE_EVENT,
 };
-pub(crate) use envelope::{FOREIGN_PRODUCER, STREAM_ID, is_stream, sequence_id};
+pub(crate) use envelope::{FOREIGN_PRODUCER, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id};
 pub(crate) use error::chain;
 pub use error::{BoxError, DecodeError};
 pub(crate) use headers::HeaderBuilder;

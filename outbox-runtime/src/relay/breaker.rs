@@ -242,7 +242,7 @@ impl Breaker {
             PublishError::Unavailable { retry_after, .. } => {
                 let count = self.count_type_failure(key, started_at, now).max(self.count_aggregate_failure(key));
                 if count >= ISOLATION_THRESHOLD {
-                    let policy = RetryPolicy::default().delays(config.backoff_min, config.backoff_max);
+                    let policy = RetryPolicy::default().backoff(config.backoff_min, config.backoff_max);
                     return Failure::Isolated(policy.delay_forever(count - ISOLATION_THRESHOLD + 1));
                 }
                 *retry_after

@@ -2,14 +2,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{error::RelayError, poison::PoisonPolicy, status::Quarantined};
+use super::{error::RelayError, poison::QuarantinePolicy, status::Quarantined};
 use crate::{
     backoff::RetryPolicy,
     db::Dialect,
     retention::{CleanupConfig, Retention, SharedSink},
 };
 
-const MAX_BATCH: usize = 1_000_000;
+const MAX_FETCH_SIZE: usize = 1_000_000;
 
 type QuarantineCallback = Arc<dyn Fn(&Quarantined) + Send + Sync>;
 
@@ -20,7 +20,7 @@ pub(super) struct RelayConfig {
     pub(super) lease: Duration,
     pub(super) publish_timeout: Duration,
     pub(super) shutdown_timeout: Option<Duration>,
-    pub(super) batch: usize,
+    pub(super) fetch_size: usize,
     pub(super) max_buffer_bytes: usize,
     pub(super) max_in_flight: usize,
     pub(super) poll_min: Duration,
@@ -29,7 +29,7 @@ pub(super) struct RelayConfig {
     pub(super) backoff_max: Duration,
     pub(super) rejection_threshold: usize,
     pub(super) retries: RetryPolicy,
-    pub(super) poison: PoisonPolicy,
+    pub(super) quarantine_policy: QuarantinePolicy,
     #[debug(skip)]
     pub(super) on_quarantine: Option<QuarantineCallback>,
     pub(super) retention: Option<Retention>,
@@ -46,7 +46,7 @@ impl Default for RelayConfig {
             lease: Duration::from_secs(15),
             publish_timeout: Duration::from_secs(10),
             shutdown_timeout: None,
-            batch: 2_000,
+            fetch_size: 2_000,
             max_buffer_bytes: 64 << 20,
             max_in_flight: 256,
             poll_min: Duration::from_millis(5),
@@ -55,7 +55,7 @@ impl Default for RelayConfig {
             backoff_max: Duration::from_secs(30),
             rejection_threshold: 50,
             retries: RetryPolicy::default(),
-            poison: PoisonPolicy::default(),
+            quarantine_policy: QuarantinePolicy::default(),
             on_quarantine: None,
             retention: None,
             audit_publications: false,
@@ -98,8 +98,8 @@ impl RelayConfig {
                 "the publish timeout ({publish_timeout:?}) must be greater than zero, longer than the client's timeout \
                  ({client}) and shorter than four fifths of the lease ({lease:?})"
             )
-        } else if self.batch > MAX_BATCH {
-            format!("`batch` is {}, but must not exceed {MAX_BATCH}", self.batch)
+        } else if self.fetch_size > MAX_FETCH_SIZE {
+            format!("`fetch_size` is {}, but must not exceed {MAX_FETCH_SIZE}", self.fetch_size)
         } else if self.poll_min.is_zero() || self.backoff_min.is_zero() {
             "minimum poll interval and initial backoff must be greater than zero".into()
         } else if self.relay_id.as_ref().is_some_and(|id| id.is_empty() || id.contains('\0')) {

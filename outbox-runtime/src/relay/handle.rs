@@ -16,7 +16,7 @@ use super::{
     driver::{Driver, Signals},
     error::RelayError,
     executor::Executor,
-    poison::PoisonPolicy,
+    poison::QuarantinePolicy,
     settings::RelaySettings,
     state::RelayState,
     status::{Quarantined, RelayStatus},
@@ -196,12 +196,12 @@ impl<P: Publisher> RelayBuilder<P> {
                 lease,
                 publish_timeout,
                 shutdown_timeout,
-                batch,
+                fetch_size,
                 max_buffer_bytes,
                 max_in_flight,
                 rejection_threshold,
                 retries,
-                poison,
+                quarantine_policy,
                 retention,
                 audit_publications,
                 cleanup_config
@@ -263,8 +263,8 @@ impl<P: Publisher> RelayBuilder<P> {
     ///
     /// The relay buffers about three times this number, plus 256 retries, unless it reaches
     /// [`max_buffer_bytes`](Self::max_buffer_bytes) first.
-    pub fn batch(mut self, events: usize) -> Self {
-        self.config.batch = events.max(1);
+    pub fn fetch_size(mut self, events: usize) -> Self {
+        self.config.fetch_size = events.max(1);
         self
     }
 
@@ -324,9 +324,9 @@ impl<P: Publisher> RelayBuilder<P> {
     }
 
     /// Sets the policy for events that are rejected permanently or exhaust their retries. Defaults to
-    /// [`PoisonPolicy::Quarantine`].
-    pub fn poison(mut self, policy: PoisonPolicy) -> Self {
-        self.config.poison = policy;
+    /// [`QuarantinePolicy::Quarantine`].
+    pub fn quarantine_policy(mut self, policy: QuarantinePolicy) -> Self {
+        self.config.quarantine_policy = policy;
         self
     }
 

@@ -14,7 +14,7 @@ pub(super) const PROBE_SEARCH_READS: u32 = 32;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    pub(super) batch: usize,
+    pub(super) fetch_size: usize,
     pub(super) bytes: usize,
     pub(super) routes: usize,
 }
@@ -26,7 +26,7 @@ impl Limits {
     /// limit allows for that, so that the next read overlaps with publishing.
     pub(super) fn high_watermark(self, lanes: usize, open_circuits: usize) -> usize {
         let unavailable = if self.routes > 1 { open_circuits * (self.max_heads() + RESERVED_HEADS) } else { 0 };
-        self.batch + lanes.min(self.batch / 8) + unavailable
+        self.fetch_size + lanes.min(self.fetch_size / 8) + unavailable
     }
 
     /// Returns the size of the events of available routes above which reads pause.
@@ -42,7 +42,7 @@ impl Limits {
     /// Returns how many aggregates to buffer for an unavailable route. This grows with the number that have failed, so
     /// that probes eventually reach the aggregates after them.
     pub(super) fn probe_candidates(self, failing_aggregates: usize) -> usize {
-        ((self.batch / 8 + 1).min(64) + failing_aggregates).min(self.max_heads())
+        ((self.fetch_size / 8 + 1).min(64) + failing_aggregates).min(self.max_heads())
     }
 
     /// Several unavailable routes share about half a batch.

@@ -27,6 +27,6 @@ mod types;
 
 pub use error::RelayError;
 pub use handle::{Relay, RelayBuilder};
-pub use poison::PoisonPolicy;
+pub use poison::QuarantinePolicy;
 pub use settings::RelaySettings;
 pub use status::{Quarantined, RelayStatus};

@@ -17,12 +17,12 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 /// How a relay handles an event that is rejected permanently or has exhausted its retries.
 ///
 /// Later events of the same aggregate wait until the event is published or skipped. Other aggregates are unaffected.
-/// Set with [`RelayBuilder::poison`](crate::RelayBuilder::poison).
+/// Set with [`RelayBuilder::quarantine_policy`](crate::RelayBuilder::quarantine_policy).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 #[doc(alias("dead letter", "DLQ", "poison message"))]
-pub enum PoisonPolicy {
+pub enum QuarantinePolicy {
     /// Keeps the event until an operator retries, replaces or skips it through [`admin::repair`](crate::admin::repair).
     #[default]
     Quarantine,
@@ -33,7 +33,7 @@ pub enum PoisonPolicy {
     Skip,
 }
 
-impl PoisonPolicy {
+impl QuarantinePolicy {
     /// Decides what follows the rejection of attempt number `attempt`. `reason` is the text of `error`.
     pub(super) fn decide(
         self,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::poison::PoisonPolicy;
+use super::poison::QuarantinePolicy;
 use crate::{
     backoff::RetryPolicy,
     retention::{CleanupConfig, Retention},
@@ -22,7 +22,7 @@ use crate::{
 ///     "lease": "30s",
 ///     "poll": { "max": "500ms" },
 ///     "retries": { "max_attempts": 5 },
-///     "poison": "retry-forever",
+///     "quarantine_policy": "retry-forever",
 ///     "retention": "30d",
 /// }))?;
 /// # Ok::<(), serde_json::Error>(())
@@ -38,12 +38,12 @@ pub struct RelaySettings {
     pub(super) publish_timeout: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) shutdown_timeout: Option<Duration>,
-    pub(super) batch: Option<usize>,
+    pub(super) fetch_size: Option<usize>,
     pub(super) max_buffer_bytes: Option<usize>,
     pub(super) max_in_flight: Option<usize>,
     pub(super) rejection_threshold: Option<usize>,
     pub(super) retries: Option<RetryPolicy>,
-    pub(super) poison: Option<PoisonPolicy>,
+    pub(super) quarantine_policy: Option<QuarantinePolicy>,
     pub(super) retention: Option<Retention>,
     pub(super) audit_publications: Option<bool>,
     pub(super) cleanup_config: Option<CleanupConfig>,

@@ -93,13 +93,13 @@ impl RelayState {
         let Topology { dialect, lanes, routes, max_batch_size } = topology;
         Self {
             id,
-            limits: Limits { batch: config.batch, bytes: config.max_buffer_bytes, routes },
+            limits: Limits { fetch_size: config.fetch_size, bytes: config.max_buffer_bytes, routes },
             leases: Leases::new(&config, lanes, now),
             standby: Standby::new(config.lease),
             scanner: Scanner::new(&config, dialect, now),
-            buffer: Buffer::new(config.batch / 4, routes, max_batch_size),
+            buffer: Buffer::new(config.fetch_size / 4, routes, max_batch_size),
             breakers: (0..routes).map(|_| Breaker::default()).collect(),
-            completions: Completions::new(config.batch),
+            completions: Completions::new(config.fetch_size),
             holds: Holds::new(config.read_bytes(), now),
             commands: VecDeque::new(),
             next_route: 0,
@@ -475,7 +475,7 @@ impl RelayState {
     /// Returns whether the buffer has space, and further events could be published or used as probes.
     fn needs_events(&self) -> bool {
         // Acknowledged events only keep their IDs in memory.
-        let acknowledged = self.completions.len().min(self.config.batch.saturating_mul(2));
+        let acknowledged = self.completions.len().min(self.config.fetch_size.saturating_mul(2));
         !self.is_stopping()
             && self.leases.active().next().is_some()
             && self.buffer.len().saturating_sub(acknowledged) <= self.high_watermark()
@@ -689,7 +689,7 @@ impl RelayState {
             }
             let waiting = || self.buffer.waiting_for(route);
             let quota = if self.breakers.len() == 1 {
-                Quota::Events(self.config.batch.saturating_sub(self.buffer.len()))
+                Quota::Events(self.config.fetch_size.saturating_sub(self.buffer.len()))
             } else {
                 Quota::Heads((self.probe_candidates(breaker) + RESERVED_HEADS).saturating_sub(waiting().count()))
             };
@@ -709,7 +709,7 @@ impl RelayState {
                 && waiting().all(|(key, _)| breaker.is_failing_type(key));
         }
         outage == Outage::Started
-            || (self.buffer.len() > self.config.batch / 2 && waiting().any(|(_, length)| length > 1))
+            || (self.buffer.len() > self.config.fetch_size / 2 && waiting().any(|(_, length)| length > 1))
             || waiting().count() > self.probe_candidates(breaker) + RESERVED_HEADS
     }
 }
@@ -869,7 +869,8 @@ impl RelayState {
         tracing::warn!(relay = %self.id, %event_id, attempt, error = text, "event rejected; holding aggregate");
         self.status.rejected += 1;
         metrics::count(metrics::REJECTED, 1);
-        let decision = self.config.poison.decide(&self.config.retries, &head.envelope, attempt, error, &text);
+        let decision =
+            self.config.quarantine_policy.decide(&self.config.retries, &head.envelope, attempt, error, &text);
         self.hold(key, failed, decision, Some(text));
     }
 

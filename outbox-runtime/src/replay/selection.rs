@@ -30,7 +30,8 @@ impl Selection {
     /// If the aggregate was renamed, any of its names selects the events from both before and after the rename. A name
     /// other than the original is recognized only while the log contains an event with that name.
     ///
-    /// If the aggregate belongs to a stream, this selects the whole stream, so that consumers see no gaps.
+    /// If the aggregate belongs to a shared sequence, this selects the whole shared sequence, so that consumers see no
+    /// gaps.
     pub fn of(aggregate_type: impl Into<String>) -> Self {
         Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }

@@ -4,7 +4,7 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use super::{config::ReplayConfig, error::ReplayError, gaps};
-use crate::event::{STREAM_ID, is_stream};
+use crate::event::{SHARED_SEQUENCE_ID, is_shared_sequence};
 use crate::store::outbox::replays::{self, Checkpoint, ClaimError, ReplaySpec, ReplayState};
 
 /// Creates and leases a replay, and closes the rebuild that it replaces.
@@ -14,11 +14,11 @@ pub(super) async fn create(
     spec: ReplaySpec,
     config: &ReplayConfig,
 ) -> Result<Checkpoint, ReplayError> {
-    if spec.sequence_name.as_deref().is_some_and(is_stream)
-        && spec.sequence_id.as_ref().is_some_and(|id| id != STREAM_ID)
+    if spec.sequence_name.as_deref().is_some_and(is_shared_sequence)
+        && spec.sequence_id.as_ref().is_some_and(|id| id != SHARED_SEQUENCE_ID)
     {
         return Err(ReplayError::InvalidConfig(
-            "cannot select one aggregate of a stream; omit the aggregate ID".into(),
+            "cannot select one aggregate of a shared sequence; omit the aggregate ID".into(),
         ));
     }
     let replaced = claim_replaced(db, &spec, config).await?;

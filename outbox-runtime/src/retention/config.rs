@@ -20,13 +20,13 @@ use crate::settings::{apply_settings, optional_duration};
 #[derive(Clone, Copy, Debug)]
 pub struct CleanupConfig {
     pub(super) interval: Duration,
-    pub(super) batch: u32,
+    pub(super) delete_batch_size: u32,
     pause_factor: u32,
 }
 
 impl Default for CleanupConfig {
     fn default() -> Self {
-        Self { interval: Duration::from_mins(1), batch: 1_000, pause_factor: 4 }
+        Self { interval: Duration::from_mins(1), delete_batch_size: 1_000, pause_factor: 4 }
     }
 }
 
@@ -43,8 +43,8 @@ impl CleanupConfig {
     ///
     /// Defaults to 1,000. Clamped to between 1 and 10,000. Archiving loads a whole batch into memory, so use a smaller
     /// value for large payloads.
-    pub fn batch(mut self, rows: u32) -> Self {
-        self.batch = rows.clamp(1, 10_000);
+    pub fn delete_batch_size(mut self, rows: u32) -> Self {
+        self.delete_batch_size = rows.clamp(1, 10_000);
         self
     }
 
@@ -67,14 +67,14 @@ impl CleanupConfig {
 struct CleanupSettings {
     #[serde(deserialize_with = "optional_duration")]
     interval: Option<Duration>,
-    batch: Option<u32>,
+    delete_batch_size: Option<u32>,
     pause_factor: Option<u32>,
 }
 
 impl<'de> Deserialize<'de> for CleanupConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (settings, mut config) = (CleanupSettings::deserialize(deserializer)?, Self::default());
-        apply_settings!(config, settings, [interval, batch, pause_factor]);
+        apply_settings!(config, settings, [interval, delete_batch_size, pause_factor]);
         Ok(config)
     }
 }

@@ -85,8 +85,10 @@ pub(super) async fn run(
         }
         let started_at = Instant::now();
         let batch = match target {
-            Target::Log { .. } => quiet(log::scan(lease, retention_ms, horizon, &cursor, config.batch)).await?,
-            Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.batch)).await?,
+            Target::Log { .. } => {
+                quiet(log::scan(lease, retention_ms, horizon, &cursor, config.delete_batch_size)).await?
+            }
+            Target::Inbox => quiet(inbox::scan(lease, retention_ms, &cursor, config.delete_batch_size)).await?,
         };
         let mut ids = batch.deletable;
         if let Target::Log { sink: Some(sink) } = target

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::event::{
     AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, has_type,
-    is_stream, to_payload,
+    is_shared_sequence, to_payload,
 };
 
 /// An invalid saga definition, returned by [`SagaBuilder::build`].
@@ -367,8 +367,8 @@ fn saga_problem(definition: &Definition) -> Option<&'static str> {
     let name = definition.name;
     Some(if !is_valid_name(name) {
         INVALID_NAME
-    } else if is_stream(name) {
-        "the prefix `outbox.stream.` is reserved"
+    } else if is_shared_sequence(name) {
+        "the prefix `outbox.shared.` is reserved"
     } else if AggregateDescriptor::all().any(|aggregate| aggregate.name == name || aggregate.sequence_name == name) {
         "an aggregate has the same name; choose another name"
     } else if !definition.subscriptions.iter().any(|subscription| matches!(subscription.trigger, Trigger::Start(_))) {

@@ -27,7 +27,7 @@ async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), Handler
 
 /// Exercises delivery, deduplication, gaps, retries, quarantine and batching.
 async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
-    let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch(10).on(handle);
+    let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch_size(10).on(handle);
     let mut status = consumer.status();
     let (mut broker, source) = Broker::new();
     let running = tokio::spawn(consumer.run(source));

@@ -10,8 +10,8 @@ use std::{
 
 use chrono::Utc;
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Envelope, Notifications, PoisonPolicy, PublishError, Relay,
-    RelayStatus, Retention,
+    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Envelope, Notifications, PublishError, QuarantinePolicy,
+    Relay, RelayStatus, Retention,
     admin::{
         Sampler,
         repair::{self, RepairFilter, Target},
@@ -121,11 +121,11 @@ async fn run_cleanup(fixture: &RoleFixture, Client { db, .. }: &Client) {
     assert_eq!((owner.rows("outbox_events").await, owner.rows("outbox_published").await), (0, 0));
 }
 
-/// Exercises `PoisonPolicy::Skip`.
+/// Exercises `QuarantinePolicy::Skip`.
 async fn skip_poison_event(fixture: &RoleFixture, Client { db, .. }: &Client) {
     save_orders(&fixture.db, 1, 15).await;
     let publisher = rejecting_publisher(&Arc::new(AtomicBool::new(true)));
-    let relay = fast_relay(db, publisher).poison(PoisonPolicy::Skip).start().await.unwrap();
+    let relay = fast_relay(db, publisher).quarantine_policy(QuarantinePolicy::Skip).start().await.unwrap();
     wait_for_relay(&relay, |status| status.published == 15).await;
     relay.stop().await.unwrap();
     assert_eq!(fixture.db.rows("outbox_repairs").await, 1);

@@ -186,7 +186,7 @@ fn spawn_consumer(
             }
             record_effect(OrderEvent::Raised(event), delivery, tx).await
         });
-    tokio::spawn(if variant == Variant::Batched { consumer.batch(64) } else { consumer }.run(deliveries))
+    tokio::spawn(if variant == Variant::Batched { consumer.batch_size(64) } else { consumer }.run(deliveries))
 }
 
 pub(crate) async fn record_effect(event: OrderEvent, delivery: Delivery, tx: &Tx) -> Result<(), HandlerError> {

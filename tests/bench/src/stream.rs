@@ -1,4 +1,4 @@
-//! Compares saving to a stream with ordering per aggregate, and with the same SQL by hand. PostgreSQL only.
+//! Compares saving to a shared sequence with ordering per aggregate, and with the same SQL by hand. PostgreSQL only.
 #![allow(unreachable_pub, reason = "SeaORM's derives require a public model")]
 
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::{
     report::{Case, Goal, IS_SET, RunOptions},
 };
 
-#[aggregate(entity = order, name = "bench_entry", stream = "bench", events(Placed))]
+#[aggregate(entity = order, name = "bench_entry", sequence = "bench", events(Placed))]
 pub struct Entry;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -37,7 +37,7 @@ enum Variant {
     PerAggregate,
 }
 
-/// The library's statements that lock the stream, insert the row and append the event.
+/// The library's statements that lock the shared sequence, insert the row and append the event.
 type Statements = [String; 3];
 
 pub(crate) async fn run(StreamArguments { millis, options }: &StreamArguments) -> Result<()> {
@@ -104,7 +104,7 @@ async fn capture(url: &str) -> Result<Statements> {
 }
 
 async fn save_by_hand(db: &DatabaseConnection, [lock, insert, append]: &Statements) -> Result<()> {
-    const SEQUENCE: &str = "outbox.stream.bench";
+    const SEQUENCE: &str = "outbox.shared.bench";
     let (id, payload) = (Uuid::now_v7(), serde_json::to_value(placed())?);
     let mut tx = db.get_postgres_connection_pool().begin().await?;
     sqlx::query(AssertSqlSafe(&**lock)).bind(SEQUENCE).bind("all").execute(&mut *tx).await?;

@@ -4,7 +4,7 @@ use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent};
+use super::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Request};
 use crate::{
     admin::error::AdminError,
     event::{Envelope, EventContext, OrderingKey, SKIPPED_EVENT, reset_compatible_version},
@@ -19,16 +19,16 @@ pub(super) async fn list(
     consumer: &str,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, AdminError> {
-    Ok(repair::list(db, consumer, after, limit).await?.into_iter().map(stuck_event).collect())
+) -> Result<Vec<QuarantinedEvent>, AdminError> {
+    Ok(repair::list(db, consumer, after, limit).await?.into_iter().map(quarantined_event).collect())
 }
 
 pub(super) async fn find(
     db: &DatabaseConnection,
     consumer: &str,
     event_id: Uuid,
-) -> Result<Option<StuckEvent>, AdminError> {
-    Ok(repair::find(db, consumer, event_id).await?.map(stuck_event))
+) -> Result<Option<QuarantinedEvent>, AdminError> {
+    Ok(repair::find(db, consumer, event_id).await?.map(quarantined_event))
 }
 
 pub(super) async fn check(
@@ -183,13 +183,13 @@ fn context_from_columns(row: &ParkedRow) -> EventContext {
     context
 }
 
-fn stuck_event(row: ParkedRow) -> StuckEvent {
+fn quarantined_event(row: ParkedRow) -> QuarantinedEvent {
     let headers = row.envelope.as_ref().ok().map(|envelope| envelope.context.headers.clone());
     let (event_type, schema_version, payload, decode_error) = match row.envelope {
         Ok(envelope) => (envelope.event_type, envelope.schema_version, envelope.payload, None),
         Err(error) => (String::new(), 0, Value::Null, Some(error)),
     };
-    StuckEvent {
+    QuarantinedEvent {
         sequence_name: None,
         event_id: row.event_id,
         aggregate_type: row.aggregate_type,

@@ -1,7 +1,7 @@
 //! Repairs of events that a relay could not publish or a consumer could not apply.
 //!
-//! A stuck event blocks only the later events of its own aggregate, which follow in order once it is repaired. A repair
-//! keeps the event's ID and sequence. It is stored in the database and does not wait for a relay or consumer.
+//! A quarantined event blocks only the later events of its own aggregate, which follow in order once it is repaired. A
+//! repair keeps the event's ID and sequence. It is stored in the database and does not wait for a relay or consumer.
 //!
 //! - [`Target::Outbox`]: a relay picks up the repair immediately if it runs in the same process, and otherwise within
 //!   three seconds. The log keeps the original. If an attempt is in flight during the repair, the broker may receive
@@ -30,13 +30,13 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::types::Request;
-pub use self::types::{Audit, Change, Reason, RepairFilter, Replacement, StuckEvent, Target};
+pub use self::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target};
 use super::error::AdminError;
 use crate::store::{self, stats::backlog};
 
 const COUNT_PAGE_SIZE: u32 = 1_000;
 
-/// Returns up to `limit` stuck events with IDs greater than `after`, ordered by ID.
+/// Returns up to `limit` quarantined events with IDs greater than `after`, ordered by ID.
 ///
 /// These are the quarantined events of the outbox or the parked events of a consumer. Events that are only blocked by
 /// an earlier event are omitted.
@@ -48,14 +48,14 @@ pub async fn list(
     target: Target<'_>,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, AdminError> {
+) -> Result<Vec<QuarantinedEvent>, AdminError> {
     match target {
         Target::Outbox => outbox::list(db, after, limit).await,
         Target::Consumer(consumer) => inbox::list(db, consumer, after, limit).await,
     }
 }
 
-/// Returns the event if it is stuck.
+/// Returns the event if it is quarantined.
 ///
 /// Unlike [`list`], this includes outbox events that are still being retried, because they can be repaired too.
 ///
@@ -65,7 +65,7 @@ pub async fn find(
     db: &DatabaseConnection,
     target: Target<'_>,
     event_id: Uuid,
-) -> Result<Option<StuckEvent>, AdminError> {
+) -> Result<Option<QuarantinedEvent>, AdminError> {
     match target {
         Target::Outbox => outbox::find(db, event_id).await,
         Target::Consumer(consumer) => inbox::find(db, consumer, event_id).await,
@@ -74,13 +74,13 @@ pub async fn find(
 
 /// Repairs one event and records `audit`.
 ///
-/// Pass the [`revision`](StuckEvent::revision) that you have read, so that a repeated request or an outdated page
+/// Pass the [`revision`](QuarantinedEvent::revision) that you have read, so that a repeated request or an outdated page
 /// cannot overwrite another repair. `None` repairs any revision.
 ///
 /// # Errors
 /// In addition to the errors listed for each [`Change`], returns:
 ///
-/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the event is not stuck,
+/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the event is not quarantined,
 /// - [`AdminError::Changed`] if the revision differs,
 /// - [`AdminError::BeingRebuilt`] during a rebuild of the consumer,
 /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
@@ -90,9 +90,9 @@ pub async fn find(
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {}
 /// use order::OrderPlaced;
-/// use outbox_runtime::admin::{AdminError, repair::{self, Audit, Change, Replacement, StuckEvent, Target}};
+/// use outbox_runtime::admin::{AdminError, repair::{self, Audit, Change, Replacement, QuarantinedEvent, Target}};
 ///
-/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &StuckEvent) -> Result<(), AdminError> {
+/// async fn fix_total(db: &sea_orm::DatabaseConnection, event: &QuarantinedEvent) -> Result<(), AdminError> {
 ///     let change = Change::Replace(Replacement::from_event(&OrderPlaced { total_cents: 0 })?);
 ///     let audit = Audit::new("ada", "the total was negative");
 ///     repair::apply(db, Target::Outbox, event.event_id, Some(event.revision), change, audit).await
@@ -134,7 +134,7 @@ pub async fn check(
     }
 }
 
-/// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind a stuck event.
+/// Returns the sequence number and ID of up to `limit` events that `consumer` has parked behind a quarantined event.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if a query fails.
@@ -165,7 +165,7 @@ pub async fn retry_all(
     }
 }
 
-/// Counts the events that [`retry_all`] would retry. This may read every stuck event of `target`.
+/// Counts the events that [`retry_all`] would retry. This may read every quarantined event of `target`.
 ///
 /// # Errors
 /// Returns [`AdminError::UnsupportedFilter`] or [`AdminError::Store`].

@@ -4,10 +4,10 @@ use sea_orm::DatabaseConnection;
 use serde_json::json;
 use uuid::Uuid;
 
-use super::types::{Audit, Change, Reason, RepairFilter, Replacement, Request, StuckEvent};
+use super::types::{Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Request};
 use crate::{
     admin::error::AdminError,
-    event::is_stream,
+    event::is_shared_sequence,
     notify::signal,
     store::outbox::{
         names,
@@ -19,12 +19,12 @@ pub(super) async fn list(
     db: &DatabaseConnection,
     after: Option<Uuid>,
     limit: u32,
-) -> Result<Vec<StuckEvent>, AdminError> {
-    Ok(repair::list(db, after, limit).await?.into_iter().map(stuck_event).collect())
+) -> Result<Vec<QuarantinedEvent>, AdminError> {
+    Ok(repair::list(db, after, limit).await?.into_iter().map(quarantined_event).collect())
 }
 
-pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<StuckEvent>, AdminError> {
-    Ok(repair::find(db, event_id).await?.map(stuck_event))
+pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<QuarantinedEvent>, AdminError> {
+    Ok(repair::find(db, event_id).await?.map(quarantined_event))
 }
 
 pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
@@ -122,13 +122,13 @@ async fn lock(db: &DatabaseConnection, request: Request<'_>) -> Result<RepairTra
     Ok(tx)
 }
 
-fn stuck_event(row: QuarantinedRow) -> StuckEvent {
+fn quarantined_event(row: QuarantinedRow) -> QuarantinedEvent {
     let (event_type, version, payload) = row.event.unwrap_or_default();
-    StuckEvent {
+    QuarantinedEvent {
         event_id: row.event_id,
         aggregate_type: row
             .aggregate_type
-            .filter(|_| is_stream(&row.sequence_name))
+            .filter(|_| is_shared_sequence(&row.sequence_name))
             .unwrap_or_else(|| row.sequence_name.clone()),
         sequence_name: Some(row.sequence_name),
         aggregate_id: row.aggregate_id,

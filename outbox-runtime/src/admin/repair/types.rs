@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// The side on which an event is stuck.
+/// The side on which an event is quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target<'a> {
     /// Events that a relay could not publish.
@@ -82,7 +82,7 @@ pub enum Change {
 pub(super) struct Request<'a> {
     pub(super) event_id: Uuid,
     pub(super) audit: Audit<'a>,
-    /// The required [`StuckEvent::revision`], if any.
+    /// The required [`QuarantinedEvent::revision`], if any.
     pub(super) revision: Option<i64>,
 }
 
@@ -162,9 +162,9 @@ impl Replacement {
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct RepairFilter<'a> {
-    /// Matches [`StuckEvent::aggregate_type`].
+    /// Matches [`QuarantinedEvent::aggregate_type`].
     pub aggregate_type: Option<&'a str>,
-    /// Matches [`StuckEvent::event_type`]. Only supported for [`Target::Outbox`].
+    /// Matches [`QuarantinedEvent::event_type`]. Only supported for [`Target::Outbox`].
     pub event_type: Option<&'a str>,
 }
 
@@ -177,7 +177,7 @@ impl RepairFilter<'_> {
         Ok(())
     }
 
-    pub(super) fn matches(&self, event: &StuckEvent) -> bool {
+    pub(super) fn matches(&self, event: &QuarantinedEvent) -> bool {
         matches!(event.reason, Reason::Rejected | Reason::ReplacementRejected | Reason::Quarantined)
             && self
                 .aggregate_type
@@ -187,10 +187,12 @@ impl RepairFilter<'_> {
 }
 
 /// An event that a relay could not publish or a consumer could not apply.
+///
+/// This includes parked events that may still be applied without a repair. See [`Reason`].
 #[derive(Clone, derive_more::Debug, PartialEq)]
 #[non_exhaustive]
 #[doc(alias("dead letter", "DLQ"))]
-pub struct StuckEvent {
+pub struct QuarantinedEvent {
     /// Unique ID of the event.
     pub event_id: Uuid,
     /// The name under which the aggregate's sequence is tracked.
@@ -209,7 +211,7 @@ pub struct StuckEvent {
     /// The headers of a parked event, unless its envelope is corrupt. Always `None` for the outbox.
     #[debug(skip)]
     pub headers: Option<Headers>,
-    /// Why the event is stuck.
+    /// Why the event is quarantined.
     pub reason: Reason,
     /// The number of attempts since the last repair.
     pub attempts: u32,
@@ -226,7 +228,7 @@ pub struct StuckEvent {
     pub(super) sequence_name: Option<String>,
 }
 
-/// Why an event is stuck. The first two variants apply to the outbox, the others to consumers.
+/// Why an event is quarantined. The first two variants apply to the outbox, the others to consumers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use super::{
     config::{RelayConfig, Topology},
-    poison::PoisonPolicy,
+    poison::QuarantinePolicy,
     state::RelayState,
     types::{Batch, Command, Input, Operation},
 };
@@ -113,7 +113,7 @@ impl Simulation {
             lease: LEASE,
             publish_timeout: LEASE / 2,
             shutdown_timeout: pick([None, Some(LEASE / 5)]),
-            batch: pick([1, 2, 4, 8, 16, 64]),
+            fetch_size: pick([1, 2, 4, 8, 16, 64]),
             max_buffer_bytes: pick([0, 4_000, 16_000, usize::MAX, usize::MAX]),
             max_in_flight: pick([1, 3, 16]),
             poll_min: LEASE / 20,
@@ -121,8 +121,12 @@ impl Simulation {
             backoff_min: LEASE / 50,
             backoff_max: LEASE / 2,
 
-            retries: RetryPolicy::default().max_attempts(pick([1, 2, 5])).delays(LEASE / 100, LEASE / 2),
-            poison: pick([PoisonPolicy::Quarantine, PoisonPolicy::RetryForever, PoisonPolicy::Skip]),
+            retries: RetryPolicy::default().max_attempts(pick([1, 2, 5])).backoff(LEASE / 100, LEASE / 2),
+            quarantine_policy: pick([
+                QuarantinePolicy::Quarantine,
+                QuarantinePolicy::RetryForever,
+                QuarantinePolicy::Skip,
+            ]),
             ..RelayConfig::default()
         };
         let topology = Topology {

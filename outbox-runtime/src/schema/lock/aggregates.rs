@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::error::LockProblem;
-use crate::event::{AggregateDescriptor, is_stream};
+use crate::event::{AggregateDescriptor, is_shared_sequence};
 
 const FILE_NAME: &str = "aggregates.txt";
 
@@ -46,10 +46,11 @@ pub(super) fn check_aggregate_names(directory: &Path, add_missing: bool, problem
     }
 }
 
-/// Returns the aggregate's line in the file. Members of a stream have a line each, so that none can leave unnoticed.
+/// Returns the aggregate's line in the file. Members of a shared sequence have a line each, so that none can leave
+/// unnoticed.
 fn locked_name(aggregate: &AggregateDescriptor) -> String {
     let AggregateDescriptor { name, sequence_name, .. } = aggregate;
-    if is_stream(sequence_name) { format!("{name} in {sequence_name}") } else { (*sequence_name).to_owned() }
+    if is_shared_sequence(sequence_name) { format!("{name} in {sequence_name}") } else { (*sequence_name).to_owned() }
 }
 
 /// Reports sequence names that are used by more aggregates than the file has lines for.

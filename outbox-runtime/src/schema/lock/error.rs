@@ -363,7 +363,7 @@ pub enum LockProblem {
     /// No aggregate uses a locked sequence name any more.
     #[error(
         "locked aggregate name `{name}` is no longer used; if the aggregate was renamed, add `formerly = \"{name}\"` \
-         so that its sequences do not restart at 1; if it was deleted or its `stream` changed, remove the name \
+         so that its sequences do not restart at 1; if it was deleted or its `sequence` changed, remove the name \
          from {}",
         .path.display()
     )]

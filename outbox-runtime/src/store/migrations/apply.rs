@@ -46,7 +46,7 @@ pub enum MigrateError {
     /// An aggregate's original name differs from the one in `outbox_aggregates`, so it would start a second sequence.
     #[error(
         "cannot declare aggregate `{aggregate}`: its original name is `{declared}` in `outbox_aggregates`, but \
-         `{sequence_name}` in this program; correct `formerly` or `stream`, or delete the row if it is wrong"
+         `{sequence_name}` in this program; correct `formerly` or `sequence`, or delete the row if it is wrong"
     )]
     #[non_exhaustive]
     AggregateConflict {

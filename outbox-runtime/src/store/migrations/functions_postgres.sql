@@ -17,8 +17,8 @@ BEGIN
     RAISE invalid_parameter_value USING
       MESSAGE = format('cannot declare aggregate type %L: names must match %s', declared, pattern);
   END IF;
-  IF declared LIKE 'outbox.stream.%' THEN
-    RAISE invalid_parameter_value USING MESSAGE = 'cannot declare aggregate type: the prefix "outbox.stream." is reserved';
+  IF declared LIKE 'outbox.shared.%' THEN
+    RAISE invalid_parameter_value USING MESSAGE = 'cannot declare aggregate type: the prefix "outbox.shared." is reserved';
   END IF;
   IF EXISTS (SELECT FROM outbox_aggregates WHERE aggregate_type = declared AND sequence_name = original) THEN
     RETURN;
@@ -122,7 +122,7 @@ BEGIN
     RAISE object_not_in_prerequisite_state USING
       MESSAGE = 'cannot append event: outbox_meta is empty; finish the migration and retry the transaction';
   END IF;
-  key_id := CASE WHEN original LIKE 'outbox.stream.%' THEN 'all' ELSE aggregate_id END;
+  key_id := CASE WHEN original LIKE 'outbox.shared.%' THEN 'all' ELSE aggregate_id END;
   -- This row stays locked until the transaction ends, as it does after a save.
   INSERT INTO outbox_sequences AS s (sequence_name, sequence_id, last_sequence) VALUES (original, key_id, 1)
   ON CONFLICT (sequence_name, sequence_id) DO UPDATE SET last_sequence = s.last_sequence + 1

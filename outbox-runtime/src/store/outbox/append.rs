@@ -17,7 +17,7 @@ use crate::{
         },
         mysql_number,
     },
-    event::{Headers, STREAM_ID, is_stream, sequence_id},
+    event::{Headers, SHARED_SEQUENCE_ID, is_shared_sequence, sequence_id},
 };
 
 /// An event that is ready to be stored.
@@ -46,7 +46,7 @@ impl NewEvent {
         sequence_id(self.sequence_name, &self.aggregate_id)
     }
 
-    /// Depends only on the sequence, so that a renamed aggregate stays in its lane and a stream has one lane.
+    /// Depends only on the sequence, so that a renamed aggregate stays in its lane and a shared sequence has one lane.
     fn lane_hash(&self) -> i64 {
         lane_hash(self.sequence_name, self.sequence_id())
     }
@@ -82,12 +82,12 @@ pub(crate) async fn append(tx: &impl ConnectionTrait, events: &[NewEvent]) -> Re
     }
 }
 
-/// Locks the sequence of a stream until the transaction ends. Does nothing for any other sequence name.
+/// Locks a shared sequence until the transaction ends. Does nothing for any other sequence name.
 ///
-/// Call this before locking a row of the stream's aggregates. Otherwise a transaction that has appended could wait for
-/// a row whose holder is waiting to append.
-pub(crate) async fn lock_stream(tx: &impl ConnectionTrait, sequence_name: &str) -> Result<(), DbErr> {
-    if !is_stream(sequence_name) {
+/// Call this before locking a row of the shared sequence's aggregates. Otherwise a transaction that has appended could
+/// wait for a row whose holder is waiting to append.
+pub(crate) async fn lock_shared_sequence(tx: &impl ConnectionTrait, sequence_name: &str) -> Result<(), DbErr> {
+    if !is_shared_sequence(sequence_name) {
         return Ok(());
     }
     let dialect = dialect_of(tx)?;
@@ -101,7 +101,7 @@ pub(crate) async fn lock_stream(tx: &impl ConnectionTrait, sequence_name: &str) 
     let sql = format!(
         "INSERT INTO outbox_sequences (sequence_name, sequence_id, last_sequence) VALUES ($1, $2, 0) {on_conflict}"
     );
-    tx.execute_raw(dialect.statement(sql, [sequence_name.into(), STREAM_ID.into()])).await.map(drop)
+    tx.execute_raw(dialect.statement(sql, [sequence_name.into(), SHARED_SEQUENCE_ID.into()])).await.map(drop)
 }
 
 /// Like [`Dialect::of`], for callers that return [`DbErr`].

@@ -15,7 +15,7 @@ use crate::{
         Dialect, StoreError,
         autocommit::{self, Plan},
     },
-    event::is_stream,
+    event::is_shared_sequence,
 };
 
 /// Returns whether a committed event with this ID is in the log.
@@ -119,7 +119,7 @@ impl fmt::Display for EventState {
 #[non_exhaustive]
 pub struct EventFilter<'a> {
     /// Matches [`LoggedEvent::aggregate_type`]. Any name of a renamed aggregate selects the events of all its names,
-    /// unless the aggregate is in a stream. Searching for an aggregate in a stream may scan the log.
+    /// unless the aggregate is in a shared sequence. Searching for an aggregate in a shared sequence may scan the log.
     pub aggregate_type: Option<&'a str>,
     /// Matches [`LoggedEvent::aggregate_id`].
     pub aggregate_id: Option<&'a str>,
@@ -210,8 +210,8 @@ pub(crate) async fn list(
         (None, None) => None,
     };
     let mut query = LoggedEvent::select();
-    // The log is indexed by sequence. Within a stream, an aggregate's events can only be found by scanning.
-    let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_stream(name)));
+    // The log is indexed by sequence. Within a shared sequence, an aggregate's events can only be found by scanning.
+    let sequence_names = sequence_names.filter(|names| !names.iter().any(|name| is_shared_sequence(name)));
     let by_sequence = sequence_names.is_some();
     query.and_where_option(sequence_names.map(|names| Expr::col(("s", "sequence_name")).is_in(names)));
     for (column, value) in [

@@ -154,13 +154,13 @@ pub(crate) async fn bypassed_sequences(db: &DatabaseConnection, limit: u16) -> R
 
 /// Returns the aggregate types that have several original names in the declarations and the log. Reads the whole log.
 ///
-/// Joining or leaving a stream also starts a new sequence, but deliberately.
+/// Joining or leaving a shared sequence also starts a new sequence, but deliberately.
 pub(crate) async fn split_aggregates(db: &DatabaseConnection) -> Result<BTreeSet<String>, StoreError> {
     let sql = "WITH known AS (SELECT DISTINCT aggregate_type, sequence_name FROM outbox_events
                               UNION SELECT aggregate_type, sequence_name FROM outbox_aggregates)
                SELECT a.aggregate_type AS name FROM known a JOIN known b
                  ON a.aggregate_type IN (b.aggregate_type, b.sequence_name) AND a.sequence_name <> b.sequence_name
-               WHERE a.sequence_name NOT LIKE 'outbox.stream.%' AND b.sequence_name NOT LIKE 'outbox.stream.%'";
+               WHERE a.sequence_name NOT LIKE 'outbox.shared.%' AND b.sequence_name NOT LIKE 'outbox.shared.%'";
     fetch_names(db, sql).await
 }
 

@@ -51,7 +51,7 @@ async fn publish(publisher: &impl Publisher, log: &[Envelope], aggregates: u32) 
 
 /// Returns events per second, from the first commit to the last.
 async fn drain(db: &DatabaseConnection, source: impl Source + 'static, events: u32) -> Result<f64> {
-    let consumer = Consumer::builder(db.clone(), "bench").batch(64).on(record_effect).start(source).await?;
+    let consumer = Consumer::builder(db.clone(), "bench").batch_size(64).on(record_effect).start(source).await?;
     let mut status = consumer.status();
     let first = u32::try_from(status.wait_for(|status| status.applied > 0).await?.applied)?;
     let started = Instant::now();

@@ -35,7 +35,7 @@ pub(crate) async fn drain_shared<P: Publisher + Clone>(
     let mut running = Vec::new();
     for _ in 0..relays {
         let relay = Relay::builder(database.conn.clone(), publisher.clone())
-            .batch(batch)
+            .fetch_size(batch)
             .lease(Duration::from_secs(3))
             .publish_timeout(Duration::from_secs(2))
             .poll(Duration::from_millis(5), Duration::from_millis(50))

@@ -160,7 +160,8 @@ async fn drain_with_relay(
     broker: &FakeBroker,
     arguments: &RelayArguments,
 ) -> Result<Duration> {
-    let relay = Relay::builder(database.conn.clone(), broker.clone()).batch(arguments.batch as usize).start().await?;
+    let relay =
+        Relay::builder(database.conn.clone(), broker.clone()).fetch_size(arguments.batch as usize).start().await?;
     let started = Instant::now();
     relay.status().wait_for(|status| status.published >= u64::from(arguments.events)).await?;
     let elapsed = started.elapsed();
