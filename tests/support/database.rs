@@ -2,7 +2,10 @@
 
 use std::{
     borrow::Cow,
-    env, process,
+    env, fs,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    path::{Path, PathBuf},
+    process,
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
@@ -59,36 +62,58 @@ pub fn adapt_casts(backend: DbBackend, sql: &str) -> Cow<'_, str> {
 impl TestDb {
     /// Creates a database without tables.
     pub async fn empty(kind: Kind) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let (url, dir) = match kind {
+        match kind {
             Kind::Sqlite => {
                 let dir = tempfile::tempdir().expect("failed to create a temporary directory");
-                (format!("sqlite://{}?mode=rwc", dir.path().join("outbox.db").display()), Some(dir))
+                Self::open(kind, sqlite_url(&dir.path().join("outbox.db")), Some(dir)).await
             }
-            Kind::Postgres => {
-                let server = server_address("OUTBOX_TEST_POSTGRES");
-                (create(&server, &format!("{server}/postgres"), NEXT.fetch_add(1, Ordering::SeqCst)).await, None)
-            }
-            Kind::MariaDb => {
-                let server = server_address("OUTBOX_TEST_MARIADB");
-                (create(&server, &server, NEXT.fetch_add(1, Ordering::SeqCst)).await, None)
-            }
-        };
-        let conn = connect(&url, 12).await;
-        Self { conn, kind, url, _dir: dir }
+            Kind::Postgres => Self::empty_on(kind, server_address("OUTBOX_TEST_POSTGRES")).await,
+            Kind::MariaDb => Self::empty_on(kind, server_address("OUTBOX_TEST_MARIADB")).await,
+        }
+    }
+
+    async fn open(kind: Kind, url: String, dir: Option<tempfile::TempDir>) -> Self {
+        Self { conn: Box::pin(connect(&url, 12)).await, kind, url, _dir: dir }
     }
 
     /// Creates a database without tables on `server` instead of the shared server.
     pub async fn empty_on(kind: Kind, server: String) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let admin = if kind == Kind::Postgres { format!("{server}/postgres") } else { server.clone() };
-        let url = create(&server, &admin, NEXT.fetch_add(1, Ordering::SeqCst)).await;
-        Self { conn: connect(&url, 12).await, kind, url, _dir: None }
+        let admin = Box::pin(connect_admin(kind, &server)).await;
+        let name = create(&admin, "").await;
+        admin.close().await.unwrap();
+        Self::open(kind, format!("{server}/{name}"), None).await
     }
 
-    /// Creates a database with the outbox and inbox tables.
+    /// Creates a database with the outbox and inbox tables. Copies a template, except on MariaDB, which has none.
     pub async fn new(kind: Kind) -> Self {
-        let db = Self::empty(kind).await;
+        let db = match kind {
+            Kind::Sqlite => {
+                let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+                let file = dir.path().join("outbox.db");
+                let template = Box::pin(sqlite_template()).await;
+                fs::copy(template, &file).expect("failed to copy the template");
+                Self::open(kind, sqlite_url(&file), Some(dir)).await
+            }
+            Kind::Postgres => {
+                let server = server_address("OUTBOX_TEST_POSTGRES");
+                let admin = Box::pin(connect_admin(kind, &server)).await;
+                let template = Box::pin(postgres_template(&admin, &server)).await;
+                let name = create(&admin, &format!("TEMPLATE {template}")).await;
+                admin.close().await.unwrap();
+                Self::open(kind, format!("{server}/{name}"), None).await
+            }
+            Kind::MariaDb => Self::empty(kind).await,
+        };
+        if kind != Kind::MariaDb {
+            // A copy has the random IDs of its template.
+            let [producer, inbox] = rand::random::<[u64; 2]>();
+            let sql = format!(
+                "UPDATE outbox_meta SET producer_id = '{producer:016x}'; \
+                 UPDATE consumer_meta SET inbox_id = '{inbox:016x}'"
+            );
+            db.run(&sql).await;
+        }
+        // In a copy, this only declares the aggregates.
         db.migrate().await;
         db
     }
@@ -189,14 +214,71 @@ impl TestDb {
     }
 }
 
-/// Creates a database on `server` and returns its URL.
-async fn create(server: &str, admin: &str, number: u32) -> String {
-    let admin = Database::connect(admin).await.expect("failed to connect to the server; use `tests/run`");
-    let name = format!("outbox_test_{}_{number}", process::id());
+fn sqlite_url(file: &Path) -> String {
+    format!("sqlite://{}?mode=rwc", file.display())
+}
+
+async fn connect_admin(kind: Kind, server: &str) -> DatabaseConnection {
+    let url = if kind == Kind::Postgres { format!("{server}/postgres") } else { server.to_owned() };
+    let mut options = ConnectOptions::new(url);
+    options.max_connections(1).sqlx_logging(false);
+    Database::connect(options).await.expect("failed to connect to the server; use `tests/run`")
+}
+
+/// Creates a database with the given `CREATE DATABASE` options and returns its name.
+async fn create(admin: &DatabaseConnection, options: &str) -> String {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let name = format!("outbox_test_{}_{}", process::id(), NEXT.fetch_add(1, Ordering::SeqCst));
     admin.execute_unprepared(&format!("DROP DATABASE IF EXISTS {name}")).await.unwrap();
-    admin.execute_unprepared(&format!("CREATE DATABASE {name}")).await.unwrap();
-    admin.close().await.unwrap();
-    format!("{server}/{name}")
+    admin.execute_unprepared(&format!("CREATE DATABASE {name} {options}")).await.unwrap();
+    name
+}
+
+/// Returns the name of a template and the script that fills it. The name changes whenever the script does.
+fn template_script(backend: DbBackend) -> (String, String) {
+    let script = MigrateOptions::default().sql(backend).unwrap();
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&script);
+    (format!("outbox_template_{hash:016x}"), format!("BEGIN;\n{script}\nCOMMIT;"))
+}
+
+/// Returns the path of a migrated SQLite file. A rename publishes the file, so no test copies an incomplete one.
+async fn sqlite_template() -> PathBuf {
+    let (name, script) = template_script(DbBackend::Sqlite);
+    let parent = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let template = parent.join(name);
+    if !template.exists() {
+        fs::create_dir_all(parent).unwrap();
+        let dir = tempfile::tempdir_in(parent).unwrap();
+        let draft = dir.path().join("draft.db");
+        // Unlike `connect`, this uses no write-ahead log, so the commit leaves everything in one file.
+        let mut options = ConnectOptions::new(sqlite_url(&draft));
+        options.sqlx_logging(false);
+        let conn = Database::connect(options).await.unwrap();
+        conn.execute_unprepared(&script).await.expect("failed to migrate the template");
+        conn.close().await.unwrap();
+        fs::rename(&draft, &template).unwrap();
+    }
+    template
+}
+
+/// Returns the name of a migrated PostgreSQL database.
+///
+/// The template is itself a copy of a draft. It therefore appears atomically, never has a connection that would block
+/// a copy, and has no activity statistics that would make autovacuum change its planner statistics.
+async fn postgres_template(admin: &DatabaseConnection, server: &str) -> String {
+    let (name, script) = template_script(DbBackend::Postgres);
+    let find =
+        Statement::from_string(DbBackend::Postgres, format!("SELECT 1 FROM pg_database WHERE datname = '{name}'"));
+    if admin.query_one_raw(find.clone()).await.unwrap().is_none() {
+        let draft = create(admin, "").await;
+        let conn = connect(&format!("{server}/{draft}"), 1).await;
+        conn.execute_unprepared(&script).await.expect("failed to migrate the template");
+        conn.close().await.unwrap();
+        // This fails if another test created the template first.
+        let created = admin.execute_unprepared(&format!("CREATE DATABASE {name} TEMPLATE {draft}")).await;
+        assert!(admin.query_one_raw(find).await.unwrap().is_some(), "failed to create the template: {created:?}");
+    }
+    name
 }
 
 async fn connect(url: &str, connections: u32) -> DatabaseConnection {
