@@ -25,6 +25,12 @@ pub enum Mutation {
     AcceptStaleResults,
     /// Claims a lost lane again while still publishing under the old lease.
     ClaimWhilePublishing,
+    /// Measures a lease from the database's response instead of the request.
+    DeadlineFromResponse,
+    /// Admits rows from a read that predates their aggregate's hold or eviction.
+    NoScanInvalidation,
+    /// Admits rows from a read that predates the eviction or loss of their lane.
+    AcceptStaleScan,
 }
 
 #[cfg(test)]

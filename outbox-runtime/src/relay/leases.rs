@@ -145,8 +145,9 @@ impl Leases {
     pub(super) fn on_renewed(&mut self, renewal: &LeaseRenewal, is_standby: bool, now: Instant) {
         let relays = usize::try_from(renewal.peers.active + 1).unwrap_or(usize::MAX).max(1);
         self.share = if is_standby { 0 } else { usize::from(self.lane_count).div_ceil(relays) };
+        let publish_until = self.publish_deadline(now);
         for (index, owned) in self.owned.values_mut().enumerate() {
-            owned.publish_until = self.requested_at + self.publish_window;
+            owned.publish_until = publish_until;
             owned.is_draining = index >= self.share;
         }
         self.phase = if self.len() < self.share { Phase::ClaimNext } else { Phase::Idle };
@@ -154,13 +155,19 @@ impl Leases {
     }
 
     pub(super) fn on_claimed(&mut self, leases: &[Lease], now: Instant) {
-        let publish_until = self.requested_at + self.publish_window;
+        let publish_until = self.publish_deadline(now);
         self.owned
             .extend(leases.iter().map(|&lease| (lease.lane, OwnedLane { lease, publish_until, is_draining: false })));
         self.phase = Phase::Idle;
         if self.len() < self.share {
             self.renew_at = now + self.retry_delay();
         }
+    }
+
+    /// Returns until when a lease that was granted by a response at `now` allows publishing.
+    fn publish_deadline(&self, now: Instant) -> Instant {
+        let start = if is_mutated(Mutation::DeadlineFromResponse) { now } else { self.requested_at };
+        start + self.publish_window
     }
 
     pub(super) fn on_released(&mut self) {

@@ -123,7 +123,7 @@ impl Scanner {
     }
 
     pub(super) fn is_invalidated(&self, key: &SequenceKey) -> bool {
-        self.invalidated.contains(key)
+        self.invalidated.contains(key) && !is_mutated(Mutation::NoScanInvalidation)
     }
 
     /// Requests a scan as soon as possible, in addition to any that is running.
@@ -155,7 +155,9 @@ impl Scanner {
     /// Abandons the lane's pass and the lane's rows in a running read.
     pub(super) fn reset_lane(&mut self, lane: i16) {
         self.passes.remove(&lane);
-        *self.generations.entry(lane).or_default() += 1;
+        if !is_mutated(Mutation::AcceptStaleScan) {
+            *self.generations.entry(lane).or_default() += 1;
+        }
     }
 
     /// Discards the aggregate's rows in a running read.

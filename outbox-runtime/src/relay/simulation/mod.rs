@@ -460,12 +460,17 @@ fn a_seed_determines_the_whole_run() {
 
 #[test]
 fn removing_a_rule_violates_an_invariant() {
-    use Mutation::{
-        AcceptStaleResults, ClaimWhilePublishing, CompleteBeforePublish, NoFence, NoPolling, NoPredecessorCheck,
-    };
-    for mutation in
-        [CompleteBeforePublish, NoFence, NoPolling, NoPredecessorCheck, AcceptStaleResults, ClaimWhilePublishing]
-    {
+    for mutation in [
+        Mutation::CompleteBeforePublish,
+        Mutation::NoFence,
+        Mutation::NoPolling,
+        Mutation::NoPredecessorCheck,
+        Mutation::AcceptStaleResults,
+        Mutation::ClaimWhilePublishing,
+        Mutation::DeadlineFromResponse,
+        Mutation::NoScanInvalidation,
+        Mutation::AcceptStaleScan,
+    ] {
         THREAD_MUTATION.set(Some(mutation));
         let Some((seed, message)) = first_failure(0..10_000) else { panic!("{mutation:?} was not detected") };
         println!("{mutation:?}: seed {seed}: {message}");
