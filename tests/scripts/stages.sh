@@ -2,13 +2,12 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized simulation model
+FULL_STAGES=(versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized simulation
   fuzz features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
 UI='package(outbox-ui-tests)'
-MODEL='package(outbox-model)'
 CRASH_MATRIX='test(/^crash::(matrix$|saga::money|global_order::)/)'
 CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
@@ -18,7 +17,7 @@ LOAD+=' | test(/^(end_to_end::invariants|aggregate::model)::.*::mariadb$/)'
 LOAD+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
 BROKERS='test(/^brokers::/)'
 DEBEZIUM='test(/^brokers::debezium::/)'
-SEPARATE="($UI | $DEBEZIUM | $MODEL | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
+SEPARATE="($UI | $DEBEZIUM | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
 
 # Every build selects the same packages and features, so that Cargo compiles each dependency once.
 EVERYTHING=(--workspace --all-features --locked)
@@ -193,8 +192,6 @@ stage_simulation() {
     cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib relay::simulation::invariants -- --nocapture
 }
 
-stage_model() { nextest "$MODEL" --profile full; }
-
 # Saves failing inputs in target/fuzz-artifacts. Sanitizers require nightly Rust, and the library has no unsafe code.
 stage_fuzz() {
   local build=$CARGO_TARGET_DIR/fuzz artifacts=target/fuzz-artifacts host target seeds failed=()
@@ -317,7 +314,7 @@ stage_coverage() {
   cargo llvm-cov --version &>/dev/null || require_crate cargo-llvm-cov@0.8.7
   require_services
   cargo llvm-cov nextest --no-report --ignore-run-fail "${EVERYTHING[@]}" --run-ignored all \
-    -E "(${filter:-all()}) - $UI - $MODEL - $DEBEZIUM - $CRASH_MATRIX - $CHILD_PROGRAMS"
+    -E "(${filter:-all()}) - $UI - $DEBEZIUM - $CRASH_MATRIX - $CHILD_PROGRAMS"
   # A killed process can leave a corrupt profile.
   cargo llvm-cov report --summary-only --failure-mode all
 }
