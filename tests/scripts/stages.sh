@@ -44,10 +44,11 @@ stage_lint() {
   cargo clippy --quiet "${EVERYTHING[@]}" --all-targets -- -D warnings
 }
 
-# Builds the API documentation and the guide. Warnings and broken links are errors.
+# Builds the API documentation and the guide. Warnings, broken links and unlisted API changes are errors.
 stage_docs() {
   tests/scripts/performance check
   RUSTDOCFLAGS=-Dwarnings cargo doc --quiet "${EVERYTHING[@]}" --lib --no-deps
+  tests/scripts/public-api "$CARGO_TARGET_DIR/doc"
   require_crate mdbook@0.5.4 --no-default-features --features search
   require_crate hyperlink@0.3.2
   rm -rf target/book
@@ -239,6 +240,8 @@ stage_features() {
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
     RUSTDOCFLAGS=-Dwarnings cargo doc --quiet -p outbox-runtime --features "$features" --no-deps
   done
+  # Otherwise Cargo could take these pages for the complete ones, which the `docs` stage reads.
+  rm -rf "$CARGO_TARGET_DIR/doc"
   check_missing_database_errors
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
