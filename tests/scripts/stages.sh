@@ -2,8 +2,8 @@
 # Defines the stages. Sourced by tests/run, which calls each one in a subshell.
 
 DEFAULT_STAGES=(build unit ui integration doctests examples)
-FULL_STAGES=(versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized simulation
-  fuzz features entities asyncapi benchmarks plain)
+FULL_STAGES=(extended versions quickstart kafka debezium browser crash-matrix crash-mutations drills randomized
+  simulation fuzz features entities asyncapi benchmarks plain)
 
 # nextest filters. `unit` and `integration` are complements of the other sets, so a new test always belongs to a stage.
 CHILD_PROGRAMS='test(/::program::program$|::another_program$/)'
@@ -12,12 +12,23 @@ CRASH_MATRIX='test(/^crash::(matrix$|saga::money|global_order::)/)'
 CRASH_MUTATIONS='test(/^crash::(mutations::|saga::omitted)/)'
 LOAD='test(/^drill::(backlog|hot_aggregate|held_backlog|killed|outage|duplicate_work)::|^brokers::(killed|rabbitmq)::/)'
 LOAD+=' | test(/^drill::(backlog_stats::estimate|hold_release::blocked_events)/)'
-# High-volume tests that the default tier runs on fewer databases.
-LOAD+=' | test(/^(end_to_end::invariants|aggregate::model)::.*::mariadb$/)'
-LOAD+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
+# The MariaDB variants of modules whose subject is the same on every database. Other modules cover the SQL they use.
+EXTENDED='test(/^aggregate::(hooks|model|pending_events|retry)::.*::mariadb$/)'
+EXTENDED+=' | test(/^(cli::mistakes|dashboard::security|event::(read_back|upcasters)|notify|schema|telemetry)::.*::mariadb$/)'
+EXTENDED+=' | test(/^consumer::(foreign|handler_types|local_bus|ordering|runner|views)::.*::mariadb$/)'
+EXTENDED+=' | test(/^end_to_end::(chain|invariants|service)::.*::mariadb$/)'
+EXTENDED+=' | test(/^relay::(backpressure|config|failure|failure_isolation|missing_topic|outage)::.*::mariadb$/)'
+EXTENDED+=' | test(/^relay::(progress|regression|routing)::.*::mariadb$/)'
+# High-volume tests that the default tier runs on SQLite only.
+EXTENDED+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
+# Tests that wait for long timeouts or start several servers.
+EXTENDED+=' | test(/^(drill::clock_skew|end_to_end::failover|relay::idle)::|^relay::frozen::frozen_repair/)'
+EXTENDED+=' | test(/^(notify::cdc::reader_never_releases|consumer::outage::outage_does_not_consume)/)'
+EXTENDED+=' | test(/^consumer::combinations::running_pass_stops.*::(postgres|mariadb)$/)'
+EXTENDED+=' | test(/^brokers::(sharing::nats_cluster|tls::rabbitmq)/)'
 BROKERS='test(/^brokers::/)'
 DEBEZIUM='test(/^brokers::debezium::/)'
-SEPARATE="($UI | $DEBEZIUM | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD)"
+SEPARATE="($UI | $DEBEZIUM | $CRASH_MATRIX | $CRASH_MUTATIONS | $LOAD | $EXTENDED)"
 
 # Every build selects the same packages and features, so that Cargo compiles each dependency once.
 EVERYTHING=(--workspace --all-features --locked)
@@ -75,6 +86,11 @@ stage_integration() {
   nextest "not $SEPARATE" --run-ignored only
 }
 
+stage_extended() {
+  require_services
+  nextest "$EXTENDED"
+}
+
 # Runs only the crash cases of `integration`, and prints the result of each.
 stage_crash() {
   require_services
@@ -128,7 +144,10 @@ stage_versions() {
   select_recent_versions
   stage_build
   require_services
-  nextest "all() - $DEBEZIUM - $CRASH_MATRIX - $CRASH_MUTATIONS - ($BROKERS & test(/kafka|nats|redis/))" --run-ignored only
+  # These use none of the replaced servers.
+  local unaffected="($BROKERS & test(/kafka|nats|redis/)) | (test(/sqlite$/) - $BROKERS)"
+  unaffected+=' | test(/^(schema::git_baseline|telemetry::alerts)::/)'
+  nextest "all() - $DEBEZIUM - $CRASH_MATRIX - $CRASH_MUTATIONS - ($unaffected)" --run-ignored only
 }
 
 stage_quickstart() {
@@ -174,7 +193,9 @@ stage_crash_mutations() {
 # Uses the mock Kafka cluster, because tansu is too slow for 100,000 unbatched records.
 stage_drills() {
   require_services
-  OUTBOX_TEST_FULL=1 nextest "$LOAD | test(/^drill::/)" --profile full --test-threads 2
+  # These ignore OUTBOX_TEST_FULL, and run in other stages.
+  local fixed_size='test(/^drill::(clock_skew|effects|frozen_relay|membership|renewal)::/)'
+  OUTBOX_TEST_FULL=1 nextest "$LOAD | (test(/^drill::/) - $fixed_size)" --profile full --test-threads 2
 }
 
 # Each repetition draws new seeds.
@@ -187,7 +208,7 @@ stage_randomized() {
   OUTBOX_TEST_FULL=1 nextest 'test(/^end_to_end::state_machine::/)' --profile full
 }
 
-# The `unit` stage runs the first 1,000 of these seeds. Selecting outbox-bench reuses its release dependencies.
+# The `unit` stage runs the first 250 of these seeds. Selecting outbox-bench reuses its release dependencies.
 stage_simulation() {
   OUTBOX_SIMULATION_SEEDS=${OUTBOX_SIMULATION_SEEDS:-100000} \
     cargo test --quiet --release --locked -p outbox-runtime -p outbox-bench --lib relay::simulation::invariants -- --nocapture

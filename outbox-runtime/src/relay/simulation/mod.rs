@@ -411,7 +411,7 @@ fn first_failure(mut seeds: impl Iterator<Item = u64>) -> Option<(u64, String)> 
 fn invariants_hold_under_faults() {
     if let Some(seed) = env("OUTBOX_TEST_SEED") {
         Simulation::new(seed).run(true);
-    } else if let Some((seed, message)) = first_failure(0..env("OUTBOX_SIMULATION_SEEDS").unwrap_or(1_000)) {
+    } else if let Some((seed, message)) = first_failure(0..env("OUTBOX_SIMULATION_SEEDS").unwrap_or(250)) {
         panic!("{message}\nreproduce with: tests/run simulation --seed {seed}");
     }
 }
