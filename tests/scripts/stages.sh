@@ -267,7 +267,8 @@ stage_features() {
   # Compiles generated code and runs the schema lock without a database.
   cargo clippy --quiet -p orders-contracts -- -D warnings
   cargo test --quiet -p orders-contracts -p versioning
-  for features in sqlite postgres mysql cdc sqlite,{metrics,opentelemetry,schema-lock,testing,catalogue}; do
+  # The dashboard and the CLI below check `catalogue`, and each database without the feature that it is paired with here.
+  for features in sqlite postgres,metrics mysql,opentelemetry,schema-lock cdc,testing; do
     echo "$features"
     cargo clippy --quiet -p outbox-runtime --features "$features" -- -D warnings
   done
@@ -282,9 +283,10 @@ stage_features() {
     echo "$selection"
     cargo clippy --quiet -p "${selection%:*}" --features "${selection#*:}" -- -D warnings
   done
+  # The `lint` stage runs Clippy on the examples. Running it here would lint the runtime again for each.
   for example in examples/*; do
     echo "$example"
-    cargo clippy --quiet -p "${example#*/}" -- -D warnings
+    cargo check --quiet -p "${example#*/}"
   done
 }
 
