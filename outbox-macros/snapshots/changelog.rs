@@ -28,7 +28,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -64,7 +64,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV2 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV1>(raw)
     }
 }
@@ -100,7 +100,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV3 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV2>(raw)
     }
 }
@@ -134,7 +134,7 @@ impl ::outbox_runtime::Payload for PurchasePlacedV4 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV3>(raw)
     }
 }
@@ -146,13 +146,13 @@ impl ::outbox_runtime::Payload for PurchasePlaced {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, PurchasePlacedV4>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<PurchasePlacedV1> for PurchasePlacedV2 {
+impl ::outbox_runtime::event::UpcastFrom<PurchasePlacedV1> for PurchasePlacedV2 {
     #[inline]
     fn upcast_from(
         old: PurchasePlacedV1,
@@ -169,7 +169,7 @@ impl ::outbox_runtime::UpcastFrom<PurchasePlacedV1> for PurchasePlacedV2 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<PurchasePlacedV2> for PurchasePlacedV3 {
+impl ::outbox_runtime::event::UpcastFrom<PurchasePlacedV2> for PurchasePlacedV3 {
     #[inline]
     fn upcast_from(
         old: PurchasePlacedV2,
@@ -186,7 +186,7 @@ impl ::outbox_runtime::UpcastFrom<PurchasePlacedV2> for PurchasePlacedV3 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<PurchasePlacedV3> for PurchasePlacedV4 {
+impl ::outbox_runtime::event::UpcastFrom<PurchasePlacedV3> for PurchasePlacedV4 {
     #[inline]
     fn upcast_from(
         old: PurchasePlacedV3,
@@ -202,7 +202,7 @@ impl ::outbox_runtime::UpcastFrom<PurchasePlacedV3> for PurchasePlacedV4 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<PurchasePlacedV4> for PurchasePlaced {
+impl ::outbox_runtime::event::UpcastFrom<PurchasePlacedV4> for PurchasePlaced {
     #[inline]
     fn upcast_from(
         old: PurchasePlacedV4,
@@ -301,7 +301,7 @@ impl ::outbox_runtime::Payload for GuestRegisteredV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -337,7 +337,7 @@ impl ::outbox_runtime::Payload for GuestRegisteredV2 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, GuestRegisteredV1>(raw)
     }
 }
@@ -349,13 +349,13 @@ impl ::outbox_runtime::Payload for GuestRegistered {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, GuestRegisteredV2>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<GuestRegisteredV1> for GuestRegisteredV2 {
+impl ::outbox_runtime::event::UpcastFrom<GuestRegisteredV1> for GuestRegisteredV2 {
     #[inline]
     fn upcast_from(
         old: GuestRegisteredV1,
@@ -371,7 +371,7 @@ impl ::outbox_runtime::UpcastFrom<GuestRegisteredV1> for GuestRegisteredV2 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<GuestRegisteredV2> for GuestRegistered {
+impl ::outbox_runtime::event::UpcastFrom<GuestRegisteredV2> for GuestRegistered {
     #[inline]
     fn upcast_from(
         old: GuestRegisteredV2,
@@ -449,7 +449,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -462,13 +462,13 @@ impl ::outbox_runtime::Payload for InvoiceSentV2 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV1>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<InvoiceSentV1> for InvoiceSentV2 {
+impl ::outbox_runtime::event::UpcastFrom<InvoiceSentV1> for InvoiceSentV2 {
     #[inline]
     fn upcast_from(
         old: InvoiceSentV1,
@@ -528,7 +528,7 @@ impl ::outbox_runtime::Payload for InvoiceSentV3 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV2>(raw)
     }
 }
@@ -545,13 +545,13 @@ impl ::outbox_runtime::Payload for InvoiceSent {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, InvoiceSentV3>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<InvoiceSentV3> for InvoiceSent {
+impl ::outbox_runtime::event::UpcastFrom<InvoiceSentV3> for InvoiceSent {
     #[inline]
     fn upcast_from(
         old: InvoiceSentV3,
@@ -578,7 +578,7 @@ const _: () = if <InvoiceSentV2 as ::outbox_runtime::Payload>::VERSION != 0 {
 };
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<InvoiceSentV2> for InvoiceSentV3 {
+impl ::outbox_runtime::event::UpcastFrom<InvoiceSentV2> for InvoiceSentV3 {
     #[inline]
     fn upcast_from(
         old: InvoiceSentV2,
@@ -630,7 +630,7 @@ impl ::outbox_runtime::Payload for CrateSentV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::json::<Self>(raw).map(Self)
     }
 }
@@ -651,7 +651,7 @@ impl ::outbox_runtime::Payload for CrateSentV2 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::json_or_upcast::<Self, CrateSentV1>(raw, Self)
     }
 }
@@ -681,7 +681,7 @@ impl ::outbox_runtime::Payload for CrateSentV3 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CrateSentV2>(raw)
     }
 }
@@ -693,13 +693,13 @@ impl ::outbox_runtime::Payload for CrateSent {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CrateSentV3>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<CrateSentV1> for CrateSentV2 {
+impl ::outbox_runtime::event::UpcastFrom<CrateSentV1> for CrateSentV2 {
     #[inline]
     fn upcast_from(
         old: CrateSentV1,
@@ -714,7 +714,7 @@ impl ::outbox_runtime::UpcastFrom<CrateSentV1> for CrateSentV2 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<CrateSentV2> for CrateSentV3 {
+impl ::outbox_runtime::event::UpcastFrom<CrateSentV2> for CrateSentV3 {
     #[inline]
     fn upcast_from(
         old: CrateSentV2,
@@ -729,7 +729,7 @@ impl ::outbox_runtime::UpcastFrom<CrateSentV2> for CrateSentV3 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<CrateSentV3> for CrateSent {
+impl ::outbox_runtime::event::UpcastFrom<CrateSentV3> for CrateSent {
     #[inline]
     fn upcast_from(
         old: CrateSentV3,
@@ -776,7 +776,7 @@ impl ::outbox_runtime::Payload for SeatTakenV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -805,7 +805,7 @@ impl ::outbox_runtime::Payload for SeatTaken {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, SeatTakenV1>(raw)
     }
 }
@@ -875,7 +875,7 @@ impl ::outbox_runtime::Payload for WireFormedV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -919,7 +919,7 @@ impl ::outbox_runtime::Payload for WireFormedV2 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, WireFormedV1>(raw)
     }
 }
@@ -931,13 +931,13 @@ impl ::outbox_runtime::Payload for WireFormed {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, WireFormedV2>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<WireFormedV1> for WireFormedV2 {
+impl ::outbox_runtime::event::UpcastFrom<WireFormedV1> for WireFormedV2 {
     #[inline]
     fn upcast_from(
         old: WireFormedV1,
@@ -964,7 +964,7 @@ impl ::outbox_runtime::UpcastFrom<WireFormedV1> for WireFormedV2 {
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<WireFormedV2> for WireFormed {
+impl ::outbox_runtime::event::UpcastFrom<WireFormedV2> for WireFormed {
     #[inline]
     fn upcast_from(
         old: WireFormedV2,
@@ -1054,7 +1054,7 @@ impl ::outbox_runtime::Payload for TimerStartedV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -1066,13 +1066,13 @@ impl ::outbox_runtime::Payload for TimerStarted {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, TimerStartedV1>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<TimerStartedV1> for TimerStarted {
+impl ::outbox_runtime::event::UpcastFrom<TimerStartedV1> for TimerStarted {
     #[inline]
     fn upcast_from(
         old: TimerStartedV1,
@@ -1133,7 +1133,7 @@ impl ::outbox_runtime::Payload for FlatLaidV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -1145,13 +1145,13 @@ impl ::outbox_runtime::Payload for FlatLaid {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, FlatLaidV1>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<FlatLaidV1> for FlatLaid {
+impl ::outbox_runtime::event::UpcastFrom<FlatLaidV1> for FlatLaid {
     #[inline]
     fn upcast_from(
         old: FlatLaidV1,
@@ -1215,7 +1215,7 @@ impl ::outbox_runtime::Payload for BadgePrintedV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -1227,13 +1227,13 @@ impl ::outbox_runtime::Payload for BadgePrinted {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, BadgePrintedV1>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<BadgePrintedV1> for BadgePrinted {
+impl ::outbox_runtime::event::UpcastFrom<BadgePrintedV1> for BadgePrinted {
     #[inline]
     fn upcast_from(
         old: BadgePrintedV1,
@@ -1302,7 +1302,7 @@ impl ::outbox_runtime::Payload for CoinMintedV1 {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -1314,13 +1314,13 @@ impl ::outbox_runtime::Payload for CoinMinted {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse_or_upcast::<Self, CoinMintedV1>(raw)
     }
 }
 #[automatically_derived]
 #[allow(clippy::useless_conversion)]
-impl ::outbox_runtime::UpcastFrom<CoinMintedV1> for CoinMinted {
+impl ::outbox_runtime::event::UpcastFrom<CoinMintedV1> for CoinMinted {
     #[inline]
     fn upcast_from(
         old: CoinMintedV1,
@@ -1340,8 +1340,8 @@ impl ::outbox_runtime::DomainEvent for CoinMinted {}
     : 2u16, compatible_version : < CoinMinted as ::outbox_runtime::Payload >
     ::COMPATIBLE_VERSION, rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(CoinMinted)), retired : false, redactions : &
-    [::outbox_runtime::Redaction::Fields(& ["mint"]),
-    ::outbox_runtime::Redaction::Fields(& [])], check : | raw | < CoinMinted as
+    [::outbox_runtime::event::Redaction::Fields(& ["mint"]),
+    ::outbox_runtime::event::Redaction::Fields(& [])], check : | raw | < CoinMinted as
     ::outbox_runtime::Payload > ::load(raw).map(::core::mem::drop), } schemas : &
     [::outbox_runtime::__private::schema_of:: < CoinMintedV1 >,
     ::outbox_runtime::__private::schema_of:: < CoinMinted >], show : & [| raw | <
@@ -1365,7 +1365,7 @@ impl ::outbox_runtime::EventSet for History {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <PurchasePlaced as ::outbox_runtime::Payload>::TYPE,
@@ -1382,7 +1382,7 @@ impl ::outbox_runtime::EventSet for History {
             return <CrateSent as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Crate(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }

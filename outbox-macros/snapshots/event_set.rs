@@ -6,7 +6,7 @@ impl ::outbox_runtime::Payload for CustomerRenamed {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -33,7 +33,7 @@ impl ::outbox_runtime::Payload for CustomerMoved {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -61,7 +61,7 @@ impl ::outbox_runtime::Payload for CustomerDetailsChanged {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -92,7 +92,7 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerRenamed as ::outbox_runtime::Payload>::TYPE,
@@ -126,14 +126,14 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
                     &raw.context,
                 )
                 .map_err(|source| {
-                    ::outbox_runtime::DecodeError::Upcast {
+                    ::outbox_runtime::event::DecodeError::Upcast {
                         event_type: <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
                         from: raw.schema_version,
                         source,
                     }
                 });
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
@@ -191,7 +191,7 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerMoved as ::outbox_runtime::Payload>::TYPE,
@@ -200,7 +200,7 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
             return <CustomerMoved as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Moved(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
@@ -220,8 +220,8 @@ impl ::outbox_runtime::EventSet for Nothing {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }

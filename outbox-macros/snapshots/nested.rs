@@ -6,7 +6,7 @@ impl ::outbox_runtime::Payload for LineAdded {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -71,7 +71,7 @@ impl ::core::convert::From<ModelEx> for Cart {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for Cart {
+impl ::outbox_runtime::aggregate::Aggregate for Cart {
     const NAME: &'static str = "cart";
     const SEQUENCE_NAME: &'static str = "cart";
     const __ROOT_NAME: &'static str = ::core::stringify!(Cart);
@@ -123,7 +123,7 @@ impl ::outbox_runtime::Aggregate for Cart {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "cart", sequence_name : "cart",
+    ::outbox_runtime::event::AggregateDescriptor { name : "cart", sequence_name : "cart",
     rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Cart)),
     }
 }
@@ -140,7 +140,7 @@ impl Cart {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -150,7 +150,7 @@ impl Cart {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -161,7 +161,7 @@ impl Cart {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &Model,
@@ -182,7 +182,7 @@ impl Cart {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -199,12 +199,12 @@ impl Cart {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -212,10 +212,10 @@ impl Cart {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row and locks it until the transaction ends.
@@ -225,12 +225,12 @@ impl Cart {
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load_locked(tx, id).await
     }
     /// Loads and locks the row like `load`, but returns `None` if it does not exist.
@@ -240,20 +240,20 @@ impl Cart {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_locked(tx, id).await
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::EventOf<Cart> for LineAdded {}
+impl ::outbox_runtime::event::EventOf<Cart> for LineAdded {}
 ::outbox_runtime::__private::inventory::submit!(
     ::outbox_runtime::__private::EmittedEvent::of:: < LineAdded > ()
 );
@@ -276,7 +276,7 @@ impl ::outbox_runtime::EventSet for CartEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <LineAdded as ::outbox_runtime::Payload>::TYPE,
@@ -285,7 +285,7 @@ impl ::outbox_runtime::EventSet for CartEvent {
             return <LineAdded as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::LineAdded(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }

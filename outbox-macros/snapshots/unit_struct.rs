@@ -30,7 +30,7 @@ impl ::core::convert::From<crate::nested::line::Model> for CartLine {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for CartLine {
+impl ::outbox_runtime::aggregate::Aggregate for CartLine {
     const NAME: &'static str = "line";
     const SEQUENCE_NAME: &'static str = "line";
     const __ROOT_NAME: &'static str = ::core::stringify!(CartLine);
@@ -71,7 +71,7 @@ impl ::outbox_runtime::Aggregate for CartLine {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "line", sequence_name : "line",
+    ::outbox_runtime::event::AggregateDescriptor { name : "line", sequence_name : "line",
     rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(CartLine)), }
 }
@@ -90,7 +90,7 @@ impl CartLine {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -100,7 +100,7 @@ impl CartLine {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -111,7 +111,7 @@ impl CartLine {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &crate::nested::line::Model,
@@ -134,7 +134,7 @@ impl CartLine {
     /// Returns the unsaved events in the order they were emitted.
     pub fn pending(
         &self,
-    ) -> &[::outbox_runtime::PendingEvent<crate::nested::line::Model>] {
+    ) -> &[::outbox_runtime::aggregate::PendingEvent<crate::nested::line::Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -151,12 +151,12 @@ impl CartLine {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<crate::nested::line::Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<crate::nested::line::Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -164,10 +164,10 @@ impl CartLine {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row and locks it until the transaction ends.
@@ -177,12 +177,12 @@ impl CartLine {
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<crate::nested::line::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load_locked(tx, id).await
     }
     /// Loads and locks the row like `load`, but returns `None` if it does not exist.
@@ -192,20 +192,20 @@ impl CartLine {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<crate::nested::line::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_locked(tx, id).await
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::EventOf<CartLine> for crate::nested::LineAdded {}
+impl ::outbox_runtime::event::EventOf<CartLine> for crate::nested::LineAdded {}
 ::outbox_runtime::__private::inventory::submit!(
     ::outbox_runtime::__private::EmittedEvent::of:: < crate ::nested::LineAdded > ()
 );
@@ -228,7 +228,7 @@ impl ::outbox_runtime::EventSet for CartLineEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <crate::nested::LineAdded as ::outbox_runtime::Payload>::TYPE,
@@ -237,7 +237,7 @@ impl ::outbox_runtime::EventSet for CartLineEvent {
             return <crate::nested::LineAdded as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::LineAdded(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
@@ -297,7 +297,7 @@ impl ::core::convert::From<crate::nested::ModelEx> for Trolley {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for Trolley {
+impl ::outbox_runtime::aggregate::Aggregate for Trolley {
     const NAME: &'static str = "trolley";
     const SEQUENCE_NAME: &'static str = "trolley";
     const __ROOT_NAME: &'static str = ::core::stringify!(Trolley);
@@ -349,7 +349,7 @@ impl ::outbox_runtime::Aggregate for Trolley {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "trolley", sequence_name : "trolley",
+    ::outbox_runtime::event::AggregateDescriptor { name : "trolley", sequence_name : "trolley",
     rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(Trolley)), }
 }
@@ -366,7 +366,7 @@ impl Trolley {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -376,7 +376,7 @@ impl Trolley {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -387,7 +387,7 @@ impl Trolley {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &crate::nested::Model,
@@ -408,7 +408,7 @@ impl Trolley {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<crate::nested::Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<crate::nested::Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -425,12 +425,12 @@ impl Trolley {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<crate::nested::Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<crate::nested::Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -438,10 +438,10 @@ impl Trolley {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row and locks it until the transaction ends.
@@ -451,12 +451,12 @@ impl Trolley {
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<crate::nested::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load_locked(tx, id).await
     }
     /// Loads and locks the row like `load`, but returns `None` if it does not exist.
@@ -466,14 +466,14 @@ impl Trolley {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxTransaction>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
         tx: &__C,
         id: impl ::core::convert::Into<
             <<crate::nested::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find_locked(tx, id).await
     }
@@ -510,7 +510,7 @@ impl ::core::convert::From<super::version::Model> for Purse {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for Purse {
+impl ::outbox_runtime::aggregate::Aggregate for Purse {
     const NAME: &'static str = "purse";
     const SEQUENCE_NAME: &'static str = "wallet";
     const __ROOT_NAME: &'static str = ::core::stringify!(Purse);
@@ -577,7 +577,7 @@ impl ::outbox_runtime::Aggregate for Purse {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "purse", sequence_name : "wallet",
+    ::outbox_runtime::event::AggregateDescriptor { name : "purse", sequence_name : "wallet",
     rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Purse)),
     }
 }
@@ -594,7 +594,7 @@ impl Purse {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -604,7 +604,7 @@ impl Purse {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -615,7 +615,7 @@ impl Purse {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &super::version::Model,
@@ -636,7 +636,7 @@ impl Purse {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<super::version::Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<super::version::Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -653,12 +653,12 @@ impl Purse {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<super::version::Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<super::version::Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -666,22 +666,22 @@ impl Purse {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row without locking it. `save` detects concurrent changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<super::version::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
     }
     /// Loads the row like `load`, but returns `None` if it does not exist.
@@ -691,14 +691,14 @@ impl Purse {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<super::version::Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find(db, id).await
     }

@@ -6,7 +6,7 @@ impl ::outbox_runtime::Payload for AccountDebited {
     #[inline]
     fn load(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::event::DecodeError> {
         ::outbox_runtime::__private::parse(raw)
     }
 }
@@ -61,7 +61,7 @@ impl ::core::convert::From<Model> for Account {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for Account {
+impl ::outbox_runtime::aggregate::Aggregate for Account {
     const NAME: &'static str = "account";
     const SEQUENCE_NAME: &'static str = "account";
     const __ROOT_NAME: &'static str = ::core::stringify!(Account);
@@ -128,7 +128,7 @@ impl ::outbox_runtime::Aggregate for Account {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "account", sequence_name : "account",
+    ::outbox_runtime::event::AggregateDescriptor { name : "account", sequence_name : "account",
     rust_path : ::core::concat!(::core::module_path!(), "::",
     ::core::stringify!(Account)), }
 }
@@ -145,7 +145,7 @@ impl Account {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -155,7 +155,7 @@ impl Account {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -166,7 +166,7 @@ impl Account {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &Model,
@@ -187,7 +187,7 @@ impl Account {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -204,12 +204,12 @@ impl Account {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -217,22 +217,22 @@ impl Account {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row without locking it. `save` detects concurrent changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
     }
     /// Loads the row like `load`, but returns `None` if it does not exist.
@@ -242,20 +242,20 @@ impl Account {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find(db, id).await
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::EventOf<Account> for AccountDebited {}
+impl ::outbox_runtime::event::EventOf<Account> for AccountDebited {}
 ::outbox_runtime::__private::inventory::submit!(
     ::outbox_runtime::__private::EmittedEvent::of:: < AccountDebited > ()
 );
@@ -278,7 +278,7 @@ impl ::outbox_runtime::EventSet for AccountEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::DecodeError> {
+    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
         if ::outbox_runtime::__private::has_type(
             raw,
             <AccountDebited as ::outbox_runtime::Payload>::TYPE,
@@ -287,7 +287,7 @@ impl ::outbox_runtime::EventSet for AccountEvent {
             return <AccountDebited as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::AccountDebited(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::DecodeError::UnknownType {
+        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
             event_type: ::core::clone::Clone::clone(&raw.event_type),
         })
     }
@@ -337,7 +337,7 @@ impl ::core::convert::From<Model> for Lock {
     }
 }
 #[automatically_derived]
-impl ::outbox_runtime::Aggregate for Lock {
+impl ::outbox_runtime::aggregate::Aggregate for Lock {
     const NAME: &'static str = "lock";
     const SEQUENCE_NAME: &'static str = "lock";
     const __ROOT_NAME: &'static str = ::core::stringify!(Lock);
@@ -401,7 +401,7 @@ impl ::outbox_runtime::Aggregate for Lock {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::AggregateDescriptor { name : "lock", sequence_name : "lock",
+    ::outbox_runtime::event::AggregateDescriptor { name : "lock", sequence_name : "lock",
     rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Lock)),
     }
 }
@@ -418,7 +418,7 @@ impl Lock {
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-    pub fn emit<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         event: __E,
     ) -> &mut Self {
@@ -428,7 +428,7 @@ impl Lock {
     /// Queues an event that is not published before `instant`, by the database clock.
     ///
     /// Later events of this aggregate are delayed too, to preserve their order.
-    pub fn emit_at<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_at<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         instant: ::outbox_runtime::__private::chrono::DateTime<
             ::outbox_runtime::__private::chrono::Utc,
@@ -439,7 +439,7 @@ impl Lock {
         self
     }
     /// Queues an event that is built from the saved row, including generated keys and column defaults.
-    pub fn emit_with<__E: ::outbox_runtime::EventOf<Self>>(
+    pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
             &Model,
@@ -460,7 +460,7 @@ impl Lock {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::PendingEvent<Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -477,12 +477,12 @@ impl Lock {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-    pub async fn save<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn save<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::Saved<Model>,
-        ::outbox_runtime::SaveError,
+        ::outbox_runtime::aggregate::Saved<Model>,
+        ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
     }
@@ -490,22 +490,22 @@ impl Lock {
     ///
     /// # Errors
     /// See `SaveError`. On failure the root keeps its changes and events.
-    pub async fn delete<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::Deleted, ::outbox_runtime::SaveError> {
+    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
         ::outbox_runtime::__private::delete(self, db).await
     }
     /// Loads the row without locking it. `save` detects concurrent changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
-    ) -> ::core::result::Result<Self, ::outbox_runtime::LoadError> {
+    ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
         ::outbox_runtime::__private::load(db, id).await
     }
     /// Loads the row like `load`, but returns `None` if it does not exist.
@@ -515,14 +515,14 @@ impl Lock {
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::OutboxConnection>(
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<
         ::core::option::Option<Self>,
-        ::outbox_runtime::LoadError,
+        ::outbox_runtime::aggregate::LoadError,
     > {
         ::outbox_runtime::__private::find(db, id).await
     }

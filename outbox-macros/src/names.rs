@@ -4,9 +4,9 @@ use syn::LitStr;
 
 use crate::diagnostics::Diagnostics;
 
-/// Must match `outbox_runtime::MAX_EVENT_TYPE`.
+/// Must match `outbox_runtime::event::MAX_EVENT_TYPE`.
 pub(crate) const MAX_EVENT_TYPE: usize = 128;
-/// Must match `outbox_runtime::MAX_AGGREGATE_TYPE`.
+/// Must match `outbox_runtime::event::MAX_AGGREGATE_TYPE`.
 pub(crate) const MAX_AGGREGATE_TYPE: usize = 64;
 
 /// The prefix of the library's own event types, such as `outbox.skipped`.

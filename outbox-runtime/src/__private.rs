@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-pub use crate::event::{EmittedEvent, ExternalStep, Upcaster, UpcasterDescriptor};
 pub use chrono;
 pub use inventory;
 pub use schemars;
@@ -13,9 +12,7 @@ pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
-#[cfg(feature = "_schemas")]
-pub use crate::event::{Show, schema_of, upcast_to_json};
-pub use crate::{__describe_event as describe_event, event::EventSetDescriptor};
+pub use crate::{__describe_event as describe_event, event::generated::*};
 #[cfg(feature = "_database")]
 pub use crate::{aggregate::generated::*, db::ConnectionRef};
 use crate::{
@@ -160,7 +157,7 @@ const fn is_one_of(name: &str, mut names: &[&str]) -> bool {
 macro_rules! __describe_event {
     ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:ident: $testing_value:expr),* $(,)?) => {
         $crate::__private::inventory::submit! {
-            let mut descriptor = $crate::EventDescriptor::__EMPTY;
+            let mut descriptor = $crate::event::EventDescriptor::__EMPTY;
             $(descriptor.$field = $value;)*
             $(descriptor.$testing_field = $testing_value;)*
             descriptor
@@ -175,7 +172,7 @@ macro_rules! __describe_event {
 macro_rules! __describe_event {
     ({ $($field:ident: $value:expr),* $(,)? } $($testing_field:tt)*) => {
         $crate::__private::inventory::submit! {
-            let mut descriptor = $crate::EventDescriptor::__EMPTY;
+            let mut descriptor = $crate::event::EventDescriptor::__EMPTY;
             $(descriptor.$field = $value;)*
             descriptor
         }

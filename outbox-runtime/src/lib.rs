@@ -4,9 +4,10 @@
 //!
 //! # Feature flags
 //!
-//! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and [`CloudEvents`], and
-//! does not depend on SeaORM, sqlx or tokio. No feature is enabled by default. All features except `schema-lock` and
-//! `transport` require a database feature. The broker adapters are in the crate `outbox-brokers`.
+//! Without a database feature, this crate provides only [events](macro@DomainEvent), upcasting and
+//! [CloudEvents](event::CloudEvents), and does not depend on SeaORM, sqlx or tokio. No feature is enabled by default.
+//! All features except `schema-lock` and `transport` require a database feature. The broker adapters are in the crate
+//! `outbox-brokers`.
 //!
 //! | Feature | Enables |
 //! | --- | --- |
@@ -29,29 +30,29 @@ compile_error!("the enabled features of outbox-runtime require a database; enabl
 #[cfg(feature = "_database")]
 pub mod admin;
 #[cfg(feature = "_database")]
-mod aggregate;
+pub mod aggregate;
 #[cfg(feature = "_database")]
 mod backoff;
 #[cfg(feature = "_database")]
-mod consumer;
+pub mod consumer;
 #[cfg(feature = "_database")]
 mod db;
 #[cfg_attr(
     not(feature = "_database"),
     allow(dead_code, unreachable_pub, unused_imports, reason = "used by the disabled modules")
 )]
-mod event;
+pub mod event;
 #[cfg(feature = "_database")]
 mod fault;
 #[cfg(feature = "_database")]
-mod notify;
+pub mod notify;
 pub mod prelude;
 #[cfg(feature = "_database")]
-mod relay;
+pub mod relay;
 #[cfg(feature = "_database")]
 pub mod replay;
 #[cfg(feature = "_database")]
-mod retention;
+pub mod retention;
 #[cfg(feature = "_database")]
 pub mod saga;
 #[cfg(feature = "schema-lock")]
@@ -71,7 +72,7 @@ pub mod testing;
     not(feature = "_database"),
     allow(dead_code, unused_imports, rustdoc::broken_intra_doc_links, reason = "refers to the disabled modules")
 )]
-mod transport;
+pub mod transport;
 
 #[cfg(feature = "metrics")]
 pub use telemetry::metrics;
@@ -82,34 +83,17 @@ pub mod __private;
 #[cfg(feature = "_database")]
 pub use admin::migrations::{MigrateOptions, migrate};
 #[cfg(feature = "_database")]
-pub use aggregate::{
-    Aggregate, Append, Deleted, FromTxError, IdempotencyError, IdempotencyKey, LoadError, MAX_IDEMPOTENCY_KEY,
-    MAX_STORED_RESPONSE, NotCancelSafe, OutboxConnection, OutboxTransaction, PendingEvent, SaveError, Saved,
-    StoredEvent, TxPolicy, find_cause, save_all, transact, transact_once,
-};
+#[doc(inline)]
+pub use aggregate::{transact, transact_once};
 #[cfg(feature = "_database")]
 pub use backoff::RetryPolicy;
 #[cfg(feature = "_database")]
-pub use consumer::{
-    CallError, ConsumeError, Consumer, ConsumerBuilder, ConsumerSettings, ConsumerStatus, Delivery, EffectError,
-    Effects, FromAggregateId, Gap, GapAction, Handled, Handler, HandlerError, KeyError, MAX_EFFECT_RESPONSE, Next,
-    OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes, permanent,
-};
+#[doc(inline)]
+pub use consumer::{Consumer, Delivery, HandlerError};
 #[cfg(feature = "_database")]
 pub use db::{StoreError, Tx, TxError};
-pub use event::{
-    AggregateDescriptor, BoxError, CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CloudEventError,
-    CloudEventMessage, CloudEvents, DecodeError, DomainEvent, DuplicateEventError, Envelope, EventContext,
-    EventDescriptor, EventOf, EventSet, ExternalFrom, ExternalFromJson, HeaderError, Headers, MAX_AGGREGATE_ID,
-    MAX_AGGREGATE_TYPE, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MAX_PRODUCER_ID, OrderingKey, Payload, PayloadError,
-    REPLAY_HEADER, Redaction, SKIPPED_EVENT, UNREADABLE_EVENT, UpcastFrom, UpcasterError, redacted,
-};
-#[cfg(feature = "cdc")]
-pub use notify::CdcError;
-#[cfg(feature = "_database")]
-pub use notify::{CdcStatus, Notifications};
-#[cfg(feature = "postgres")]
-pub use notify::{Notifier, NotifierBuilder, NotifierError, NotifierStatus};
+#[doc(inline)]
+pub use event::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload};
 /// Derives `DomainEvent` for a struct with named fields, so that aggregates can emit it.
 ///
 /// ```
@@ -140,7 +124,7 @@ pub use outbox_macros::DomainEvent;
 /// }
 /// let raw = Envelope::new("customer.moved", 1, serde_json::json!({"city": "Pune"}));
 /// assert_eq!(AddressBookEvent::decode(&raw)?.len(), 1);
-/// # Ok::<(), outbox_runtime::DecodeError>(())
+/// # Ok::<(), outbox_runtime::event::DecodeError>(())
 /// ```
 #[doc(inline)]
 pub use outbox_macros::EventSet;
@@ -184,20 +168,14 @@ pub use outbox_macros::aggregate_without_database as aggregate;
 #[doc(inline)]
 pub use outbox_macros::upcaster;
 #[cfg(feature = "_database")]
-pub use relay::{QuarantinePolicy, Quarantined, Relay, RelayBuilder, RelayError, RelaySettings, RelayStatus};
-#[cfg(feature = "_database")]
-pub use retention::{ArchiveSink, ArchivedEvent, ArchivedRepair, CleanupConfig, CleanupStatus, Retention};
+#[doc(inline)]
+pub use relay::Relay;
 #[cfg(feature = "_database")]
 pub use service::{Service, ServiceBuilder, ServiceError, ServiceStatus};
 #[cfg(feature = "_database")]
-pub use store::{DEFAULT_LANES, MAX_LANES, MigrateError, lane_of};
+pub use store::MigrateError;
 #[cfg(feature = "_database")]
 pub use telemetry::{Health, correlated, with_headers};
-#[cfg(feature = "transport")]
-pub use transport::{
-    AckFuture, Acknowledge, BoxPublisher, ConsumerInfo, Incoming, LocalBus, LocalBusError, LocalSource, PublishError,
-    Publisher, Router, Routes, Source, SourceError, Transport, decode_message,
-};
 
 /// Asserts that all event schemas match their lock files. Requires the `schema-lock` feature.
 #[cfg(not(feature = "schema-lock"))]

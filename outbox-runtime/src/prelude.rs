@@ -1,11 +1,18 @@
 //! Re-exports the items commonly needed to emit, relay and consume events.
 
+#[cfg(feature = "_database")]
+pub use outbox_macros::aggregate;
+#[cfg(not(feature = "_database"))]
+pub use outbox_macros::aggregate_without_database as aggregate;
 pub use schemars::JsonSchema;
 pub use serde::{Deserialize, Serialize};
 
+pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, upcaster};
 #[cfg(feature = "_database")]
 pub use crate::{
-    Append, Consumer, ConsumerBuilder, Delivery, Effects, HandlerError, LocalBus, PublishError, Publisher, Relay,
-    Service, Source, Transport, Tx, TxPolicy, save_all, transact,
+    Consumer, Delivery, HandlerError, Relay, Service, Tx,
+    aggregate::{Append, TxPolicy, save_all},
+    consumer::{ConsumerBuilder, effects::Effects},
+    transact,
+    transport::{LocalBus, PublishError, Publisher, Source, Transport},
 };
-pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload, aggregate, upcaster};

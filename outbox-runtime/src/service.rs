@@ -10,7 +10,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 #[cfg(feature = "postgres")]
 use crate::notify::{NotifierBuilder, NotifierError};
 use crate::{
-    consumer::{ConsumeError, Consumer, ConsumerBuilder, ConsumerControl, ConsumerStatus, ConsumerTask},
+    consumer::{Consumer, ConsumerBuilder, ConsumerControl, ConsumerError, ConsumerStatus, ConsumerTask},
     event::BoxError,
     relay::{Relay, RelayBuilder, RelayError, RelayStatus},
     telemetry::{Health, chain},
@@ -34,7 +34,7 @@ pub enum ServiceError {
         /// The consumer's name.
         name: String,
         /// The consumer's error.
-        source: ConsumeError,
+        source: ConsumerError,
     },
     /// A notifier could not start, or its task was cancelled.
     #[cfg(feature = "postgres")]
@@ -213,8 +213,8 @@ impl<T> ServiceBuilder<T> {
 
     /// Spawns the components on the current Tokio runtime and waits until all have passed their startup checks.
     ///
-    /// It does not wait for brokers. Until every source has [connected](crate::Source::connect), the service is not
-    /// ready and its relays do not publish, because a new subscription could miss those events.
+    /// It does not wait for brokers. Until every source has [connected](crate::transport::Source::connect), the service
+    /// is not ready and its relays do not publish, because a new subscription could miss those events.
     ///
     /// A consumer retries those checks while its database is unavailable. Dropping the future aborts all components.
     ///
@@ -369,9 +369,9 @@ impl Supervisor {
         self.consumers.push(Box::pin(async move {
             let source = match task.await {
                 Ok(Ok(())) if shutdown.is_cancelled() => return Ok(()),
-                Ok(Ok(())) => ConsumeError::SourceClosed,
+                Ok(Ok(())) => ConsumerError::SourceClosed,
                 Ok(Err(error)) => error,
-                Err(error) => ConsumeError::Ended(error),
+                Err(error) => ConsumerError::Ended(error),
             };
             Err(ServiceError::Consumer { name, source })
         }));
@@ -417,7 +417,7 @@ impl Supervisor {
         // A failed relay drops its `LocalBus`, so a closed source may only be a consequence.
         failures
             .into_iter()
-            .min_by_key(|failure| matches!(failure, ServiceError::Consumer { source: ConsumeError::SourceClosed, .. }))
+            .min_by_key(|failure| matches!(failure, ServiceError::Consumer { source: ConsumerError::SourceClosed, .. }))
     }
 }
 

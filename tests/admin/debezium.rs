@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
-    Envelope, PublishError, QuarantinePolicy, SKIPPED_EVENT, SaveError,
+    Envelope,
     admin::{
         self, AdminError, Cleanup, CleanupError, Publication, Schema, Severity, SlotState, debezium,
         events::{self, EventFilter, EventState},
     },
-    lane_of,
+    aggregate::SaveError,
+    event::SKIPPED_EVENT,
+    relay::{QuarantinePolicy, lane_of},
+    transport::PublishError,
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 
@@ -113,7 +116,7 @@ async fn disabling_queues_the_whole_log_in_its_lanes() {
     let orders = save_orders(&db, 5, 3).await;
     assert_eq!(debezium::disable(&db.conn).await.unwrap(), 15);
     for id in &orders {
-        let expected = lane_of("order", &id.to_string(), outbox_runtime::DEFAULT_LANES).unwrap();
+        let expected = lane_of("order", &id.to_string(), outbox_runtime::relay::DEFAULT_LANES).unwrap();
         assert_eq!(crate::relay::lane_of(&db, *id).await, i64::from(expected));
     }
     save_orders(&db, 1, 1).await;

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    NotCancelSafe,
     admin::{self, AdminError, producer_id, set_producer_id},
+    aggregate::NotCancelSafe,
 };
 use sea_orm::{ConnectionTrait as _, IsolationLevel, TransactionTrait as _};
 

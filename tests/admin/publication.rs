@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Envelope, NotCancelSafe, PublishError,
+    Envelope,
     admin::{
         Publication::{Pending, Published, Unknown},
         repair::{self, Audit, Change, Target},
         wait_for_publication,
     },
+    aggregate::NotCancelSafe,
+    transport::PublishError,
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use uuid::Uuid;
@@ -80,7 +82,7 @@ each_database! {
     async fn quarantined_event_is_pending_until_repaired(db: TestDb) {
         fixtures::create_tables(&db).await;
         let decide = |event: &Envelope| match event.event_type.as_str() {
-            outbox_runtime::SKIPPED_EVENT => Ok(()),
+            outbox_runtime::event::SKIPPED_EVENT => Ok(()),
             _ => Err(PublishError::rejected("too large")),
         };
         let (quarantined_tx, mut quarantined_rx) = tokio::sync::mpsc::unbounded_channel();

@@ -44,7 +44,7 @@ const AUDIT: Audit<'static> = Audit::new("ada", "it was entered twice");
 /// of `first` until `is_fixed` is set.
 struct Fixture {
     broker: Broker,
-    status: tokio::sync::watch::Receiver<outbox_runtime::ConsumerStatus>,
+    status: tokio::sync::watch::Receiver<outbox_runtime::consumer::ConsumerStatus>,
     first: Uuid,
     second: Uuid,
     is_fixed: Arc<AtomicBool>,

@@ -1,11 +1,13 @@
 //! Repairs of events that the broker rejects.
 
 use outbox_runtime::{
-    Envelope, PublishError, Retention,
+    Envelope,
     admin::{
         AdminError,
         repair::{self, Audit, RepairFilter, Replacement, Target},
     },
+    retention::Retention,
+    transport::PublishError,
 };
 use serde_json::json;
 use uuid::Uuid;
@@ -122,7 +124,7 @@ each_database! {
         repair::apply(&db.conn, Target::Outbox, event_id, None, repair::Change::Skip, AUDIT).await.unwrap();
         publisher.recorder.wait_for(16).await;
         let log = publisher.recorder.log();
-        assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::SKIPPED_EVENT));
+        assert_eq!((log[13].context.event_id, log[13].event_type.as_str()), (event_id, outbox_runtime::event::SKIPPED_EVENT));
         assert_eq!(
             log[13].payload,
             json!({ "event_type": "order.forgotten", "schema_version": 1, "reason": AUDIT.reason })
@@ -146,7 +148,7 @@ each_database! {
         publisher.recorder.wait_for(16).await;
         assert_eq!(publisher.recorder.sequences(&id), (1..=16).collect::<Vec<i64>>());
         let marker = publisher.recorder.log().remove(13);
-        assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::SKIPPED_EVENT));
+        assert_eq!((marker.context.event_id, &*marker.event_type), (event_id, outbox_runtime::event::SKIPPED_EVENT));
         assert_eq!((&*marker.context.aggregate_type, &marker.payload["reason"]), ("order", &json!(AUDIT.reason)));
         relay.stop().await.unwrap();
         assert_eq!((pending(&db).await, db.rows("outbox_holds").await), (0, 0));

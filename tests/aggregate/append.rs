@@ -1,6 +1,13 @@
 //! Events that are stored without a root.
 
-use outbox_runtime::{CORRELATION_HEADER, NotCancelSafe, SaveError, TxError, correlated, lane_of, prelude::*};
+use outbox_runtime::{
+    TxError,
+    aggregate::{NotCancelSafe, SaveError},
+    correlated,
+    event::CORRELATION_HEADER,
+    prelude::*,
+    relay::lane_of,
+};
 use sea_orm::{
     ConnectionTrait as _, DbErr, EntityTrait as _, Set, TransactionSession as _, TransactionTrait as _, sea_query::Expr,
 };

@@ -2,7 +2,12 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, TxError, find_cause, prelude::*, transact_once};
+use outbox_runtime::{
+    TxError,
+    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
+    prelude::*,
+    transact_once,
+};
 use sea_orm::{ConnectionTrait as _, DbErr, Set, TransactionTrait as _};
 
 use crate::{

@@ -5,7 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{IdempotencyKey, NotCancelSafe, Tx, TxError, admin, prelude::*, transact_once};
+use outbox_runtime::{
+    Tx, TxError, admin,
+    aggregate::{IdempotencyKey, NotCancelSafe},
+    prelude::*,
+    transact_once,
+};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Statement, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;

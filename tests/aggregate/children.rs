@@ -2,7 +2,10 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use outbox_runtime::{LoadError, SaveError, prelude::*};
+use outbox_runtime::{
+    aggregate::{LoadError, SaveError},
+    prelude::*,
+};
 use sea_orm::{EntityTrait as _, Set};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use outbox_runtime::{SaveError, prelude::*};
+use outbox_runtime::{aggregate::SaveError, prelude::*};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _};
 use uuid::Uuid;
 

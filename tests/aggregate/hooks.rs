@@ -3,7 +3,8 @@
 
 use outbox_runtime::{
     __private::{delete, save},
-    NotCancelSafe, OutboxConnection, SaveError, Tx, TxError,
+    Tx, TxError,
+    aggregate::{NotCancelSafe, OutboxConnection, SaveError},
     prelude::*,
 };
 use sea_orm::DbErr;

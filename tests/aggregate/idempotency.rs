@@ -10,8 +10,9 @@ use std::{
 
 use futures_util::future::join_all;
 use outbox_runtime::{
-    IdempotencyError, IdempotencyKey, MAX_STORED_RESPONSE, Tx, TxError,
+    Tx, TxError,
     admin::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys},
+    aggregate::{IdempotencyError, IdempotencyKey, MAX_STORED_RESPONSE},
     prelude::*,
     transact_once,
 };
@@ -37,7 +38,7 @@ async fn place(db: &DatabaseConnection, key: &str, cents: i64) -> Result<Uuid, F
 
 fn cause<T>(result: &Result<T, Failed>) -> Option<&IdempotencyError> {
     let error = result.as_ref().err()?;
-    outbox_runtime::find_cause::<IdempotencyError>(error)
+    outbox_runtime::aggregate::find_cause::<IdempotencyError>(error)
 }
 
 each_database! {

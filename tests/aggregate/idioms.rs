@@ -1,6 +1,10 @@
 //! Compatibility with common SeaORM code: `DbErr`, generic connections and `MockDatabase`.
 
-use outbox_runtime::{NotCancelSafe, OutboxConnection, prelude::*, testing::MockOutbox};
+use outbox_runtime::{
+    aggregate::{NotCancelSafe, OutboxConnection},
+    prelude::*,
+    testing::MockOutbox,
+};
 use sea_orm::{
     ConnectionTrait, DatabaseExecutor, DbBackend, DbErr, EntityTrait as _, MockDatabase, MockExecResult, SqlErr,
     TransactionTrait as _,

@@ -27,7 +27,7 @@ each_database! {
         assert!(matches!(outcome, Err(Failed::Tx(TxError::Aborted))), "{outcome:?}");
         assert_eq!(db.stored("tallies").await, [0; 4]);
         let mut tally = kept.into_inner().unwrap().unwrap();
-        assert!(matches!(tally.save(&db.conn).await, Err(outbox_runtime::SaveError::Spent { .. })));
+        assert!(matches!(tally.save(&db.conn).await, Err(outbox_runtime::aggregate::SaveError::Spent { .. })));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Conversion of primary keys to aggregate IDs, and the choice between insert and update.
 
 use chrono::DateTime;
-use outbox_runtime::{SaveError, aggregate};
+use outbox_runtime::{aggregate, aggregate::SaveError};
 use sea_orm::{IntoActiveModel as _, NotSet, Set, Unchanged};
 use uuid::Uuid;
 

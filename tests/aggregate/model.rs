@@ -7,7 +7,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Aggregate, NotCancelSafe, SaveError, TxError, prelude::*};
+use outbox_runtime::{
+    TxError,
+    aggregate::{Aggregate, NotCancelSafe, SaveError},
+    prelude::*,
+};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{DatabaseConnection, DbBackend, EntityTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::sync::watch;
@@ -44,7 +48,7 @@ impl Attempt {
         rolled_back.append(current);
     }
     fn record<A: Aggregate>(&self, root: &A) {
-        let ids = root.__parts().1.pending().iter().map(outbox_runtime::PendingEvent::event_id);
+        let ids = root.__parts().1.pending().iter().map(outbox_runtime::aggregate::PendingEvent::event_id);
         self.0.lock().unwrap().0.extend(ids);
     }
     /// Records the pending events of `root` as rolled back by a savepoint.

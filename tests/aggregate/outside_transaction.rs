@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Append as _, Consumer, Delivery, RetryPolicy, SaveError, Tx, prelude::*};
+use outbox_runtime::{
+    Consumer, Delivery, RetryPolicy, Tx,
+    aggregate::{Append as _, SaveError},
+    prelude::*,
+};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 use tokio::time::timeout;
 

@@ -1,7 +1,12 @@
 //! Saves that stop between writing the row and appending the events, in a transaction that the caller still tries to
 //! commit.
 
-use outbox_runtime::{NotCancelSafe, OutboxTransaction, PayloadError, SaveError, Tx, TxError, prelude::*};
+use outbox_runtime::{
+    Tx, TxError,
+    aggregate::{NotCancelSafe, OutboxTransaction, SaveError},
+    event::PayloadError,
+    prelude::*,
+};
 
 use crate::{
     fixtures,

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use outbox_runtime::{SaveError, prelude::*};
+use outbox_runtime::{aggregate::SaveError, prelude::*};
 use sea_orm::Set;
 
 use crate::{

@@ -1,6 +1,10 @@
 //! A failed save can be retried, and a retry never stores an event twice.
 
-use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
+use outbox_runtime::{
+    TxError,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+};
 use sea_orm::{ConnectionTrait as _, EntityTrait as _, Set, TransactionTrait as _};
 use uuid::Uuid;
 
@@ -15,8 +19,8 @@ use crate::{
     support::{Failed, TestDb, drop_after, each_database},
 };
 
-fn pending_ids<A: outbox_runtime::Aggregate>(root: &A) -> Vec<Uuid> {
-    root.__parts().1.pending().iter().map(outbox_runtime::PendingEvent::event_id).collect()
+fn pending_ids<A: outbox_runtime::aggregate::Aggregate>(root: &A) -> Vec<Uuid> {
+    root.__parts().1.pending().iter().map(outbox_runtime::aggregate::PendingEvent::event_id).collect()
 }
 
 each_database! {

@@ -1,6 +1,10 @@
 //! Rollbacks and failed commits discard rows, events and sequence numbers together.
 
-use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
+use outbox_runtime::{
+    TxError,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 use uuid::Uuid;
 

@@ -1,7 +1,11 @@
 //! A root saved in a transaction can be reused only in the same scope or once the transaction is known to have
 //! committed. Otherwise it is spent.
 
-use outbox_runtime::{NotCancelSafe, SaveError, Tx, prelude::*};
+use outbox_runtime::{
+    Tx,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+};
 use sea_orm::{TransactionSession as _, TransactionTrait as _};
 
 use crate::{

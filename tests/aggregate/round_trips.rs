@@ -1,6 +1,6 @@
 //! Statement counts of saves. PostgreSQL only, because the proxy decodes its wire protocol.
 
-use outbox_runtime::{NotCancelSafe, Tx, prelude::*};
+use outbox_runtime::{Tx, aggregate::NotCancelSafe, prelude::*};
 use sea_orm::TransactionTrait as _;
 
 use crate::{

@@ -1,7 +1,11 @@
 //! Savepoint handling. Rolling back a savepoint also undoes writes made on the outer transaction while it was open, so
 //! saves and locking loads must use the innermost savepoint.
 
-use outbox_runtime::{LoadError, SaveError, Tx, TxError, prelude::*};
+use outbox_runtime::{
+    Tx, TxError,
+    aggregate::{LoadError, SaveError},
+    prelude::*,
+};
 use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 use crate::{

@@ -1,7 +1,11 @@
 //! Aggregates with `skip_hooks`, which PostgreSQL saves in one statement.
 
 use futures_util::future::join_all;
-use outbox_runtime::{NotCancelSafe, SaveError, TxError, prelude::*};
+use outbox_runtime::{
+    TxError,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+};
 use sea_orm::{EntityTrait as _, NotSet, Set, TransactionTrait as _};
 
 use self::wallet::{Funded, Wallet};

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{SaveError, Tx, TxError, prelude::*};
+use outbox_runtime::{Tx, TxError, aggregate::SaveError, prelude::*};
 use sea_orm::{ConnectionTrait as _, IsolationLevel, SqliteTransactionMode, TransactionOptions, TransactionTrait as _};
 use tokio::sync::{Barrier, Semaphore};
 

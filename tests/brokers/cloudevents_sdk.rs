@@ -19,7 +19,7 @@ use outbox_brokers::{
         message::Headers as _,
     },
 };
-use outbox_runtime::{CloudEvents, Envelope, Publisher as _, testing::conformance::Broker as _};
+use outbox_runtime::{Envelope, event::CloudEvents, testing::conformance::Broker as _, transport::Publisher as _};
 use serde_json::{Value, json};
 
 use super::{
@@ -119,7 +119,7 @@ async fn sdk_parses_rabbitmq_message() {
     let mut source = rabbit.source("sdk").await.unwrap();
     let publisher = rabbit.publisher().await.unwrap();
     let event = event_needing_escaping();
-    let connecting = outbox_runtime::Source::next(&mut source);
+    let connecting = outbox_runtime::transport::Source::next(&mut source);
     let publishing = async { while publisher.publish(&event).await.is_err() {} };
     tokio::select! {
         incoming = connecting => drop(incoming.unwrap()),

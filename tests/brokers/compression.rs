@@ -3,7 +3,11 @@
 use std::time::Duration;
 
 use outbox_brokers::KafkaPublisher;
-use outbox_runtime::{Envelope, Publisher as _, Source as _, testing::conformance::Broker as _};
+use outbox_runtime::{
+    Envelope,
+    testing::conformance::Broker as _,
+    transport::{Publisher as _, Source as _},
+};
 use serde_json::json;
 use tokio::time::timeout;
 

@@ -6,8 +6,9 @@ use std::sync::{
 };
 
 use outbox_runtime::{
-    BoxError, Envelope, LocalBus, LocalSource, PublishError, Publisher,
+    BoxError, Envelope,
     testing::conformance::{Broker, Case, check},
+    transport::{LocalBus, LocalSource, PublishError, Publisher},
 };
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};

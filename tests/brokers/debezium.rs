@@ -8,8 +8,9 @@ use outbox_brokers::rdkafka::{
     producer::{FutureProducer, FutureRecord},
 };
 use outbox_runtime::{
-    Append as _, Consumer, Delivery, Envelope, Tx, TxPolicy,
+    Consumer, Delivery, Envelope, Tx,
     admin::{self, Cleanup, CleanupError, Severity},
+    aggregate::{Append as _, TxPolicy},
     testing::conformance::Broker as _,
     transact, with_headers,
 };
@@ -133,7 +134,7 @@ async fn produce(db: &TestDb, first_id: i64) {
             Fee::append(tx, id, Booked { cents: id }).await?;
             Ok::<_, DbErr>(())
         };
-        let headers = outbox_runtime::Headers::from([("tenant".to_owned(), "Ünï \"1\"".to_owned())]);
+        let headers = outbox_runtime::event::Headers::from([("tenant".to_owned(), "Ünï \"1\"".to_owned())]);
         with_headers(headers, transact(&db.conn, TxPolicy::default(), save)).await.unwrap();
     }
 }

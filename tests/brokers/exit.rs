@@ -4,7 +4,7 @@ use std::{env, thread, time::Duration};
 
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use outbox_brokers::{KafkaSource, rdkafka::ClientConfig};
-use outbox_runtime::{ConsumerInfo, Source as _};
+use outbox_runtime::transport::{ConsumerInfo, Source as _};
 use tokio::process::Command;
 
 #[tokio::test]

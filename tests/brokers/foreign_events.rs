@@ -16,9 +16,11 @@ use outbox_brokers::{
     redis,
 };
 use outbox_runtime::{
-    Consumer, Delivery, DomainEvent, Source, SourceError, Tx, UNREADABLE_EVENT,
+    Consumer, Delivery, DomainEvent, Tx,
     admin::repair::{self, Target},
+    event::UNREADABLE_EVENT,
     testing::conformance::Broker as _,
+    transport::{Source, SourceError},
 };
 use schemars::JsonSchema;
 use sea_orm::{ConnectionTrait as _, sea_query::Query};

@@ -2,9 +2,11 @@
 
 use outbox_brokers::NatsSource;
 use outbox_runtime::{
-    Consumer, Delivery, Publisher as _, Tx, UNREADABLE_EVENT,
+    Consumer, Delivery, Tx,
     admin::repair::{self, Reason, Target},
+    event::UNREADABLE_EVENT,
     testing::conformance::Broker as _,
+    transport::Publisher as _,
 };
 
 use super::adapters::Nats;

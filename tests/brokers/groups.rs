@@ -1,7 +1,11 @@
 //! A broker's group belongs to one consumer.
 
 use outbox_brokers::{KafkaSource, NatsSource, RabbitConnector, RabbitSource, RedisSource};
-use outbox_runtime::{Consumer, Delivery, Publisher as _, Source, Tx, testing::conformance::Broker};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    testing::conformance::Broker,
+    transport::{Publisher as _, Source},
+};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{

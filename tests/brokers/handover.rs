@@ -4,7 +4,11 @@ use std::{collections::BTreeSet, future::ready, time::Duration};
 
 use futures_util::StreamExt as _;
 use outbox_brokers::{NatsSource, async_nats::ConnectOptions};
-use outbox_runtime::{Consumer, Delivery, Publisher as _, Source as _, Tx, testing::conformance::Broker as _};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    testing::conformance::Broker as _,
+    transport::{Publisher as _, Source as _},
+};
 use tokio::{sync::oneshot, time::timeout};
 
 use super::adapters::Nats;

@@ -14,7 +14,10 @@ use axum::{
     response::IntoResponse,
 };
 use outbox_brokers::{BrokerError, HttpPublisher};
-use outbox_runtime::{PublishError, Publisher as _, Relay};
+use outbox_runtime::{
+    Relay,
+    transport::{PublishError, Publisher as _},
+};
 use standardwebhooks::Webhook;
 
 use crate::{

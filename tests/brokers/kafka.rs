@@ -156,7 +156,7 @@ impl Kafka {
 #[ignore = "requires a broker"]
 async fn source_recovers_when_the_group_coordinator_is_not_ready() {
     use outbox_brokers::rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
-    use outbox_runtime::{Consumer, Delivery, Publisher as _, Tx};
+    use outbox_runtime::{Consumer, Delivery, Tx, transport::Publisher as _};
 
     use crate::{
         consumer::fixture::{Added, event, until},

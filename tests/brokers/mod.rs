@@ -27,8 +27,8 @@ mod tls;
 mod upcasting;
 
 /// Describes a consumer with the default order policy.
-fn reordering(name: &str) -> outbox_runtime::ConsumerInfo {
-    let mut consumer = outbox_runtime::ConsumerInfo::new(name);
+fn reordering(name: &str) -> outbox_runtime::transport::ConsumerInfo {
+    let mut consumer = outbox_runtime::transport::ConsumerInfo::new(name);
     consumer.allows_reordering = true;
     consumer
 }

@@ -3,7 +3,9 @@
 use std::{env, time::Duration};
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, Publisher, Relay, Source, Tx, testing::conformance::Broker as _,
+    Consumer, Delivery, HandlerError, Relay, Tx,
+    testing::conformance::Broker as _,
+    transport::{Publisher, Source},
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 

@@ -6,7 +6,9 @@ use outbox_brokers::{
     KafkaPublisher, KafkaSource,
     rdkafka::{ClientConfig, mocking::MockCluster},
 };
-use outbox_runtime::{Consumer, ConsumerStatus, Delivery, Publisher as _, Tx, testing::conformance::Broker as _};
+use outbox_runtime::{
+    Consumer, Delivery, Tx, consumer::ConsumerStatus, testing::conformance::Broker as _, transport::Publisher as _,
+};
 use tokio::{
     sync::{oneshot, watch},
     task::JoinHandle,
@@ -23,7 +25,7 @@ const AGGREGATES: i64 = 12;
 struct Member {
     status: watch::Receiver<ConsumerStatus>,
     stop: oneshot::Sender<()>,
-    run: JoinHandle<Result<(), outbox_runtime::ConsumeError>>,
+    run: JoinHandle<Result<(), outbox_runtime::consumer::ConsumerError>>,
 }
 
 impl Member {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use outbox_brokers::{RedisSource, partition_of, redis};
-use outbox_runtime::{PublishError, Publisher as _, Source as _, testing::conformance::Broker as _};
+use outbox_runtime::{
+    testing::conformance::Broker as _,
+    transport::{PublishError, Publisher as _, Source as _},
+};
 use tokio::time::timeout;
 
 use super::adapters::Redis;

@@ -7,7 +7,7 @@ use outbox_brokers::{
     lapin::{Connection, ConnectionProperties},
     rdkafka::ClientConfig,
 };
-use outbox_runtime::{ConsumerInfo, Source as _, SourceError};
+use outbox_runtime::transport::{ConsumerInfo, Source as _, SourceError};
 use tokio::time::timeout;
 
 use crate::support::{

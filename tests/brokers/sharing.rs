@@ -3,7 +3,12 @@
 use std::time::Duration;
 
 use outbox_brokers::{KafkaSource, NatsPublisher, NatsSource, async_nats};
-use outbox_runtime::{Consumer, ConsumerStatus, Publisher, Source, testing::conformance::Broker};
+use outbox_runtime::{
+    Consumer,
+    consumer::ConsumerStatus,
+    testing::conformance::Broker,
+    transport::{Publisher, Source},
+};
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
@@ -19,7 +24,7 @@ struct Group<P> {
     db: TestDb,
     publisher: P,
     members: Vec<watch::Receiver<ConsumerStatus>>,
-    tasks: JoinSet<Result<(), outbox_runtime::ConsumeError>>,
+    tasks: JoinSet<Result<(), outbox_runtime::consumer::ConsumerError>>,
     sequence: i64,
 }
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
 use outbox_brokers::async_nats::jetstream;
-use outbox_runtime::{Source, testing::conformance::Broker};
+use outbox_runtime::{testing::conformance::Broker, transport::Source};
 use serde_json::Value;
 use standardwebhooks::Webhook;
 use tempfile::NamedTempFile;

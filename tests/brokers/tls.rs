@@ -8,7 +8,7 @@ use outbox_brokers::{
     async_nats::{ConnectOptions, jetstream},
     connect_nats, redis,
 };
-use outbox_runtime::{PublishError, Publisher, Source};
+use outbox_runtime::transport::{PublishError, Publisher, Source};
 use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpStream},

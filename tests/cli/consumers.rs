@@ -10,8 +10,9 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, HandlerError, PublishError, RetryPolicy, Tx,
+    Consumer, Delivery, HandlerError, RetryPolicy, Tx,
     replay::{Replay, Selection},
+    transport::PublishError,
 };
 
 use super::outbox::{outbox, outbox_ok};
@@ -251,7 +252,7 @@ each_database! {
         use tokio::io::AsyncReadExt as _;
 
         let consumer = Consumer::builder(db.conn.clone(), "billing")
-            .on(async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::permanent("too little")));
+            .on(async |_: Added, _: Delivery, _: &Tx| Err(outbox_runtime::consumer::permanent("too little")));
         let ((mut broker, source), bad) = (Broker::new(), event("a", 1));
         let run = tokio::spawn(consumer.run(source));
         broker.settle(&bad).await;

@@ -6,7 +6,7 @@ use outbox_cli::{
     Cli,
     clap::{Parser as _, error::ErrorKind},
 };
-use outbox_runtime::{Consumer, Envelope, PublishError, RetryPolicy};
+use outbox_runtime::{Consumer, Envelope, RetryPolicy, transport::PublishError};
 use regex::{Captures, Regex};
 use serde_json::{Value, json};
 

@@ -4,8 +4,9 @@ use std::process::ExitCode;
 
 use outbox_cli::{self as cli, clap::Parser as _};
 use outbox_runtime::{
-    PublishError, RetryPolicy,
+    RetryPolicy,
     testing::fault::{Fault, FaultPoint, arm},
+    transport::PublishError,
 };
 use serde_json::Value;
 
@@ -57,7 +58,7 @@ each_database! {
         save_orders(&db, 2, 1).await;
         let decide = move |event: &outbox_runtime::Envelope| {
             let is_bad = event.context.aggregate_id == bad && event.context.aggregate_sequence == 1;
-            if is_bad && event.event_type != outbox_runtime::SKIPPED_EVENT {
+            if is_bad && event.event_type != outbox_runtime::event::SKIPPED_EVENT {
                 Err(PublishError::rejected("the broker says 422"))
             } else {
                 Ok(())
@@ -144,7 +145,7 @@ each_database! {
         let relay = fast_relay(&db.conn, recorder.clone()).start().await.unwrap();
         recorder.wait_for(2).await;
         relay.stop().await.unwrap();
-        assert_eq!(recorder.log()[0].event_type, outbox_runtime::SKIPPED_EVENT);
+        assert_eq!(recorder.log()[0].event_type, outbox_runtime::event::SKIPPED_EVENT);
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use chrono::{DateTime, Local};
-use outbox_runtime::{Delivery, FromAggregateId, testing::DeliveryBuilder};
+use outbox_runtime::{Delivery, consumer::FromAggregateId, testing::DeliveryBuilder};
 use sea_orm::sea_query::ValueTuple;
 use uuid::Uuid;
 

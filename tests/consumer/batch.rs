@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Consumer, ConsumerBuilder, Delivery, Effects, Envelope, Incoming, Tx, permanent};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, Tx,
+    consumer::{ConsumerBuilder, effects::Effects, permanent},
+    transport::Incoming,
+};
 use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
 use tokio::sync::{mpsc, oneshot};
 

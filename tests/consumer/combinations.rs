@@ -3,11 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    CleanupConfig, Consumer, Delivery, HandlerError, IdempotencyKey, Incoming, OrderPolicy, Relay, Retention,
-    SourceError, Tx,
+    Consumer, Delivery, HandlerError, Relay, Tx,
+    aggregate::IdempotencyKey,
+    consumer::OrderPolicy,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
+    retention::{CleanupConfig, Retention},
     transact_once,
+    transport::{Incoming, SourceError},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    UnknownTypes,
+    consumer::UnknownTypes,
     prelude::*,
     testing::{DeliverError, advance_clock, deliver_pending},
 };

@@ -1,6 +1,6 @@
 //! Calls handlers with a `Delivery` that the test builds.
 
-use outbox_runtime::{REPLAY_HEADER, prelude::*, testing::DeliveryBuilder};
+use outbox_runtime::{event::REPLAY_HEADER, prelude::*, testing::DeliveryBuilder};
 use uuid::Uuid;
 
 use crate::{

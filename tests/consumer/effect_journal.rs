@@ -3,7 +3,12 @@
 use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
-    ConsumeError, Consumer, Delivery, EffectError, Effects, HandlerError, MAX_EFFECT_RESPONSE, REPLAY_HEADER, Tx,
+    Consumer, Delivery, HandlerError, Tx,
+    consumer::{
+        ConsumerError,
+        effects::{EffectError, Effects, MAX_EFFECT_RESPONSE},
+    },
+    event::REPLAY_HEADER,
 };
 use uuid::Uuid;
 
@@ -244,7 +249,7 @@ async fn startup_requires_journal_table_only_with_effects() {
     let (_broker, source) = Broker::new();
     let mail = async |_: Added, _: Delivery, _: Effects| Ok::<_, HandlerError>(());
     let result = within(Consumer::builder(db.conn.clone(), "mail").effects(mail).run(source)).await;
-    assert!(matches!(result, Err(ConsumeError::Tables(_))));
+    assert!(matches!(result, Err(ConsumerError::Tables(_))));
     let (broker, source) = Broker::new();
     drop(broker);
     within(Consumer::builder(db.conn.clone(), "mail").on(add::<1>).run(source)).await.unwrap();

@@ -2,7 +2,14 @@
 
 use std::sync::{Arc, Mutex};
 
-use outbox_runtime::{ConsumeError, Consumer, Delivery, EffectError, Effects, Incoming, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::{
+        ConsumerError,
+        effects::{EffectError, Effects},
+    },
+    transport::Incoming,
+};
 use sea_orm::DatabaseConnection;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
@@ -58,7 +65,7 @@ pub fn billing(
     gateway: Client,
     breakpoint: Breakpoint,
     source: mpsc::Receiver<Incoming>,
-) -> impl Future<Output = Result<(), ConsumeError>> + Send {
+) -> impl Future<Output = Result<(), ConsumerError>> + Send {
     let before_commit = breakpoint.clone();
     Consumer::builder(db, "billing")
         .retries(fast_retries())
@@ -180,7 +187,7 @@ fn reconciling_billing(
     gateway: Client,
     entered: watch::Sender<u32>,
     source: mpsc::Receiver<Incoming>,
-) -> impl Future<Output = Result<(), ConsumeError>> + Send {
+) -> impl Future<Output = Result<(), ConsumerError>> + Send {
     Consumer::builder(db, "billing")
         .effects(async move |event: Added, _: Delivery, effects: Effects| {
             entered.send_modify(|times| *times += 1);

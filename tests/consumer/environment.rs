@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, ConsumerBuilder, ConsumerStatus, Delivery, GapAction, HandlerError, OrderPolicy, RetryPolicy, Tx,
+    Consumer, Delivery, HandlerError, RetryPolicy, Tx,
     admin::sagas,
+    consumer::{ConsumerBuilder, ConsumerStatus, GapAction, OrderPolicy},
 };
 use sea_orm::ConnectionTrait as _;
 use tokio::{sync::watch, time::sleep};

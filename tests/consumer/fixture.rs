@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    ConsumerStatus, DecodeError, Delivery, Envelope, EventSet, HandlerError, Incoming, RetryPolicy, Tx,
+    Delivery, Envelope, EventSet, HandlerError, RetryPolicy, Tx, consumer::ConsumerStatus, event::DecodeError,
+    transport::Incoming,
 };
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbBackend, DbErr};
 use tokio::sync::{mpsc, watch};
@@ -64,7 +65,8 @@ impl Broker {
 
     pub async fn deliver(&self, event: &Envelope) {
         let (id, acknowledger) = (event.context.event_id, self.acknowledger.clone());
-        let acknowledge = async move || acknowledger.send(id).map_err(outbox_runtime::SourceError::unavailable);
+        let acknowledge =
+            async move || acknowledger.send(id).map_err(outbox_runtime::transport::SourceError::unavailable);
         within(self.deliveries.send(Incoming::new(event.clone(), acknowledge)))
             .await
             .expect("consumer dropped its source");

@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 
 use outbox_runtime::{
-    CloudEventError, CloudEvents, Consumer, ConsumerStatus, Delivery, DomainEvent, Envelope, OrderPolicy, Tx,
+    Consumer, Delivery, DomainEvent, Envelope, Tx,
     admin::repair::{self, Audit, Change, RepairFilter, Target},
+    consumer::{ConsumerStatus, OrderPolicy},
+    event::{CloudEventError, CloudEvents},
     replay::{Replay, ReplayError, Selection},
 };
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use outbox_runtime::{Consumer, DecodeError, Delivery, Envelope, EventSet, Tx, UnknownTypes};
+use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, consumer::UnknownTypes, event::DecodeError};
 use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 
 use super::fixture::*;
@@ -168,7 +168,7 @@ each_database! {
         let (status, (mut broker, source)) = (old.status(), Broker::new());
         let run = tokio::spawn(old.run(source));
         // The marker for a skipped event does not count as an unknown type.
-        broker.settle(&event_of(outbox_runtime::SKIPPED_EVENT, 1, "a", 1)).await;
+        broker.settle(&event_of(outbox_runtime::event::SKIPPED_EVENT, 1, "a", 1)).await;
         broker.settle(&event_of("ledger.closed", 1, "a", 2)).await;
         broker.settle(&event("a", 3)).await;
         assert_eq!(parked(&db.conn, "a").await, ["2 newer_version 0", "3 behind_parked 0"]);

@@ -4,7 +4,11 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::Context as _;
 use outbox_runtime::{
-    CallError, ConsumeError, Envelope, Handled, Handler, Next, SKIPPED_EVENT, admin::repair, permanent, prelude::*,
+    Envelope,
+    admin::repair,
+    consumer::{ConsumerError, Handled, Handler, Next, effects::CallError, permanent},
+    event::SKIPPED_EVENT,
+    prelude::*,
 };
 use serde_json::json;
 
@@ -148,5 +152,5 @@ each_database! {
 async fn consumer_without_handlers_does_not_start() {
     let db = TestDb::new(Kind::Sqlite).await;
     let result = Consumer::builder(db.conn.clone(), "billing").run(Broker::new().1).await;
-    assert!(matches!(result, Err(ConsumeError::InvalidConfig(_))), "{result:?}");
+    assert!(matches!(result, Err(ConsumerError::InvalidConfig(_))), "{result:?}");
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use outbox_runtime::{
-    Consumer, Delivery, GapAction, HandlerError, OrderPolicy, Tx,
+    Consumer, Delivery, HandlerError, Tx,
+    consumer::{GapAction, OrderPolicy},
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement};

@@ -9,8 +9,9 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, Effects, GapAction, OrderPolicy, Tx,
+    Consumer, Delivery, Tx,
     admin::repair::{self, RepairFilter, Target},
+    consumer::{GapAction, OrderPolicy, effects::Effects},
 };
 use sea_orm::ConnectionTrait as _;
 

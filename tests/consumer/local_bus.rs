@@ -5,7 +5,10 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use outbox_runtime::{Consumer, Delivery, LocalBus, LocalBusError, PublishError, Publisher, Source, Transport, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    transport::{LocalBus, LocalBusError, PublishError, Publisher, Source, Transport},
+};
 
 use super::fixture::*;
 use crate::support::{TestDb, each_database};

@@ -1,7 +1,11 @@
 //! Metrics recorded by the consumer.
 
 use metrics_util::debugging::DebuggingRecorder;
-use outbox_runtime::{CallError, Consumer, Delivery, Effects, metrics};
+use outbox_runtime::{
+    Consumer, Delivery,
+    consumer::effects::{CallError, Effects},
+    metrics,
+};
 
 use super::fixture::*;
 use crate::{

@@ -6,11 +6,12 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, ConsumerBuilder, Delivery, GapAction, OrderPolicy, Tx,
+    Consumer, Delivery, Tx,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
     },
+    consumer::{ConsumerBuilder, GapAction, OrderPolicy},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
@@ -256,10 +257,13 @@ each_database! {
 
 each_database! {
     async fn gap_from_a_split_router_names_its_cause_and_ends_with_the_order_policy(db: TestDb) {
-        use outbox_runtime::{OrderPolicy, Publisher as _, Router};
+        use outbox_runtime::{
+            consumer::OrderPolicy,
+            transport::{Publisher as _, Router},
+        };
 
         make_ledger(&db.conn).await;
-        let (bus, elsewhere) = (outbox_runtime::LocalBus::new(["billing"]).unwrap(), crate::support::publisher::Recorder::new());
+        let (bus, elsewhere) = (outbox_runtime::transport::LocalBus::new(["billing"]).unwrap(), crate::support::publisher::Recorder::new());
         let router = Router::new(bus.clone()).split_unordered(|event| event.context.aggregate_sequence == 1, elsewhere);
         let ordered = Consumer::builder(db.conn.clone(), "billing").gap_alert_after(std::time::Duration::ZERO).on(add::<1>);
         let (mut status, run) = (ordered.status(), tokio::spawn(ordered.run(bus.source("billing").unwrap())));

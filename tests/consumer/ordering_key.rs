@@ -2,8 +2,10 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use outbox_runtime::{
-    Consumer, ConsumerStatus, Envelope, UNREADABLE_EVENT,
+    Consumer, Envelope,
     admin::repair::{self, Audit, Change, Target},
+    consumer::ConsumerStatus,
+    event::UNREADABLE_EVENT,
     replay::{Replay, ReplayError, Selection},
 };
 use tokio::sync::watch;

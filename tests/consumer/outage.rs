@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{ConsumeError, Consumer, Delivery, Effects, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::{ConsumerError, effects::Effects},
+};
 use sea_orm::ConnectionTrait;
 
 use super::fixture::*;
@@ -22,7 +25,7 @@ each_database! {
         db.conn.execute_unprepared("DROP TABLE consumer_parked").await.expect("dropped");
         let (_broker, source) = Broker::new();
         let result = within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await;
-        assert!(matches!(&result, Err(error @ ConsumeError::Tables(_)) if error.to_string().contains("::migrate")));
+        assert!(matches!(&result, Err(error @ ConsumerError::Tables(_)) if error.to_string().contains("::migrate")));
     }
 }
 
@@ -37,7 +40,7 @@ each_database! {
         pool.close().await.expect("closed");
         broker.deliver(&event("a", 2)).await;
         let result = within(run).await.expect("task panicked");
-        assert!(matches!(result, Err(ConsumeError::Closed(_))), "{result:?}");
+        assert!(matches!(result, Err(ConsumerError::Closed(_))), "{result:?}");
         assert!(broker.no_more_acks());
         assert_eq!(effects(&db.conn, "a").await, [1]);
     }

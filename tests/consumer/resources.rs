@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use outbox_runtime::{Consumer, Delivery, Incoming, Source, SourceError, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    transport::{Incoming, Source, SourceError},
+};
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
@@ -233,7 +236,9 @@ async fn excessive_concurrency_is_a_configuration_error() {
     let db = TestDb::new(Kind::Sqlite).await;
     let consumer = Consumer::builder(db.conn.clone(), "billing").concurrency(usize::MAX).on(add::<1>);
     let error = consumer.run(Broker::new().1).await.unwrap_err();
-    assert!(matches!(&error, outbox_runtime::ConsumeError::InvalidConfig(text) if text.contains("concurrency")));
+    assert!(
+        matches!(&error, outbox_runtime::consumer::ConsumerError::InvalidConfig(text) if text.contains("concurrency"))
+    );
 }
 
 /// Nine of the ten connections are idle. The consumer must either use one or report that it is blocked.

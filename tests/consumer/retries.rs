@@ -5,7 +5,11 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use outbox_runtime::{ConsumeError, Consumer, Delivery, Effects, Incoming, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::{ConsumerError, effects::Effects},
+    transport::Incoming,
+};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::mpsc, task::JoinHandle};
 
@@ -17,7 +21,7 @@ fn spawn_failing_consumer(
     db: DatabaseConnection,
     (gate, attempts): (Gate, Arc<AtomicU32>),
     source: mpsc::Receiver<Incoming>,
-) -> JoinHandle<Result<(), ConsumeError>> {
+) -> JoinHandle<Result<(), ConsumerError>> {
     let consumer = Consumer::builder(db, "billing").retries(fast_retries().max_attempts(2)).concurrency(1).on(
         async move |event: Added, delivery: Delivery, tx: &Tx| {
             if delivery.aggregate_id() == "a" {

@@ -5,7 +5,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{ConsumeError, Consumer, Delivery, Source, SourceError, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::ConsumerError,
+    transport::{Source, SourceError},
+};
 use sea_orm::ConnectionTrait;
 use tokio::{
     sync::{Semaphore, oneshot},
@@ -213,7 +217,7 @@ each_database! {
 struct FailingSource(u32);
 
 impl Source for FailingSource {
-    async fn next(&mut self) -> Result<Option<outbox_runtime::Incoming>, SourceError> {
+    async fn next(&mut self) -> Result<Option<outbox_runtime::transport::Incoming>, SourceError> {
         self.0 += 1;
         if self.0 < 3 { Err(SourceError::unavailable("temporary")) } else { Err(SourceError::fatal("permanent")) }
     }
@@ -223,7 +227,7 @@ each_database! {
     async fn source_errors_are_retried_unless_fatal(db: TestDb) {
         let run = tokio::spawn(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(FailingSource(0)));
         let result = within(run).await.expect("task panicked");
-        assert!(matches!(result, Err(ConsumeError::Source(SourceError::Fatal { .. }))));
+        assert!(matches!(result, Err(ConsumerError::Source(SourceError::Fatal { .. }))));
     }
 }
 
@@ -232,7 +236,7 @@ each_database! {
 fn audit(
     db: sea_orm::DatabaseConnection,
     source: impl Source + 'static,
-) -> impl Future<Output = Result<(), ConsumeError>> + Send {
+) -> impl Future<Output = Result<(), ConsumerError>> + Send {
     let (greeting, counter) = (String::from("seen"), Arc::new(Mutex::new(0)));
     Consumer::builder(db, "audit")
         .on(add::<1>)
@@ -246,7 +250,7 @@ fn audit(
         .run(source)
 }
 #[allow(dead_code)]
-fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::LocalSource) {
+fn spawned(db: sea_orm::DatabaseConnection, source: outbox_runtime::transport::LocalSource) {
     tokio::spawn(audit(db, source));
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    CleanupConfig, Consumer, ConsumerBuilder, ConsumerSettings, OlderVersions, OrderPolicy, RetryPolicy, UnknownTypes,
+    Consumer, RetryPolicy,
+    consumer::{ConsumerBuilder, ConsumerSettings, OlderVersions, OrderPolicy, UnknownTypes},
+    retention::CleanupConfig,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, from_value, json};

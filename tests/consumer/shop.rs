@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use outbox_runtime::{Delivery, Envelope, EventSet, HandlerError, Tx, TxPolicy, transact};
+use outbox_runtime::{Delivery, Envelope, EventSet, HandlerError, Tx, aggregate::TxPolicy, transact};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;

@@ -5,7 +5,8 @@
 use std::{future::pending, time::Duration};
 
 use outbox_runtime::{
-    ConsumeError, Consumer, ConsumerBuilder, Delivery, Effects, HandlerError, OrderPolicy, Tx,
+    Consumer, Delivery, HandlerError, Tx,
+    consumer::{ConsumerBuilder, ConsumerError, OrderPolicy, effects::Effects},
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::ConnectionTrait as _;
@@ -149,7 +150,7 @@ async fn zero_handler_timeout_is_rejected() {
     let db = TestDb::new(Kind::Sqlite).await;
     let (_broker, source) = Broker::new();
     let run = tokio::spawn(billing(&db, 1).handler_timeout(Duration::ZERO).on(add::<1>).run(source));
-    assert!(matches!(within(run).await.unwrap(), Err(ConsumeError::InvalidConfig(_))));
+    assert!(matches!(within(run).await.unwrap(), Err(ConsumerError::InvalidConfig(_))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,8 +1,11 @@
 //! Consumers whose types and versions differ from the producer's.
 
 use outbox_runtime::{
-    COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError, Envelope, NotCancelSafe, OlderVersions, UnknownTypes,
+    Envelope,
     admin::repair::{self, Audit, Target},
+    aggregate::NotCancelSafe,
+    consumer::{OlderVersions, UnknownTypes},
+    event::{COMPATIBLE_VERSION_HEADER, CloudEvents, DecodeError},
     prelude::*,
 };
 use serde_json::json;

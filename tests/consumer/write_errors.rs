@@ -1,6 +1,10 @@
 //! An event that the database cannot store blocks only its own aggregate.
 
-use outbox_runtime::{ConsumeError, Consumer, Delivery, Incoming, Source, SourceError, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Tx,
+    consumer::ConsumerError,
+    transport::{Incoming, Source, SourceError},
+};
 
 use super::fixture::*;
 use crate::support::{Kind, TestDb, each_database};
@@ -186,6 +190,6 @@ async fn fatal_source_error_stops_consumer_during_write_retries() {
         until(&mut status, |status| status.write_errors >= 1).await;
         drop(broker);
         let result = within(run).await.expect("task panicked");
-        assert!(matches!(result, Err(ConsumeError::Source(_))), "{result:?}");
+        assert!(matches!(result, Err(ConsumerError::Source(_))), "{result:?}");
     }
 }

@@ -3,14 +3,18 @@
 use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time::Duration};
 
 use outbox_runtime::{
-    BoxPublisher, CleanupConfig, Consumer, DEFAULT_LANES, Delivery, Envelope, HandlerError, LocalBus, OrderPolicy,
-    PublishError, Publisher, Relay, Retention, RetryPolicy, Source, Tx, TxPolicy,
+    Consumer, Delivery, Envelope, HandlerError, Relay, RetryPolicy, Tx,
+    aggregate::TxPolicy,
+    consumer::OrderPolicy,
+    relay::DEFAULT_LANES,
     replay::{Replay, Selection},
+    retention::{CleanupConfig, Retention},
     testing::{
         conformance::Broker as _,
         fault::{Fault, FaultGuard, Mutation, arm, enable_mutation},
     },
     transact,
+    transport::{BoxPublisher, LocalBus, PublishError, Publisher, Source},
 };
 use rand::Rng as _;
 use sea_orm::{

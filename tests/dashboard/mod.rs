@@ -8,7 +8,7 @@ use outbox_dashboard::{Access, Dashboard};
 use outbox_runtime::{
     Consumer, Delivery, Envelope, Tx,
     admin::{self, repair},
-    permanent,
+    consumer::permanent,
     prelude::*,
 };
 use reqwest::{RequestBuilder, Url, redirect::Policy};
@@ -44,8 +44,8 @@ fn charge(card: &str, sequence: i64, cents: i64) -> Envelope {
 /// The consumer `billing`, which quarantines negative amounts.
 struct Billing {
     broker: Broker,
-    status: watch::Receiver<outbox_runtime::ConsumerStatus>,
-    task: tokio::task::JoinHandle<Result<(), outbox_runtime::ConsumeError>>,
+    status: watch::Receiver<outbox_runtime::consumer::ConsumerStatus>,
+    task: tokio::task::JoinHandle<Result<(), outbox_runtime::consumer::ConsumerError>>,
 }
 
 impl Billing {

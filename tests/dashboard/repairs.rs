@@ -1,6 +1,6 @@
 //! Finding and repairing stuck events and sagas.
 
-use outbox_runtime::PublishError;
+use outbox_runtime::transport::PublishError;
 
 use super::*;
 use crate::{

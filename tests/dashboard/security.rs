@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use outbox_runtime::{PublishError, QuarantinePolicy};
+use outbox_runtime::{relay::QuarantinePolicy, transport::PublishError};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 use super::*;

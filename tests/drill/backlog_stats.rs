@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, PublishError, admin};
+use outbox_runtime::{Envelope, admin, transport::PublishError};
 
 use super::{FillSpec, fill, scale};
 use crate::{

@@ -1,6 +1,11 @@
 //! A consumer is killed during or after a call to a payment gateway.
 
-use outbox_runtime::{ConsumeError, Consumer, DecodeError, Delivery, Effects, Envelope, EventSet, Incoming, Tx};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, EventSet, Tx,
+    consumer::{ConsumerError, effects::Effects},
+    event::DecodeError,
+    transport::Incoming,
+};
 use sea_orm::DatabaseConnection;
 use tokio::sync::mpsc;
 use uuid::Uuid;
@@ -23,7 +28,7 @@ fn billing(
     gateway: Client,
     is_child: bool,
     event: Envelope,
-) -> impl Future<Output = Result<(), ConsumeError>> {
+) -> impl Future<Output = Result<(), ConsumerError>> {
     let (deliveries, source) = mpsc::channel(1);
     deliveries.try_send(Incoming::new(event, async || Ok(()))).unwrap();
     Consumer::builder(db, "billing")

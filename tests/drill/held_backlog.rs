@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, PublishError};
+use outbox_runtime::{Envelope, transport::PublishError};
 
 use super::{FillSpec, fill, report, scale, until};
 use crate::{

@@ -9,9 +9,10 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError,
+    Envelope,
     admin::repair::{self, Change, Target},
-    lane_of,
+    relay::lane_of,
+    transport::PublishError,
 };
 
 use super::{FillSpec, assert_once_and_in_order, fill, report, scale, until};

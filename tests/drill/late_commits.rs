@@ -2,7 +2,10 @@
 
 use std::{collections::HashSet, time::Duration};
 
-use outbox_runtime::{NotCancelSafe, TxPolicy, transact};
+use outbox_runtime::{
+    aggregate::{NotCancelSafe, TxPolicy},
+    transact,
+};
 use rand::Rng as _;
 
 use super::{assert_once_and_in_order, scale};

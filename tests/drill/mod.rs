@@ -22,7 +22,10 @@ mod sqlite;
 
 use std::{collections::HashMap, time::Duration};
 
-use outbox_runtime::{Envelope, PublishError, Publisher};
+use outbox_runtime::{
+    Envelope,
+    transport::{PublishError, Publisher},
+};
 
 pub use clock_skew::faketime_env;
 pub use program::notify_parent;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, Relay};
+use outbox_runtime::{Envelope, Relay, transport::PublishError};
 
 use super::{assert_once_and_in_order, child::Child, report, scale};
 use crate::{

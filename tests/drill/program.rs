@@ -2,7 +2,10 @@
 
 use std::{env, future::poll_fn, path::PathBuf, task::Poll, time::Duration};
 
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    transport::{PublishError, Publisher},
+};
 use sea_orm::{ConnectOptions, Database, sqlx::sqlite::SqliteJournalMode};
 
 use crate::fixtures::order::Order;

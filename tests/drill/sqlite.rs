@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use outbox_runtime::{TxPolicy, transact};
+use outbox_runtime::{aggregate::TxPolicy, transact};
 
 use super::{assert_once_and_in_order, scale};
 use crate::{

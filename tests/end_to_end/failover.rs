@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, LocalBus, NotCancelSafe, Publisher as _, Relay, Tx, TxPolicy, transact,
+    Consumer, Delivery, Envelope, Relay, Tx,
+    aggregate::{NotCancelSafe, TxPolicy},
+    transact,
+    transport::{LocalBus, Publisher as _},
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbErr, TransactionTrait as _};
 use serde_json::json;

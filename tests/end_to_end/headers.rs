@@ -1,7 +1,12 @@
 //! Custom headers, from `emit` and `save` to a handler.
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HeaderError, Headers, LocalBus, SaveError, Tx, correlated, with_headers,
+    Consumer, Delivery, Envelope, Tx,
+    aggregate::SaveError,
+    correlated,
+    event::{HeaderError, Headers},
+    transport::LocalBus,
+    with_headers,
 };
 
 use crate::{

@@ -12,8 +12,11 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, ConsumerStatus, Delivery, Envelope, LocalBus, OrderPolicy, PublishError, Publisher, Relay, RetryPolicy,
-    Tx, TxError, TxPolicy, transact,
+    Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, TxError,
+    aggregate::TxPolicy,
+    consumer::{ConsumerStatus, OrderPolicy},
+    transact,
+    transport::{LocalBus, PublishError, Publisher},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbErr, Statement, Value};

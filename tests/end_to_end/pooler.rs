@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Consumer, Delivery, LocalBus, Notifications, Notifier, Relay, Tx, TxPolicy, transact};
+use outbox_runtime::{
+    Consumer, Delivery, Relay, Tx,
+    aggregate::TxPolicy,
+    notify::{Notifications, Notifier},
+    transact,
+    transport::LocalBus,
+};
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 
 use crate::{

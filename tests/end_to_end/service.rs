@@ -3,8 +3,12 @@
 use std::{future::pending, time::Duration};
 
 use outbox_runtime::{
-    ConsumeError, Incoming, Notifier, NotifierError, RelayError, ServiceBuilder, ServiceError, ServiceStatus,
-    SourceError, prelude::*,
+    ServiceBuilder, ServiceError, ServiceStatus,
+    consumer::ConsumerError,
+    notify::{Notifier, NotifierError},
+    prelude::*,
+    relay::RelayError,
+    transport::{Incoming, SourceError},
 };
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -119,7 +123,7 @@ async fn consumer_startup_error_stops_the_relay() {
         .add_relay(Relay::builder(db.conn.clone(), bus));
     let error = within(builder.start()).await.unwrap_err();
     assert!(
-        matches!(&error, ServiceError::Consumer { name, source: ConsumeError::Tables(_), .. } if name == "billing"),
+        matches!(&error, ServiceError::Consumer { name, source: ConsumerError::Tables(_), .. } if name == "billing"),
         "{error:?}"
     );
     assert_eq!(db.rows("outbox_relays").await, 0);
@@ -179,7 +183,7 @@ async fn relay_only_and_consumer_only_services_are_independent() {
 struct LateSource(CancellationToken);
 
 impl Source for LateSource {
-    async fn connect(&mut self, _: &outbox_runtime::ConsumerInfo) -> Result<(), SourceError> {
+    async fn connect(&mut self, _: &outbox_runtime::transport::ConsumerInfo) -> Result<(), SourceError> {
         if self.0.is_cancelled() { Ok(()) } else { Err(SourceError::unavailable("down")) }
     }
 
@@ -292,9 +296,9 @@ async fn consumer_handle_stops_aborts_and_reports_failures() {
     drop(sender);
     let consumer = within(billing().start(source)).await.unwrap();
     let result = within(consumer.run_until(pending::<()>())).await;
-    assert!(matches!(result, Err(ConsumeError::SourceClosed)), "{result:?}");
+    assert!(matches!(result, Err(ConsumerError::SourceClosed)), "{result:?}");
 
     let (_broker, source) = Broker::new();
     let result = within(billing().handler_timeout(Duration::ZERO).start(source)).await;
-    assert!(matches!(result, Err(ConsumeError::InvalidConfig(_))), "{result:?}");
+    assert!(matches!(result, Err(ConsumerError::InvalidConfig(_))), "{result:?}");
 }

@@ -11,13 +11,16 @@ use std::{
 };
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, LocalBus, PublishError, Publisher, SKIPPED_EVENT, Tx, TxPolicy,
+    Consumer, Delivery, Envelope, Tx,
     admin::{
         Cleanup,
         repair::{self, Audit, Target},
     },
+    aggregate::TxPolicy,
+    event::SKIPPED_EVENT,
     replay::{Gaps, Replay, Selection},
     transact,
+    transport::{LocalBus, PublishError, Publisher},
 };
 use proptest::test_runner::Config;
 use proptest_state_machine::{StateMachineTest, prop_state_machine};
@@ -73,7 +76,7 @@ pub struct Pipeline {
     runtime: Runtime,
     db: TestDb,
     broker: FaultyBroker,
-    consumer: tokio::sync::watch::Receiver<outbox_runtime::ConsumerStatus>,
+    consumer: tokio::sync::watch::Receiver<outbox_runtime::consumer::ConsumerStatus>,
 }
 
 impl Pipeline {
@@ -201,7 +204,7 @@ impl Pipeline {
             markers += published.iter().filter(|payload| **payload == Payload::SkipMarker).count() as u64;
         }
         let duplicates = reference.duplicates as u64;
-        let is_consumed = |status: &outbox_runtime::ConsumerStatus| {
+        let is_consumed = |status: &outbox_runtime::consumer::ConsumerStatus| {
             (status.applied, status.ignored, status.duplicates) == (effects, markers, duplicates)
         };
         let consumed = timeout(TIMEOUT, self.consumer.clone().wait_for(is_consumed)).await.is_ok();

@@ -6,12 +6,12 @@ use std::sync::{
 };
 
 use outbox_runtime::{
-    NotCancelSafe, SaveError,
     admin::{
         self, Severity,
         events::{self, EventFilter},
         repair::{self, Audit, Change, RepairFilter, Target},
     },
+    aggregate::{NotCancelSafe, SaveError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     testing::MockOutbox,

@@ -8,8 +8,9 @@ use std::{
 use opentelemetry::trace::{SpanKind, TraceContextExt as _, TracerProvider as _};
 use opentelemetry_sdk::trace::{InMemorySpanExporter, SdkTracerProvider, SpanData};
 use outbox_runtime::{
-    CAUSATION_HEADER, CORRELATION_HEADER, Consumer, Delivery, Envelope, LocalBus, PublishError, Publisher, Relay,
-    RetryPolicy, Tx, correlated,
+    Consumer, Delivery, Envelope, Relay, RetryPolicy, Tx, correlated,
+    event::{CAUSATION_HEADER, CORRELATION_HEADER},
+    transport::{LocalBus, PublishError, Publisher},
 };
 use tracing::{Instrument as _, info_span};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;

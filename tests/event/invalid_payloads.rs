@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use outbox_runtime::{MAX_PAYLOAD_DEPTH, NotCancelSafe, PayloadError, SaveError, prelude::*};
+use outbox_runtime::{
+    aggregate::{NotCancelSafe, SaveError},
+    event::{MAX_PAYLOAD_DEPTH, PayloadError},
+    prelude::*,
+};
 use serde_json::json;
 
 use super::round_trip::nest;

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
-use outbox_runtime::{CloudEvents, Envelope, EventDescriptor};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, EventDescriptor},
+};
 use proptest::{collection::btree_map, prelude::*, sample::select};
 use serde_json::{Map, Value};
 

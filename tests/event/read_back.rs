@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use outbox_runtime::{PayloadError, SaveError, prelude::*};
+use outbox_runtime::{aggregate::SaveError, event::PayloadError, prelude::*};
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::support::{TestDb, each_database};

@@ -3,13 +3,13 @@
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc};
 
 use outbox_runtime::{
-    DecodeError, Envelope, EventDescriptor,
+    Envelope,
     admin::{
         AdminError,
         repair::{self, Audit, Target},
     },
+    event::{DecodeError, EventDescriptor, redacted},
     prelude::*,
-    redacted,
 };
 use proptest::prelude::*;
 use sea_orm::{Set, entity::prelude::*};

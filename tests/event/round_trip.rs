@@ -3,7 +3,11 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, FixedOffset, Utc};
-use outbox_runtime::{DomainEvent, EventOf, EventSet as _, MAX_PAYLOAD_DEPTH, prelude::*};
+use outbox_runtime::{
+    DomainEvent, EventSet as _,
+    event::{EventOf, MAX_PAYLOAD_DEPTH},
+    prelude::*,
+};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
@@ -96,7 +100,7 @@ each_database! {
         for sample in &samples {
             parcel.emit(sample.clone());
         }
-        let instants: Vec<_> = parcel.pending().iter().map(outbox_runtime::PendingEvent::occurred_at).collect();
+        let instants: Vec<_> = parcel.pending().iter().map(outbox_runtime::aggregate::PendingEvent::occurred_at).collect();
         parcel.save(&db.conn).await.unwrap();
         let recorder = Recorder::new();
         let relay = Relay::builder(db.conn.clone(), recorder.clone()).start().await.unwrap();

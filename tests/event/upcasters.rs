@@ -4,8 +4,10 @@
 use meter_events::{MeterRead, MeterReadV2, MeterReadV3};
 use meter_upcasters as _;
 use outbox_runtime::{
-    ConsumeError, Envelope, EventDescriptor, UpcasterError,
+    Envelope,
     admin::{AdminError, repair::Replacement},
+    consumer::ConsumerError,
+    event::{EventDescriptor, UpcasterError},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     schema::LockProblem,
@@ -116,7 +118,7 @@ async fn rewrite_log(db: &TestDb, event_type: &str, payload: Value) {
 async fn startup_error(consumer: ConsumerBuilder) -> UpcasterError {
     let (_, source) = Broker::new();
     match within(Box::pin(consumer.run(source))).await {
-        Err(ConsumeError::Upcaster(error)) => error,
+        Err(ConsumerError::Upcaster(error)) => error,
         other => panic!("{other:?}"),
     }
 }

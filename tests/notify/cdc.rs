@@ -3,8 +3,10 @@
 use std::{collections::HashMap, time::Duration};
 
 use outbox_runtime::{
-    CdcError, CdcStatus, Relay, RelayBuilder, RelayError, RelayStatus,
+    Relay,
     admin::{self, Severity, SlotState},
+    notify::{CdcError, CdcStatus},
+    relay::{RelayBuilder, RelayError, RelayStatus},
 };
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, TransactionTrait as _};
 use tokio::time::{sleep, timeout};

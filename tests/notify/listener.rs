@@ -7,7 +7,11 @@ use std::{
 };
 
 use futures_util::FutureExt as _;
-use outbox_runtime::{Notifications, Notifier, NotifierError, Relay, RelayError, RelayStatus, ServiceBuilder};
+use outbox_runtime::{
+    Relay, ServiceBuilder,
+    notify::{Notifications, Notifier, NotifierError},
+    relay::{RelayError, RelayStatus},
+};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, TransactionTrait as _, sqlx::postgres::PgListener};
 
 use crate::{

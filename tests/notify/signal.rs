@@ -2,7 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_runtime::{BoxError, NotCancelSafe, TxPolicy, transact};
+use outbox_runtime::{
+    BoxError,
+    aggregate::{NotCancelSafe, TxPolicy},
+    transact,
+};
 use sea_orm::TransactionTrait as _;
 
 use crate::{

@@ -1,6 +1,6 @@
 //! This program depends on `meter-upcasters` but does not reference it.
 
-use outbox_runtime::{ConsumeError, UpcasterError, prelude::*};
+use outbox_runtime::{consumer::ConsumerError, event::UpcasterError, prelude::*};
 
 #[tokio::test]
 async fn startup_error_explains_how_to_link_the_crate() {
@@ -8,7 +8,7 @@ async fn startup_error_explains_how_to_link_the_crate() {
     let bus = LocalBus::new(["billing"]).unwrap();
     let consumer = Consumer::builder(db, "billing").on(async |_: meter_events::MeterRead, _: Delivery, _: &Tx| Ok(()));
     let error = Box::pin(consumer.run(bus.source("billing").unwrap())).await.unwrap_err();
-    assert!(matches!(error, ConsumeError::Upcaster(UpcasterError::Missing { .. })), "{error:?}");
+    assert!(matches!(error, ConsumerError::Upcaster(UpcasterError::Missing { .. })), "{error:?}");
     let text = error.to_string();
     assert!(text.contains("`meter.read` from version 2 to version 3"), "{text}");
     assert!(text.contains("`use that_crate as _;`"), "{text}");

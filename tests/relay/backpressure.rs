@@ -6,7 +6,12 @@ use std::{
 };
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, Publisher, Router, save_all, testing::advance_clock};
+use outbox_runtime::{
+    Envelope,
+    aggregate::save_all,
+    testing::advance_clock,
+    transport::{PublishError, Publisher, Router},
+};
 
 use super::{fast_relay, long_lease_relay, outage::Outage, pending, save_orders};
 use crate::{

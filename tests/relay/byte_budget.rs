@@ -3,7 +3,12 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use chrono::Utc;
-use outbox_runtime::{Envelope, PublishError, Router, save_all, testing::advance_clock};
+use outbox_runtime::{
+    Envelope,
+    aggregate::save_all,
+    testing::advance_clock,
+    transport::{PublishError, Router},
+};
 
 use super::{long_lease_relay, outage::Outage, pending, save_orders};
 use crate::{

@@ -3,12 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher, QuarantinePolicy, RetryPolicy,
+    Envelope, RetryPolicy,
     admin::{
         AdminError,
         repair::{self, Audit, Change, Target},
     },
+    relay::QuarantinePolicy,
     testing::fault::{Fault, FaultPoint, arm},
+    transport::{PublishError, Publisher},
 };
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -185,7 +187,7 @@ each_database! {
         assert_eq!([1, 32].map(|nth| log[nth].payload["by_cents"].clone()), [0, 0]);
         assert_eq!(
             (log[2].payload["by_cents"].clone(), &*log[39].event_type),
-            (json!(2), outbox_runtime::SKIPPED_EVENT)
+            (json!(2), outbox_runtime::event::SKIPPED_EVENT)
         );
     }
 }

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay, RelayError, StoreError};
+use outbox_runtime::{
+    Envelope, Relay, StoreError,
+    relay::RelayError,
+    transport::{PublishError, Publisher},
+};
 
 use crate::support::{TestDb, each_database, publisher::Recorder};
 

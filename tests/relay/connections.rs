@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::RelayError;
+use outbox_runtime::relay::RelayError;
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
 use tokio::time::timeout;
 

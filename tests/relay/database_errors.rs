@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{Envelope, PublishError, RetryPolicy};
+use outbox_runtime::{Envelope, RetryPolicy, transport::PublishError};
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{
@@ -38,7 +38,7 @@ each_database! {
         gated.let_through(6);
         let mut status = relay.status();
         let failed = |operation: &'static str| {
-            move |status: &outbox_runtime::RelayStatus| {
+            move |status: &outbox_runtime::relay::RelayStatus| {
                 status.last_error.as_deref().is_some_and(|error| error.contains(operation))
             }
         };
@@ -82,7 +82,7 @@ each_database! {
         let publisher = Failing { recorder: Recorder::new(), decide };
         let relay = fast_relay(&db.conn, publisher).rejection_threshold(1_000).start().await.unwrap();
         let mut status = relay.status();
-        let violated_constraint = |status: &outbox_runtime::RelayStatus| {
+        let violated_constraint = |status: &outbox_runtime::relay::RelayStatus| {
             status.last_error.as_deref().is_some_and(|error| error.contains("refusal"))
         };
         with_timeout("hold write failure", status.wait_for(violated_constraint)).await.unwrap();

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Envelope, PublishError, Publisher, RetryPolicy};
+use outbox_runtime::{
+    Envelope, RetryPolicy,
+    transport::{PublishError, Publisher},
+};
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{

@@ -9,7 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, Router};
+use outbox_runtime::{
+    Envelope,
+    transport::{PublishError, Router},
+};
 
 use super::{fast_relay, long_lease_relay, pending, save_orders};
 use crate::{

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use outbox_runtime::{
-    PublishError, RetryPolicy,
+    RetryPolicy,
     admin::repair::{self, Audit, Change, Target},
+    transport::PublishError,
 };
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, TransactionTrait as _};
 

@@ -7,8 +7,9 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError,
+    Envelope,
     testing::fault::{Fault, FaultPoint, arm},
+    transport::PublishError,
 };
 use uuid::Uuid;
 

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use outbox_runtime::{Health, RelayStatus};
+use outbox_runtime::{Health, relay::RelayStatus};
 
 use super::{fast_relay, outage::Outage, save_orders};
 use crate::{

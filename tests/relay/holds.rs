@@ -10,8 +10,11 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher, QuarantinePolicy, RetryPolicy, SKIPPED_EVENT,
+    Envelope, RetryPolicy,
     admin::repair::{self, Change, Target},
+    event::SKIPPED_EVENT,
+    relay::QuarantinePolicy,
+    transport::{PublishError, Publisher},
 };
 use tokio::sync::{mpsc, watch};
 
@@ -72,7 +75,7 @@ each_database! {
         assert_eq!((status.borrow().quarantined, status.borrow().rejected), (1, 3));
         assert_eq!(event_states(&db, &bad).await, ["quarantined", "waiting", "waiting", "waiting"]);
         // A new event of the held aggregate is blocked too, while that of another aggregate is published.
-        outbox_runtime::transact(&db.conn, outbox_runtime::TxPolicy::default(), async |tx| {
+        outbox_runtime::transact(&db.conn, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
             for id in [ids[0], ids[1]] {
                 let mut order = Order::load(tx, id).await?;
                 order.raise(9);
@@ -185,7 +188,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         let mut hot = Order::place(0);
         (1..1_500).for_each(|by| hot.raise(by));
-        let saved = outbox_runtime::save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
+        let saved = outbox_runtime::aggregate::save_all(std::slice::from_mut(&mut hot), &db.conn).await.unwrap();
         let id = saved[0].id;
         let is_failing = Arc::new(AtomicBool::new(true));
         let publisher = rejecting(&id.to_string(), &is_failing, true);
@@ -197,7 +200,7 @@ each_database! {
         let emitting = tokio::spawn(async move {
             let mut emitted = 0;
             while !*stopped.borrow() {
-                outbox_runtime::transact(&conn, outbox_runtime::TxPolicy::default(), async |tx| {
+                outbox_runtime::transact(&conn, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
                     let mut order = Order::load(tx, id).await?;
                     order.raise(1);
                     order.save(tx).await?;

@@ -64,12 +64,12 @@ each_database! {
             BEGIN SELECT RAISE(ABORT, 'refusal'); END";
         db.run(db.by_kind(trigger, check, check)).await;
         db.run("UPDATE outbox_lanes SET claimed_by = NULL, claim_until = NULL, fence = 2 WHERE lane = 0").await;
-        let violated_constraint = |status: &outbox_runtime::RelayStatus| {
+        let violated_constraint = |status: &outbox_runtime::relay::RelayStatus| {
             status.last_error.as_deref().is_some_and(|error| error.contains("refusal"))
         };
         status.wait_for(violated_constraint).await.unwrap();
         let in_other_lane =
-            |id: &Uuid| outbox_runtime::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane > 0);
+            |id: &Uuid| outbox_runtime::relay::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane > 0);
         let (started, mut sent) = (Instant::now(), 0);
         // Keep publishing for the duration of two leases.
         while started.elapsed() < Duration::from_secs(3) {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use outbox_runtime::{BoxError, TxPolicy, transact};
+use outbox_runtime::{BoxError, aggregate::TxPolicy, transact};
 use sea_orm::{ConnectionTrait as _, DbBackend, Statement, TransactionTrait as _};
 
 use super::{fast_relay, pending, save_orders};

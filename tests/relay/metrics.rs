@@ -1,7 +1,11 @@
 //! Relay and cleanup metrics. The tests are single-threaded so that a thread-local recorder captures everything.
 
 use metrics_util::debugging::{DebugValue, DebuggingRecorder, Snapshotter};
-use outbox_runtime::{CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError, Retention, Tx, metrics};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, Tx, metrics,
+    retention::{CleanupConfig, Retention},
+    transport::{LocalBus, PublishError},
+};
 
 use super::{fast_relay, long_lease_relay, save_orders};
 use crate::{

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Envelope, PublishError, save_all};
+use outbox_runtime::{Envelope, aggregate::save_all, transport::PublishError};
 use tokio::sync::watch;
 
 use super::{long_lease_relay, pending, save_orders};

@@ -33,7 +33,7 @@ pub mod settings;
 
 use std::time::Duration;
 
-use outbox_runtime::{Publisher, Relay, RelayBuilder, RetryPolicy};
+use outbox_runtime::{Relay, RetryPolicy, relay::RelayBuilder, transport::Publisher};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -65,7 +65,7 @@ pub async fn save_orders(db: &TestDb, count: usize, events: i64) -> Vec<Uuid> {
             order
         })
         .collect();
-    outbox_runtime::save_all(&mut roots, &db.conn).await.unwrap().iter().map(|saved| saved.id).collect()
+    outbox_runtime::aggregate::save_all(&mut roots, &db.conn).await.unwrap().iter().map(|saved| saved.id).collect()
 }
 
 /// Returns the lane of an aggregate's pending rows.

@@ -9,8 +9,11 @@ use std::{
 };
 
 use outbox_runtime::{
-    CleanupConfig, Envelope, NotCancelSafe, PublishError, Retention, RetryPolicy,
+    Envelope, RetryPolicy,
     admin::repair::{self, Audit, Change, Target},
+    aggregate::NotCancelSafe,
+    retention::{CleanupConfig, Retention},
+    transport::PublishError,
 };
 use sea_orm::{DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::mpsc;

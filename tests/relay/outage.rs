@@ -10,9 +10,10 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher, Router,
+    Envelope,
     admin::repair::{self, RepairFilter, Target},
-    save_all,
+    aggregate::save_all,
+    transport::{PublishError, Publisher, Router},
 };
 
 use tokio::sync::Barrier;
@@ -267,7 +268,7 @@ async fn events_blocked_by_unavailable_route_do_not_fill_buffer() {
     let mut ids = BTreeMap::new();
     while ids.len() < SPLIT_AGGREGATES {
         let id = Uuid::now_v7();
-        ids.entry(outbox_runtime::lane_of("order", &id.to_string(), 64)).or_insert(id);
+        ids.entry(outbox_runtime::relay::lane_of("order", &id.to_string(), 64)).or_insert(id);
     }
     for id in ids.values() {
         let mut order = Order::place_as(*id, 0);

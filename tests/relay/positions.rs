@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Envelope, PublishError};
+use outbox_runtime::{Envelope, transport::PublishError};
 use sea_orm::{ConnectOptions, Database, TransactionTrait as _};
 use uuid::Uuid;
 

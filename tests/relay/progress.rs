@@ -3,11 +3,13 @@
 use std::{collections::BTreeSet, sync::atomic::Ordering, time::Duration};
 
 use outbox_runtime::{
-    Envelope, PublishError, Relay, Router, SKIPPED_EVENT,
+    Envelope, Relay,
     admin::{
         self, Severity, events,
         repair::{self, Audit, Change, Target},
     },
+    event::SKIPPED_EVENT,
+    transport::{PublishError, Router},
 };
 use tokio::sync::watch;
 

@@ -99,8 +99,8 @@ struct SlowForAggregate {
     others: Recorder,
 }
 
-impl outbox_runtime::Publisher for SlowForAggregate {
-    async fn publish(&self, event: &outbox_runtime::Envelope) -> Result<(), outbox_runtime::PublishError> {
+impl outbox_runtime::transport::Publisher for SlowForAggregate {
+    async fn publish(&self, event: &outbox_runtime::Envelope) -> Result<(), outbox_runtime::transport::PublishError> {
         if event.context.aggregate_id == self.slow {
             self.gated.publish(event).await
         } else {
@@ -144,7 +144,7 @@ each_database! {
                 let (db, id) = (db.conn.clone(), ids[writer % ids.len()]);
                 tokio::spawn(async move {
                     for _ in 0..rounds {
-                        outbox_runtime::transact(&db, outbox_runtime::TxPolicy::default(), async |tx| {
+                        outbox_runtime::transact(&db, outbox_runtime::aggregate::TxPolicy::default(), async |tx| {
                             let mut order = Order::load(tx, id).await?;
                             order.raise(1);
                             order.save(tx).await?;

@@ -8,7 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use outbox_runtime::{Envelope, PublishError, Publisher, RelayError, RelayStatus, RetryPolicy, Router, save_all};
+use outbox_runtime::{
+    Envelope, RetryPolicy,
+    aggregate::save_all,
+    relay::{RelayError, RelayStatus},
+    transport::{PublishError, Publisher, Router},
+};
 
 use uuid::Uuid;
 

@@ -9,9 +9,11 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, PublishError, Publisher, Router, SKIPPED_EVENT,
+    Envelope,
     admin::repair::{self, Audit, Change, Target},
-    save_all,
+    aggregate::save_all,
+    event::SKIPPED_EVENT,
+    transport::{PublishError, Publisher, Router},
 };
 use serde_json::json;
 

@@ -78,7 +78,7 @@ async fn read_started_before_lane_drain_is_discarded() {
     let first = relay(gated.clone()).start().await.unwrap();
     // Pick a lane in the half that will be handed over.
     let in_upper_half =
-        |id: &Uuid| outbox_runtime::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane >= 40);
+        |id: &Uuid| outbox_runtime::relay::lane_of("order", &id.to_string(), 64).is_some_and(|lane| lane >= 40);
     let id = std::iter::repeat_with(Uuid::now_v7).find(in_upper_half).unwrap();
     let mut order = Order::place_as(id, 0);
     (1..4).for_each(|by| order.raise(by));

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use chrono::Utc;
 use outbox_runtime::{
-    Envelope, PublishError,
+    Envelope,
     admin::repair::{self, Target},
-    save_all,
+    aggregate::save_all,
     testing::advance_clock,
+    transport::PublishError,
 };
 
 use super::{long_lease_relay, pending, save_orders};

@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    BoxPublisher, CleanupConfig, Publisher as _, QuarantinePolicy, Relay, RelayBuilder, RelaySettings, Retention,
-    RetryPolicy,
+    Relay, RetryPolicy,
+    relay::{QuarantinePolicy, RelayBuilder, RelaySettings},
+    retention::{CleanupConfig, Retention},
+    transport::{BoxPublisher, Publisher as _},
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, from_value, json};

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Envelope, PublishError,
+    Envelope,
     replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
+    transport::PublishError,
 };
 use uuid::Uuid;
 

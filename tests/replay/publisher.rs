@@ -9,13 +9,16 @@ use std::{
 };
 
 use outbox_runtime::{
-    Envelope, NotCancelSafe, PublishError, Publisher as _, REPLAY_HEADER, RetryPolicy, Tx, TxPolicy,
+    Envelope, RetryPolicy, Tx,
     admin::{
         Cleanup,
         repair::{self, Audit, Change, Target},
     },
+    aggregate::{NotCancelSafe, TxPolicy},
+    event::REPLAY_HEADER,
     replay::{Gaps, OnBadEvent, Replay, ReplayError, Selection},
     transact,
+    transport::{PublishError, Publisher as _},
 };
 use uuid::Uuid;
 

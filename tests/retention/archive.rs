@@ -6,8 +6,9 @@ use std::{
 };
 
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Retention,
+    BoxError,
     admin::{Cleanup, CleanupError},
+    retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -99,7 +100,7 @@ each_database! {
             .unwrap();
         let mut status = relay.status();
         let error = |text: &'static str| {
-            move |status: &outbox_runtime::RelayStatus| {
+            move |status: &outbox_runtime::relay::RelayStatus| {
                 status.cleanup.last_error.as_deref().is_some_and(|error| error.contains(text))
             }
         };

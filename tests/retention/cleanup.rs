@@ -3,8 +3,8 @@
 use std::{collections::HashSet, env, time::Duration};
 
 use outbox_runtime::{
-    CleanupConfig, Retention,
     admin::{Cleanup, CleanupError},
+    retention::{CleanupConfig, Retention},
 };
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 

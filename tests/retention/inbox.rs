@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use outbox_runtime::{CleanupConfig, ConsumeError, Consumer, ConsumerBuilder, ConsumerStatus};
+use outbox_runtime::{
+    Consumer,
+    consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
+    retention::CleanupConfig,
+};
 
 use crate::{
     consumer::fixture::*,
@@ -22,7 +26,7 @@ each_database! {
             let (consumer, (_broker, source)) = (consumer.on(add::<1>), Broker::new());
             let status = consumer.status();
             match within(consumer.run(source)).await {
-                Err(ConsumeError::InvalidConfig(text)) => {
+                Err(ConsumerError::InvalidConfig(text)) => {
                     assert!(!status.borrow().health().live, "misconfigured consumer reported itself live");
                     text
                 }

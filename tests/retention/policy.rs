@@ -3,8 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Consumer, Delivery, Envelope, LocalBus, PublishError,
-    Publisher, Relay, RelayBuilder, RelayError, RelayStatus, Retention, Tx,
+    BoxError, Consumer, Delivery, Envelope, Relay, Tx,
+    relay::{RelayBuilder, RelayError, RelayStatus},
+    retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
+    transport::{LocalBus, PublishError, Publisher},
 };
 use tokio::sync::watch;
 

@@ -7,8 +7,9 @@ use checkout::{
     shop::{self, Checkout},
 };
 use outbox_runtime::{
-    ConsumeError, Consumer, ConsumerStatus, DomainEvent, Envelope,
+    Consumer, DomainEvent, Envelope,
     admin::sagas::{self, SagaInstance},
+    consumer::{ConsumerError, ConsumerStatus},
     saga::{Saga, SagaBuilder, StartPoint},
 };
 use sea_orm::DatabaseConnection;
@@ -53,7 +54,7 @@ pub fn envelope<E: DomainEvent>(event: &E) -> Envelope {
 pub struct Orchestrator {
     pub broker: Broker,
     pub status: watch::Receiver<ConsumerStatus>,
-    task: JoinHandle<Result<(), ConsumeError>>,
+    task: JoinHandle<Result<(), ConsumerError>>,
 }
 
 impl Orchestrator {

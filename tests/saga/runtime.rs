@@ -8,15 +8,18 @@ use checkout::{
 };
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
-    CAUSATION_HEADER, CORRELATION_HEADER, ConsumeError, Consumer, LocalBus, MigrateOptions, ServiceBuilder,
+    Consumer, MigrateOptions, ServiceBuilder,
     admin::{
         repair::{self, Reason, Target},
         sagas,
     },
+    consumer::ConsumerError,
+    event::{CAUSATION_HEADER, CORRELATION_HEADER},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     saga::{Repair, Saga, StartPoint},
     testing::advance_clock,
+    transport::LocalBus,
 };
 
 use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, saga, sent, wait_for};
@@ -358,5 +361,5 @@ async fn startup_fails_without_an_outbox_or_with_a_repeated_saga() {
     let error = consumer().run(Broker::new().1).await.unwrap_err();
     assert!(error.to_string().contains("outbox tables"), "{error}");
     let error = consumer().saga(saga()).run(Broker::new().1).await.unwrap_err();
-    assert!(matches!(error, ConsumeError::InvalidConfig(_)), "{error}");
+    assert!(matches!(error, ConsumerError::InvalidConfig(_)), "{error}");
 }

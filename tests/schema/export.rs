@@ -3,7 +3,7 @@
 use std::{fs, process::ExitCode};
 
 use expect_test::expect_file;
-use outbox_runtime::redacted;
+use outbox_runtime::event::redacted;
 use serde_json::{Value, json};
 
 use super::LockDir;

@@ -13,7 +13,7 @@ mod versions;
 use std::path::Path;
 
 use outbox_runtime::{
-    EventDescriptor,
+    event::EventDescriptor,
     schema::{LockError, LockProblem, LockReport, SchemaLock},
 };
 use tempfile::TempDir;

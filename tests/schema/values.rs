@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use outbox_runtime::{
-    BoxError, EventDescriptor,
+    BoxError,
+    event::EventDescriptor,
     prelude::*,
     schema::{LockError, LockProblem, LockReport, SchemaLock},
 };

@@ -1,6 +1,6 @@
 //! Lanes are part of the stored format.
 
-use outbox_runtime::{SaveError, lane_of, prelude::*};
+use outbox_runtime::{aggregate::SaveError, prelude::*, relay::lane_of};
 
 use crate::{
     fixtures,

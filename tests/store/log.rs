@@ -1,6 +1,6 @@
 //! Contents of the event log, the pending queue and the status view.
 
-use outbox_runtime::{NotCancelSafe, Tx, prelude::*};
+use outbox_runtime::{Tx, aggregate::NotCancelSafe, prelude::*};
 use sea_orm::{Database, EntityTrait as _};
 
 use crate::{

@@ -1,6 +1,10 @@
 //! MariaDB specifics: no `RETURNING`, non-transactional DDL, case-insensitive collations and deadlock rollbacks.
 
-use outbox_runtime::{NotCancelSafe, SaveError, Tx, prelude::*};
+use outbox_runtime::{
+    Tx,
+    aggregate::{NotCancelSafe, SaveError},
+    prelude::*,
+};
 use sea_orm::{ConnectionTrait as _, DatabaseTransaction, TransactionTrait as _};
 use tokio::sync::oneshot;
 

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use outbox_runtime::{
-    MigrateError, MigrateOptions, SaveError,
+    MigrateError, MigrateOptions,
     admin::{self, Schema},
+    aggregate::SaveError,
     migrate,
     prelude::*,
     testing::fault::{Fault, FaultPoint, arm},
@@ -237,7 +238,7 @@ each_database! {
             Tally::open(id, 0).save(&db.conn).await.unwrap();
         }
         for event in db.log().await {
-            let lane = outbox_runtime::lane_of("tally", &event.aggregate_id, 7).map(i32::from);
+            let lane = outbox_runtime::relay::lane_of("tally", &event.aggregate_id, 7).map(i32::from);
             assert_eq!(event.lane, lane);
         }
     }

@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 
 use outbox_runtime::{
-    ConsumeError, Consumer, MigrateOptions, RelayError, StoreError, Tx,
+    Consumer, MigrateOptions, StoreError, Tx,
+    consumer::ConsumerError,
+    relay::RelayError,
     replay::{Replay, ReplayError, Selection},
     testing::fault::{Fault, FaultPoint, arm},
 };
@@ -34,7 +36,7 @@ async fn relay_error(db: &TestDb) -> RelayError {
     within(fast_relay(&db.conn, Recorder::new()).start()).await.map(drop).unwrap_err()
 }
 
-async fn consumer_error(db: &TestDb) -> ConsumeError {
+async fn consumer_error(db: &TestDb) -> ConsumerError {
     let (_broker, source) = Broker::new();
     within(Consumer::builder(db.conn.clone(), "billing").on(add::<1>).run(source)).await.unwrap_err()
 }
@@ -56,7 +58,7 @@ each_database! {
         for version in OTHER_VERSIONS {
             set_version(&db, "inbox", version).await;
             let error = consumer_error(&db).await;
-            let ConsumeError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
+            let ConsumerError::Tables(cause @ StoreError::SchemaVersion { .. }) = &error else { panic!("{error:?}") };
             assert_mismatch(&cause.to_string(), "inbox", version);
             assert!(!error.to_string().contains("::migrate"), "{error}");
             assert_eq!(db.rows("consumer_rebuild_locks").await, 0);
@@ -77,7 +79,7 @@ each_database! {
             };
             let rebuild = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, reset);
             let error = within(rebuild.run()).await.unwrap_err();
-            let ReplayError::Consumer(ConsumeError::Tables(cause)) = &error else { panic!("{error:?}") };
+            let ReplayError::Consumer(ConsumerError::Tables(cause)) = &error else { panic!("{error:?}") };
             assert_mismatch(&cause.to_string(), "inbox", version);
             assert_eq!((db.rows("ledger").await, db.rows("consumer_rebuilds").await), (1, 0));
         }
@@ -150,7 +152,7 @@ async fn interrupted_migration_fails_the_check_on_mariadb() {
             if meta_table == "outbox_meta" {
                 assert!(matches!(relay_error(&db).await, RelayError::Store(StoreError::NotMigrated)));
             } else {
-                assert!(matches!(consumer_error(&db).await, ConsumeError::Tables(StoreError::NotMigrated)));
+                assert!(matches!(consumer_error(&db).await, ConsumerError::Tables(StoreError::NotMigrated)));
             }
         }
         let total = options.sql(sea_orm::DbBackend::MySql).unwrap().matches(";\n").count();

@@ -1,10 +1,12 @@
 //! Producing events from SQL, and the declarations that this relies on.
 
 use outbox_runtime::{
-    CloudEvents, MAX_AGGREGATE_ID, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH, MigrateError,
+    MigrateError,
     admin::{self, Schema, Severity},
-    lane_of, migrate,
+    event::{CloudEvents, MAX_AGGREGATE_ID, MAX_EVENT_TYPE, MAX_PAYLOAD_DEPTH},
+    migrate,
     prelude::*,
+    relay::lane_of,
 };
 use sea_orm::{ConnectionTrait as _, DbErr};
 

@@ -5,9 +5,10 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, LocalBus, RetryPolicy, Tx,
+    Consumer, Delivery, RetryPolicy, Tx,
     admin::repair::{self, Change, Target},
-    lane_of,
+    relay::lane_of,
+    transport::LocalBus,
 };
 
 use crate::{

@@ -1,6 +1,9 @@
 //! The error type of transaction closures in tests.
 
-use outbox_runtime::{LoadError, SaveError, TxError, find_cause};
+use outbox_runtime::{
+    TxError,
+    aggregate::{LoadError, SaveError, find_cause},
+};
 use sea_orm::DbErr;
 
 #[derive(Debug, thiserror::Error)]

@@ -15,7 +15,7 @@ use axum::{
     routing::{get, post},
 };
 use futures_util::stream;
-use outbox_runtime::CallError;
+use outbox_runtime::consumer::effects::CallError;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use outbox_runtime::{Envelope, PublishError, Publisher};
+use outbox_runtime::{
+    Envelope,
+    transport::{PublishError, Publisher},
+};
 use tokio::sync::{Semaphore, watch};
 
 pub use outbox_runtime::testing::RecordingPublisher as Recorder;

@@ -4,7 +4,12 @@
 
 use std::{io::read_to_string, time::Duration};
 
-use outbox_runtime::{CleanupConfig, Notifications, Notifier, Retention, admin::Sampler, prelude::*};
+use outbox_runtime::{
+    admin::Sampler,
+    notify::{Notifications, Notifier},
+    prelude::*,
+    retention::{CleanupConfig, Retention},
+};
 use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Schema};
 
 use crate::{

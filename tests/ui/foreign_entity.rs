@@ -1,6 +1,6 @@
 //! Roots whose entities and events belong to another crate.
 
-use outbox_runtime::{Aggregate, aggregate};
+use outbox_runtime::{aggregate, aggregate::Aggregate};
 use outbox_ui_tests::{
     expanded_format, nested,
     unit_struct::{CartLine, Purse},

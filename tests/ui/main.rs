@@ -9,7 +9,11 @@ mod upcast;
 
 use std::{fs, path::Path};
 
-use outbox_runtime::{Aggregate, DecodeError, Envelope, EventDescriptor, EventSet};
+use outbox_runtime::{
+    Envelope, EventSet,
+    aggregate::Aggregate,
+    event::{DecodeError, EventDescriptor},
+};
 use outbox_ui_tests::{
     event_set::CustomerEvent, formerly::Member, nested::Cart, new_format_above::Order, reads::BillEvent,
 };

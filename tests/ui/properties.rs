@@ -5,7 +5,8 @@
 use std::{fs, path::Path};
 
 use outbox_runtime::{
-    DomainEvent, Envelope, EventDescriptor, Payload,
+    DomainEvent, Envelope, Payload,
+    event::EventDescriptor,
     schema::{SchemaLock, random_payload},
 };
 use outbox_ui_tests::{

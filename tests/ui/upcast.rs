@@ -2,7 +2,10 @@
 
 #![allow(clippy::panic, clippy::indexing_slicing)]
 
-use outbox_runtime::{DecodeError, Envelope, EventDescriptor, EventSet, Payload};
+use outbox_runtime::{
+    Envelope, EventSet, Payload,
+    event::{DecodeError, EventDescriptor},
+};
 use outbox_ui_tests::changelog::{
     BadgePrinted, BadgeSize, CoinMinted, CrateSent, Currency, FlatLaid, GuestRegistered, History, InvoiceSent,
     InvoiceSentV2, Money, PurchasePlaced, SeatTaken, Shape, TimerStarted, WireFormed,

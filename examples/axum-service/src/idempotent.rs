@@ -8,7 +8,11 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse, Response},
 };
-use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, find_cause, prelude::*, transact_once};
+use outbox_runtime::{
+    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
+    prelude::*,
+    transact_once,
+};
 use sea_orm::{DatabaseConnection, DbErr, Set};
 
 use crate::{

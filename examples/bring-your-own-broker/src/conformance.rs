@@ -3,9 +3,10 @@
 use std::fs;
 
 use outbox_runtime::{
-    Envelope, SourceError,
+    Envelope,
     prelude::*,
     testing::conformance::{Broker, Case, check},
+    transport::SourceError,
 };
 use tempfile::TempDir;
 

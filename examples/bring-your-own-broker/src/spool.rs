@@ -12,7 +12,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{Incoming, SourceError, prelude::*};
+use outbox_runtime::{
+    prelude::*,
+    transport::{Incoming, SourceError},
+};
 use tempfile::NamedTempFile;
 use tokio::{task::block_in_place, time::sleep};
 

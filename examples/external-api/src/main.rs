@@ -16,7 +16,7 @@ mod gateway;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use outbox_runtime::{CallError, RetryPolicy, prelude::*};
+use outbox_runtime::{RetryPolicy, consumer::effects::CallError, prelude::*};
 use reqwest::Client;
 use sea_orm::{Database, Schema, Set, entity::prelude::*};
 use tracing_subscriber::filter::LevelFilter;

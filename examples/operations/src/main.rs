@@ -21,7 +21,7 @@ mod parcel;
 use std::{net::SocketAddr, time::Duration};
 
 use clap::Parser;
-use outbox_runtime::{Retention, prelude::*};
+use outbox_runtime::{prelude::*, retention::Retention};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 

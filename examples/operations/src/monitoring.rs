@@ -4,7 +4,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
-use outbox_runtime::{BoxError, ConsumerStatus, Health, RelayStatus, admin::Sampler, metrics};
+use outbox_runtime::{BoxError, Health, admin::Sampler, consumer::ConsumerStatus, metrics, relay::RelayStatus};
 use sea_orm::DatabaseConnection;
 use tokio::{net::TcpListener, sync::watch};
 

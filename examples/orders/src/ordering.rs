@@ -11,7 +11,11 @@ use axum::{
     routing::{get, post},
 };
 use orders_contracts::{BillWritten, ITEMS, OrderPlaced, StockReserved};
-use outbox_runtime::{IdempotencyError, IdempotencyKey, SaveError, find_cause, prelude::*, transact_once};
+use outbox_runtime::{
+    aggregate::{IdempotencyError, IdempotencyKey, SaveError, find_cause},
+    prelude::*,
+    transact_once,
+};
 use sea_orm::{Set, entity::prelude::*};
 
 use crate::service;

@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use chrono::NaiveDate;
 use outbox_dashboard::{Access, Dashboard};
-use outbox_runtime::{permanent, prelude::*};
+use outbox_runtime::{consumer::permanent, prelude::*};
 use sea_orm::DatabaseConnection;
 
 use crate::{loyalty, revenue, tiers};

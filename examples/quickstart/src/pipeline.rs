@@ -5,7 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
-use outbox_runtime::{ConsumerStatus, DEFAULT_LANES, RelayStatus, prelude::*};
+use outbox_runtime::{
+    consumer::ConsumerStatus,
+    prelude::*,
+    relay::{DEFAULT_LANES, RelayStatus},
+};
 use sea_orm::DatabaseConnection;
 use tokio::{sync::watch, time::timeout, try_join};
 

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use chrono::TimeDelta;
 use outbox_runtime::{
-    Consumer, LocalBus, PublishError, assert_emitted,
+    Consumer, assert_emitted,
     testing::{RecordingPublisher, advance_clock, crash_test, deliver_pending, fault::FaultPoint},
+    transport::{LocalBus, PublishError},
 };
 use sea_orm::{ConnectOptions, Database, DatabaseConnection, EntityTrait as _};
 use tempfile::TempDir;

@@ -4,7 +4,7 @@
 #![allow(missing_docs, clippy::print_stdout, clippy::unwrap_used, reason = "example code")]
 
 use outbox_runtime::{
-    EventDescriptor,
+    event::EventDescriptor,
     prelude::*,
     schema::{LockProblem, SchemaLock},
 };

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{diagnostics::Diagnostics, keys};
 
-/// The redaction rule of one version. Mirrors `outbox_runtime::Redaction`.
+/// The redaction rule of one version. Mirrors `outbox_runtime::event::Redaction`.
 #[derive(Debug)]
 pub(super) enum Redaction {
     Fields(BTreeSet<String>),

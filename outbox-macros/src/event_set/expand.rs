@@ -51,10 +51,10 @@ pub(crate) fn impls(set: &EventSet) -> TokenStream {
             #[inline]
             fn decode(
                 raw: &#krate::Envelope,
-            ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::DecodeError> {
+            ) -> ::core::result::Result<::std::vec::Vec<Self>, #krate::event::DecodeError> {
                 #(#decode_arms)*
                 #(#splits)*
-                ::core::result::Result::Err(#krate::DecodeError::unknown_type(&raw.event_type))
+                ::core::result::Result::Err(#krate::event::DecodeError::unknown_type(&raw.event_type))
             }
         }
         #(#from_impls)*
@@ -131,7 +131,7 @@ fn split_arm(Split { old, with }: &Split, krate: &TokenStream) -> TokenStream {
         if #krate::__private::has_type(raw, <#old as #krate::Payload>::TYPE, <#old as #krate::Payload>::FORMERLY) {
             #binding
             return split(<#old as #krate::Payload>::load(raw)?, &raw.context).map_err(|source| {
-                #krate::DecodeError::upcast(<#old as #krate::Payload>::TYPE, raw.schema_version, source)
+                #krate::event::DecodeError::upcast(<#old as #krate::Payload>::TYPE, raw.schema_version, source)
             });
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, fmt, sync::Arc};
 
-use outbox_runtime::{Envelope, OrderingKey};
+use outbox_runtime::{Envelope, event::OrderingKey};
 
 /// The default name of the topic, subject, exchange or stream.
 pub(super) const DEFAULT_DESTINATION: &str = "outbox";

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use outbox_runtime::{ConsumerInfo, SourceError};
+use outbox_runtime::transport::{ConsumerInfo, SourceError};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Group {

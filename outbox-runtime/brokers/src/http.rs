@@ -3,7 +3,11 @@
 use std::{borrow::Cow, fmt, sync::Arc, time::Duration};
 
 use chrono::{DateTime, Utc};
-use outbox_runtime::{BoxError, CloudEventMessage, CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use outbox_runtime::{
+    BoxError, Envelope,
+    event::{CloudEventMessage, CloudEvents, OrderingKey},
+    transport::{PublishError, Publisher},
+};
 use reqwest::{
     Certificate, Client, ClientBuilder, Identity, Response, StatusCode,
     header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER},

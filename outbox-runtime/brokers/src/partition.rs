@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// consumer can receive events concurrently.
 pub const PARTITIONS: u16 = 32;
 
-/// Returns the partition of an [ordering key's ID](outbox_runtime::OrderingKey::id): its `xxh3_64` hash modulo
+/// Returns the partition of an [ordering key's ID](outbox_runtime::event::OrderingKey::id): its `xxh3_64` hash modulo
 /// [`PARTITIONS`].
 ///
 /// The result is stable across versions and platforms.

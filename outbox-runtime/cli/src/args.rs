@@ -7,8 +7,10 @@ use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValuePars
 use uuid::Uuid;
 
 use outbox_runtime::{
-    BoxPublisher, DEFAULT_LANES, Publisher, Retention,
     admin::repair::{Audit, Target},
+    relay::DEFAULT_LANES,
+    retention::Retention,
+    transport::{BoxPublisher, Publisher},
 };
 
 const EXIT_CODES: &str = "\
@@ -76,12 +78,12 @@ impl Cli {
     ///
     /// ```
     /// use outbox_cli::{Cli, clap::Parser as _};
-    /// use outbox_runtime::LocalBus;
+    /// use outbox_runtime::transport::LocalBus;
     ///
     /// let cli = Cli::parse_from(["outbox", "replay", "--to", "bus", "--dry-run"]);
     /// let cli = cli.publisher("bus", LocalBus::new(["billing"])?);
     /// # let _ = cli;
-    /// # Ok::<(), outbox_runtime::LocalBusError>(())
+    /// # Ok::<(), outbox_runtime::transport::LocalBusError>(())
     /// ```
     pub fn publisher(mut self, name: impl Into<String>, publisher: impl Publisher) -> Self {
         self.publishers.push((name.into(), publisher.boxed()));

@@ -3,8 +3,12 @@
 use super::args::BrokerArgs;
 use outbox_brokers::TlsConfig;
 #[cfg(any(feature = "http", feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
-use outbox_runtime::Publisher as _;
-use outbox_runtime::{BoxError, BoxPublisher, CloudEvents, OrderingKey};
+use outbox_runtime::transport::Publisher as _;
+use outbox_runtime::{
+    BoxError,
+    event::{CloudEvents, OrderingKey},
+    transport::BoxPublisher,
+};
 
 /// How to connect to NATS. The other clients always connect in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,11 +13,12 @@ use super::{
     output::{Output, format_elapsed, format_time, table, truncate, with_fields},
 };
 use outbox_runtime::{
-    ArchivedEvent, OrderingKey,
     admin::{
         events::{self, EventFilter, EventState, LoggedEvent},
         repair::Target,
     },
+    event::OrderingKey,
+    retention::ArchivedEvent,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {

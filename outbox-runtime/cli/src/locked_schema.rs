@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Map, Number, Value};
 
 use super::{args::DisplayArgs, error::CliError};
-use outbox_runtime::{EventDescriptor, redacted};
+use outbox_runtime::event::{EventDescriptor, redacted};
 
 const REDACTED: &str = "[redacted]";
 
@@ -34,7 +34,7 @@ pub(super) struct LockedSchema {
     pub(super) keywords: Map<String, Value>,
 }
 
-/// The stored form of a [`Redaction`](outbox_runtime::Redaction).
+/// The stored form of a [`Redaction`](outbox_runtime::event::Redaction).
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum RedactionRule {

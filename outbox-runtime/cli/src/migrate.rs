@@ -8,7 +8,7 @@ use super::{
     error::CliError,
     output::{Output, plural},
 };
-use outbox_runtime::{MAX_LANES, MigrateOptions, admin::Schema};
+use outbox_runtime::{MigrateOptions, admin::Schema, relay::MAX_LANES};
 
 pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run: bool) -> Result<Output, CliError> {
     let options = options(part, lanes)?;

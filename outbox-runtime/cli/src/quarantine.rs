@@ -14,11 +14,11 @@ use super::{
     prompt::confirm,
 };
 use outbox_runtime::{
-    EventDescriptor,
     admin::{
         self, AdminError,
         repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
     },
+    event::EventDescriptor,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {

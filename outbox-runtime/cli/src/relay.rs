@@ -11,8 +11,10 @@ use super::{
     monitoring::{self, Endpoints},
 };
 use outbox_runtime::{
-    BoxPublisher, QuarantinePolicy, Relay, RelayError, RetryPolicy, Service, ServiceBuilder, ServiceError,
+    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
     admin::Sampler,
+    relay::{QuarantinePolicy, RelayError},
+    transport::BoxPublisher,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -17,9 +17,9 @@ use super::{
     prompt::confirm,
 };
 use outbox_runtime::{
-    BoxPublisher,
     admin::repair::Target,
     replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
+    transport::BoxPublisher,
 };
 
 /// The delay after which a replay that has sent nothing prints a warning.

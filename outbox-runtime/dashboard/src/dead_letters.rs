@@ -18,11 +18,12 @@ use super::{
     payload::{self, Visibility},
 };
 use outbox_runtime::{
-    Envelope, EventDescriptor,
+    Envelope,
     admin::{
         self, AdminError, Schema, catalogue,
         repair::{self, Change, QuarantinedEvent, Reason, Replacement},
     },
+    event::EventDescriptor,
 };
 
 const SECTION: &str = "quarantine";

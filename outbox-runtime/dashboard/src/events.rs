@@ -16,12 +16,13 @@ use super::{
     payload::{self, Visibility},
 };
 use outbox_runtime::{
-    ArchivedEvent, Envelope,
+    Envelope,
     admin::{
         self, Schema,
         events::{self, EventFilter, EventState, LoggedEvent},
         repair::{self, Target},
     },
+    retention::ArchivedEvent,
 };
 
 /// The number of events that a timeline shows on each side of the current one.

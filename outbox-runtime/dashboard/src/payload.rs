@@ -7,7 +7,11 @@ use super::{
     html::message,
     page::{Context, PageError, chain},
 };
-use outbox_runtime::{DecodeError, Envelope, EventDescriptor, admin::catalogue, redacted};
+use outbox_runtime::{
+    Envelope,
+    admin::catalogue,
+    event::{DecodeError, EventDescriptor, redacted},
+};
 
 /// Longer payloads are cut off, except in the editor.
 const MAX_DISPLAYED_CHARS: usize = 100_000;

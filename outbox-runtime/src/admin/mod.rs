@@ -37,7 +37,7 @@ pub use status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status};
 
 pub use crate::{
     db::is_behind_pooler,
-    retention::{CleanupError, CleanupReport},
+    retention::{error::CleanupError, status::CleanupReport},
     store::{
         migrations::Schema,
         outbox::log::Publication,

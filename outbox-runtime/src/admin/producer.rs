@@ -5,7 +5,7 @@ use sea_orm::DatabaseConnection;
 use super::error::AdminError;
 use crate::{db::StoreError, event::MAX_PRODUCER_ID, store::outbox::producer};
 
-/// Returns the outbox's producer ID, which is part of every event's [`OrderingKey`](crate::OrderingKey).
+/// Returns the outbox's producer ID, which is part of every event's [`OrderingKey`](crate::event::OrderingKey).
 ///
 /// # Errors
 /// Returns [`StoreError`] if the outbox tables are missing or the query fails.

@@ -34,7 +34,7 @@ pub struct Status {
     /// The size and age of the backlog.
     pub backlog: Backlog,
     /// The number of events recorded in the last minute by the database clock, up to [`Self::RECENT_LIMIT`]. Excludes
-    /// events that were already deleted, as with [`Retention::None`](crate::Retention::None).
+    /// events that were already deleted, as with [`Retention::None`](crate::retention::Retention::None).
     pub recorded_last_minute: u64,
     /// The number of events in `recorded_last_minute` that are still unpublished.
     pub pending_last_minute: u64,

@@ -18,8 +18,8 @@ use crate::db::Tx;
 /// # Using `DatabaseTransaction`
 ///
 /// On MySQL and MariaDB, saving on a `DatabaseTransaction` fails with
-/// [`SaveError::PlainTransaction`](crate::SaveError::PlainTransaction). Use [`transact`](crate::transact), or see
-/// [`NotCancelSafe`].
+/// [`SaveError::PlainTransaction`](crate::aggregate::SaveError::PlainTransaction). Use [`transact`](crate::transact),
+/// or see [`NotCancelSafe`].
 ///
 /// Always roll back a `DatabaseTransaction` after a failed or cancelled `save`. Unlike [`Tx`], it does not protect
 /// against these cases:
@@ -42,7 +42,7 @@ use crate::db::Tx;
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::{OutboxConnection, SaveError};
+/// # use outbox_runtime::aggregate::{OutboxConnection, SaveError};
 /// async fn place<C: OutboxConnection>(db: &C) -> Result<i64, SaveError> {
 ///     Ok(Order::place(4_200).save(db).await?.id)
 /// }
@@ -52,7 +52,7 @@ use crate::db::Tx;
     message = "`{Self}` cannot be used to load or save an aggregate",
     label = "expected `DatabaseConnection`, `DatabaseTransaction`, `DatabaseExecutor` or `Tx`",
     note = "the row and its events must be written in one transaction",
-    note = "in generic code, replace the bound `ConnectionTrait` with `outbox_runtime::OutboxConnection`"
+    note = "in generic code, replace the bound `ConnectionTrait` with `outbox_runtime::aggregate::OutboxConnection`"
 )]
 pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 
@@ -66,7 +66,7 @@ pub trait OutboxConnection: ConnectionTrait + sealed::Sealed + Send + Sync {}
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::{LoadError, OutboxTransaction};
+/// # use outbox_runtime::aggregate::{LoadError, OutboxTransaction};
 /// async fn total<T: OutboxTransaction>(tx: &T, id: i64) -> Result<i64, LoadError> {
 ///     Ok(*Order::load(tx, id).await?.total_cents.as_ref())
 /// }
@@ -89,7 +89,7 @@ pub trait OutboxTransaction: OutboxConnection {}
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{BoxError, NotCancelSafe};
+/// use outbox_runtime::{BoxError, aggregate::NotCancelSafe};
 /// use sea_orm::{DbErr, TransactionTrait as _};
 ///
 /// async fn place(db: sea_orm::DatabaseConnection) -> Result<(), BoxError> {

@@ -10,13 +10,13 @@ use crate::{
     event::{HeaderError, PayloadError},
 };
 
-/// An error returned by `save`, `save_all`, `delete` or [`append`](crate::Append::append).
+/// An error returned by `save`, `save_all`, `delete` or [`append`](crate::aggregate::Append::append).
 ///
 /// Unless documented otherwise, the root keeps its changes and events, with the same event IDs, and can be saved again.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::SaveError;
+/// # use outbox_runtime::aggregate::SaveError;
 /// async fn place(db: &sea_orm::DatabaseConnection) -> Result<(), SaveError> {
 ///     let mut order = Order::place(4_200);
 ///     match order.save(db).await {
@@ -43,8 +43,8 @@ pub enum SaveError {
     /// The transaction could not begin or commit.
     ///
     /// After [`TxError::Commit`] the outcome is unknown. Saving again returns [`SaveError::AlreadyCommitted`] if the
-    /// commit succeeded and its events are still in the log. With [`Retention::None`](crate::Retention::None), they
-    /// remain only until they are published.
+    /// commit succeeded and its events are still in the log. With
+    /// [`Retention::None`](crate::retention::Retention::None), they remain only until they are published.
     #[error(transparent)]
     Tx(#[from] TxError),
     /// An event's payload is invalid. Remove the event with `retract(event_id)` and emit a valid one.
@@ -122,7 +122,7 @@ pub enum SaveError {
         aggregate: &'static str,
     },
     /// The save used a plain `DatabaseTransaction` on MySQL or MariaDB, where a cancellation could commit only part of
-    /// it. No statement was sent. See also [`NotCancelSafe`](crate::NotCancelSafe).
+    /// it. No statement was sent. See also [`NotCancelSafe`](crate::aggregate::NotCancelSafe).
     #[error(
         "cannot save aggregate `{aggregate}` on a plain `DatabaseTransaction`, which is not cancel safe on MySQL and \
          MariaDB; use `transact`"
@@ -321,7 +321,10 @@ impl From<LoadError> for DbErr {
 /// does. A transparent wrapper around `T` itself hides it, so match on such a wrapper directly.
 ///
 /// ```
-/// use outbox_runtime::{SaveError, TxError, find_cause};
+/// use outbox_runtime::{
+///     TxError,
+///     aggregate::{SaveError, find_cause},
+/// };
 ///
 /// fn http_status(error: &sea_orm::DbErr) -> u16 {
 ///     if let Some(SaveError::Conflict { .. }) = find_cause::<SaveError>(error) {

@@ -21,7 +21,7 @@ pub const MAX_STORED_RESPONSE: usize = 1 << 20;
 /// could receive another's response.
 ///
 /// ```
-/// use outbox_runtime::IdempotencyKey;
+/// use outbox_runtime::aggregate::IdempotencyKey;
 ///
 /// let (customer, header, body) = (17, "8e03978e-40d5-43e8-bc93-6894a57f9324", br#"{"item":"tea"}"#);
 /// let request = IdempotencyKey::new(format!("{customer}/{header}"), body);
@@ -83,13 +83,17 @@ impl IdempotencyKey {
 /// # Errors
 ///
 /// Fails like [`transact`], or with an [`IdempotencyError`]. That error reaches `E` inside a [`DbErr`], where
-/// [`find_cause`](crate::find_cause) finds it.
+/// [`find_cause`](crate::aggregate::find_cause) finds it.
 ///
 /// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{BoxError, IdempotencyKey, TxPolicy, transact_once};
+/// use outbox_runtime::{
+///     BoxError,
+///     aggregate::{IdempotencyKey, TxPolicy},
+///     transact_once,
+/// };
 ///
 /// async fn place(db: &sea_orm::DatabaseConnection, key: &str, body: &str) -> Result<i64, BoxError> {
 ///     let cents: i64 = body.parse()?;
@@ -165,7 +169,7 @@ impl<E: From<DbErr>> From<DbErr> for WorkError<E> {
 /// A reason for [`transact_once`] to fail. The call committed nothing.
 ///
 /// ```
-/// use outbox_runtime::{IdempotencyError, find_cause};
+/// use outbox_runtime::aggregate::{IdempotencyError, find_cause};
 ///
 /// fn http_status(error: &sea_orm::DbErr) -> u16 {
 ///     match find_cause::<IdempotencyError>(error) {
@@ -229,7 +233,7 @@ pub enum IdempotencyError {
     Store(#[source] StoreError),
 }
 
-/// Wraps the error, so that [`find_cause`](crate::find_cause) finds it.
+/// Wraps the error, so that [`find_cause`](crate::aggregate::find_cause) finds it.
 impl From<IdempotencyError> for DbErr {
     fn from(error: IdempotencyError) -> Self {
         wrap_in_db_err("IdempotencyError", error)

@@ -37,8 +37,8 @@ pub struct StoredEvent {
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::Saved;
-/// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::SaveError> {
+/// # use outbox_runtime::aggregate::Saved;
+/// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::aggregate::SaveError> {
 /// let saved: Saved<order::Model> = Order::place(4_200).save(db).await?;
 /// assert_eq!(saved.total_cents, 4_200);
 /// # Ok(()) }
@@ -94,7 +94,7 @@ pub async fn save<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Re
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// # use outbox_runtime::{SaveError, save_all};
+/// # use outbox_runtime::aggregate::{SaveError, save_all};
 /// # async fn run(db: &sea_orm::DatabaseConnection) -> Result<(), SaveError> {
 /// let mut orders = [Order::place(4_200), Order::place(990)];
 /// let saved = save_all(&mut orders, db).await?;

@@ -14,7 +14,7 @@ use crate::{
 /// Transaction and retry options for [`transact`].
 ///
 /// ```
-/// use outbox_runtime::TxPolicy;
+/// use outbox_runtime::aggregate::TxPolicy;
 /// use sea_orm::IsolationLevel;
 ///
 /// let policy = TxPolicy::default().isolation(IsolationLevel::Serializable).max_attempts(10);
@@ -113,14 +113,14 @@ impl FromTxError for SaveError {
 /// [`TxError::Commit`] the outcome is unknown. After any other error, nothing was committed.
 ///
 /// `E` only needs to convert from [`DbErr`], so it can belong to a framework. Use `.map_err(DbErr::from)?` on `load`
-/// and `save` if `E` does not convert from their errors. [`find_cause`](crate::find_cause) recognizes a conflict or a
-/// failed commit after the conversion.
+/// and `save` if `E` does not convert from their errors. [`find_cause`](crate::aggregate::find_cause) recognizes a
+/// conflict or a failed commit after the conversion.
 ///
 /// # Examples
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{TxPolicy, transact};
+/// use outbox_runtime::{aggregate::TxPolicy, transact};
 ///
 /// async fn raise(db: &sea_orm::DatabaseConnection, id: i64) -> Result<(), sea_orm::DbErr> {
 ///     transact(db, TxPolicy::default(), async |tx| {

@@ -12,7 +12,7 @@ use super::{
     control::{ConsumerControl, ConsumerTask},
     delivery::Delivery,
     effects::Effects,
-    error::{ConsumeError, HandlerError},
+    error::{ConsumerError, HandlerError},
     handler::{Handled, Handler, Handlers, Next},
     instance::Instance,
     memory::MemoryBudget,
@@ -97,7 +97,7 @@ use crate::{
 pub struct Consumer {
     control: ConsumerControl,
     /// `None` once the task's result has been returned.
-    task: Option<AbortOnDropHandle<Result<(), ConsumeError>>>,
+    task: Option<AbortOnDropHandle<Result<(), ConsumerError>>>,
 }
 
 impl Consumer {
@@ -121,13 +121,13 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Fails like [`stop`](Self::stop), or with [`ConsumeError::SourceClosed`]. If the consumer ends first, `shutdown`
+    /// Fails like [`stop`](Self::stop), or with [`ConsumerError::SourceClosed`]. If the consumer ends first, `shutdown`
     /// is dropped.
     #[doc(alias("graceful shutdown", "with_graceful_shutdown"))]
-    pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ConsumeError> {
+    pub async fn run_until<F: IntoFuture>(mut self, shutdown: F) -> Result<F::Output, ConsumerError> {
         let output = tokio::select! {
             output = shutdown.into_future() => output,
-            result = self.join() => return Err(result.err().unwrap_or(ConsumeError::SourceClosed)),
+            result = self.join() => return Err(result.err().unwrap_or(ConsumerError::SourceClosed)),
         };
         self.stop().await?;
         Ok(output)
@@ -143,17 +143,17 @@ impl Consumer {
     /// Returns an error if the task panicked, the pool was closed or the source failed permanently, for example because
     /// its group belongs to another consumer.
     #[doc(alias = "shutdown")]
-    pub async fn stop(mut self) -> Result<(), ConsumeError> {
+    pub async fn stop(mut self) -> Result<(), ConsumerError> {
         self.control.stop();
         self.join().await
     }
 
     /// Waits until the task has ended. Cancel safe.
-    async fn join(&mut self) -> Result<(), ConsumeError> {
+    async fn join(&mut self) -> Result<(), ConsumerError> {
         let Some(task) = &mut self.task else { return Ok(()) };
         let result = task.await;
         self.task = None;
-        result.map_err(ConsumeError::Ended)?
+        result.map_err(ConsumerError::Ended)?
     }
 }
 
@@ -233,7 +233,7 @@ impl ConsumerBuilder {
     /// Annotate the closure's first parameter with the older struct, such as `OrderPlacedV1`. The closure must be
     /// deterministic, because an event can be decoded several times. If it fails, the event is quarantined.
     ///
-    /// The consumer fails at startup with [`ConsumeError::Upcaster`] unless each external step of the events that it
+    /// The consumer fails at startup with [`ConsumerError::Upcaster`] unless each external step of the events that it
     /// handles has exactly one closure or [`#[upcaster]`](macro@crate::upcaster) function.
     pub fn upcaster<Old: 'static, New: ExternalFrom<Old>>(
         mut self,
@@ -416,7 +416,7 @@ impl ConsumerBuilder {
 
     /// Adds a handler for `E`, which is an enum of events, a single event, or [`Envelope`](crate::Envelope) for all
     /// events. The handler returns `anyhow::Result<()>`, and is retried unless its error is
-    /// [`permanent`](crate::permanent).
+    /// [`permanent`](crate::consumer::permanent).
     ///
     /// If several sets contain an event, their handlers run in one transaction, in the order in which they were added.
     /// The handler is cloned for each call.
@@ -445,7 +445,7 @@ impl ConsumerBuilder {
     ///
     /// ```
     /// use std::time::Instant;
-    /// use outbox_runtime::{Next, prelude::*};
+    /// use outbox_runtime::{consumer::Next, prelude::*};
     ///
     /// fn timed(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
     ///     Consumer::builder(db, "billing").middleware(async |next: Next, delivery: Delivery, tx: &Tx| {
@@ -472,7 +472,7 @@ impl ConsumerBuilder {
     /// steps that have succeeded return their stored responses.
     ///
     /// ```
-    /// use outbox_runtime::{CallError, HandlerError, prelude::*};
+    /// use outbox_runtime::{HandlerError, consumer::effects::CallError, prelude::*};
     /// # #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
     /// # #[event(type = "order.paid", version = 1)]
     /// # struct OrderPaid { cents: i64 }
@@ -560,7 +560,7 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// Returns an error if the configuration is invalid, or the tables are unusable or hidden.
-    pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumeError> {
+    pub async fn start<S: Source + 'static>(self, source: S) -> Result<Consumer, ConsumerError> {
         let (control, task) = self.into_task(source);
         let mut consumer = Consumer { control, task: Some(AbortOnDropHandle::new(tokio::spawn(task))) };
         let is_running = consumer.control.wait_for_startup().await;
@@ -578,7 +578,7 @@ impl ConsumerBuilder {
     /// # Errors
     ///
     /// Returns the errors of [`start`](Self::start) and [`Consumer::stop`].
-    pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumeError>> + Unpin {
+    pub fn run<S: Source>(self, source: S) -> impl Future<Output = Result<(), ConsumerError>> + Unpin {
         Box::pin(self.process(source, pending::<()>()))
     }
 
@@ -590,7 +590,7 @@ impl ConsumerBuilder {
     /// Fails like [`run`](Self::run).
     #[cfg(feature = "testing")]
     #[doc(hidden)]
-    pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
+    pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
         Box::pin(self.process(source, shutdown)).await
     }
 
@@ -610,7 +610,7 @@ impl ConsumerBuilder {
         (control, task)
     }
 
-    async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
+    async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
         let _ended = self.status.end_guard();
         let name = Arc::clone(&self.name);
         let result = match self.into_processor(CancellationToken::new()) {
@@ -626,32 +626,32 @@ impl ConsumerBuilder {
     }
 
     /// Prepares the consumer for a replay. Cancelling `shutdown` interrupts its retries.
-    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer, ConsumeError> {
+    pub(crate) fn into_replay(self, shutdown: CancellationToken) -> Result<ReplayConsumer, ConsumerError> {
         self.into_processor(shutdown).map(ReplayConsumer::new)
     }
 
-    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor, ConsumeError> {
+    fn into_processor(self, shutdown: CancellationToken) -> Result<Processor, ConsumerError> {
         let Self { db, name, config, status, handlers } = self;
         config.retention.validate()?;
         if config.handler_timeout.is_zero() {
-            return Err(ConsumeError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
+            return Err(ConsumerError::InvalidConfig("`handler_timeout` must be greater than zero".into()));
         }
         if let Some(concurrency) = config.concurrency.filter(|concurrency| *concurrency > MAX_CONCURRENCY) {
             let problem = format!("`concurrency` is {concurrency}, but must not exceed {MAX_CONCURRENCY}");
-            return Err(ConsumeError::InvalidConfig(problem));
+            return Err(ConsumerError::InvalidConfig(problem));
         }
         if handlers.is_empty() && config.sagas.is_empty() {
             // It would acknowledge every event.
-            return Err(ConsumeError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
+            return Err(ConsumerError::InvalidConfig("the consumer has no handlers; add one with `on`".into()));
         }
         let mut steps = handlers.external_steps().to_vec();
         let mut sagas = Vec::new();
         for saga in &config.sagas {
             if config.sagas.iter().filter(|other| other.name() == saga.name()).count() > 1 {
-                return Err(ConsumeError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
+                return Err(ConsumerError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
             }
             steps.extend(saga.external_steps());
-            sagas.push(SagaRunner::new(&db, saga.clone(), &config).map_err(ConsumeError::Tables)?);
+            sagas.push(SagaRunner::new(&db, saga.clone(), &config).map_err(ConsumerError::Tables)?);
         }
         config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));
@@ -660,7 +660,7 @@ impl ConsumerBuilder {
             (true, true) => RetryOrder::Mixed,
             (false, _) => RetryOrder::DueTime,
         };
-        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumeError::Tables)?;
+        let store = Inbox::new(&db, &name, retry_order, config.handler_timeout).map_err(ConsumerError::Tables)?;
         Ok(Processor::new(Instance { name, config, db, quota, memory, store, sagas, status, shutdown }, handlers))
     }
 }

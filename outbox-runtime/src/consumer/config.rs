@@ -81,14 +81,14 @@ impl Default for Config {
 /// This happens when a producer or broker loses events, or when several instances receive events of one aggregate.
 ///
 /// Sequences start at 1, so any other first event follows a gap, unless
-/// [`ConsumerBuilder::join_mid_stream`](crate::ConsumerBuilder::join_mid_stream) is set. All policies except `Ignore`
-/// park an unknown event at or below the position as a sequence conflict.
+/// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream) is set. All policies except
+/// `Ignore` park an unknown event at or below the position as a sequence conflict.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum OrderPolicy {
     /// Parks an event that follows a gap, and all later events of its aggregate, until the missing events arrive.
-    /// Reports the gap after [`ConsumerBuilder::gap_alert_after`](crate::ConsumerBuilder::gap_alert_after).
+    /// Reports the gap after [`ConsumerBuilder::gap_alert_after`](crate::consumer::ConsumerBuilder::gap_alert_after).
     #[default]
     Ordered,
     /// Quarantines an event that follows a gap, which blocks later events of its aggregate. Missing events are still
@@ -101,8 +101,8 @@ pub enum OrderPolicy {
     /// this only for commutative handlers, such as counters.
     ///
     /// Duplicates are detected by event ID alone, so a duplicate that arrives after the
-    /// [`inbox_retention`](crate::ConsumerBuilder::inbox_retention) **is applied again**. Batching is disabled. After a
-    /// switch to another policy, parked events that were overtaken become sequence conflicts.
+    /// [`inbox_retention`](crate::consumer::ConsumerBuilder::inbox_retention) **is applied again**. Batching is
+    /// disabled. After a switch to another policy, parked events that were overtaken become sequence conflicts.
     Ignore,
 }
 
@@ -114,10 +114,13 @@ impl OrderPolicy {
     /// An error counts as a failed attempt of the event.
     ///
     /// The callback may run more than once for a gap: on each attempt, and both before and after the event's
-    /// [`effects`](crate::ConsumerBuilder::effects).
+    /// [`effects`](crate::consumer::ConsumerBuilder::effects).
     ///
     /// ```
-    /// use outbox_runtime::{Consumer, ConsumerBuilder, GapAction, OrderPolicy};
+    /// use outbox_runtime::{
+    ///     Consumer,
+    ///     consumer::{ConsumerBuilder, GapAction, OrderPolicy},
+    /// };
     /// use sea_orm::{ConnectionTrait as _, sea_query::{Expr, ExprTrait as _, Query}};
     ///
     /// fn build(db: sea_orm::DatabaseConnection) -> ConsumerBuilder {
@@ -203,7 +206,7 @@ pub enum OlderVersions {
     #[default]
     Quarantine,
     /// Calls only the handlers that can read the event, and advances the position. If there are none, counts the event
-    /// in [`ConsumerStatus::ignored`](crate::ConsumerStatus::ignored).
+    /// in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored).
     Skip,
 }
 
@@ -212,12 +215,12 @@ pub enum OlderVersions {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum UnknownTypes {
-    /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::ConsumerStatus::ignored). A handler that is
-    /// added later does not receive it.
+    /// Skips the event and counts it in [`ConsumerStatus::ignored`](crate::consumer::ConsumerStatus::ignored). A
+    /// handler that is added later does not receive it.
     #[default]
     Skip,
     /// Parks the event, which blocks its aggregate until an instance that handles the type is deployed. Use this if the
     /// consumer must handle every event from its source. See
-    /// [`ConsumerBuilder::upgrade_retry_interval`](crate::ConsumerBuilder::upgrade_retry_interval).
+    /// [`ConsumerBuilder::upgrade_retry_interval`](crate::consumer::ConsumerBuilder::upgrade_retry_interval).
     Park,
 }

@@ -6,11 +6,11 @@ use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{error::ConsumeError, status::ConsumerStatus};
+use super::{error::ConsumerError, status::ConsumerStatus};
 use crate::telemetry::Health;
 
 /// Runs a consumer until its [`ConsumerControl`] stops it.
-pub(crate) type ConsumerTask = BoxFuture<'static, Result<(), ConsumeError>>;
+pub(crate) type ConsumerTask = BoxFuture<'static, Result<(), ConsumerError>>;
 
 /// Observes and stops a consumer from another task.
 #[derive(Clone, Debug)]

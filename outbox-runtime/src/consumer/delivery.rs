@@ -18,7 +18,7 @@ use crate::{
 /// Metadata about the event that a handler is processing. Cheap to clone.
 ///
 /// A handler may run several times for an event, but only one of its transactions commits. External calls cannot be
-/// rolled back, so make them in [`ConsumerBuilder::effects`](crate::ConsumerBuilder::effects), or use
+/// rolled back, so make them in [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects), or use
 /// [`Delivery::event_id`] as their idempotency key.
 ///
 /// Tests create one with `testing::DeliveryBuilder`.
@@ -51,8 +51,8 @@ impl Delivery {
         &self.event
     }
 
-    /// Returns the response of an [effect](crate::ConsumerBuilder::effects) of this event, or `None` if no step with
-    /// this name has succeeded. During a replay, returns the response stored for the original delivery.
+    /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
+    /// step with this name has succeeded. During a replay, returns the response stored for the original delivery.
     ///
     /// # Errors
     ///
@@ -81,7 +81,7 @@ impl Delivery {
     /// Decodes the aggregate's primary key. A composite key is a tuple. The aggregate's entity is not required.
     ///
     /// ```
-    /// fn seat(delivery: &outbox_runtime::Delivery) -> Result<String, outbox_runtime::KeyError> {
+    /// fn seat(delivery: &outbox_runtime::Delivery) -> Result<String, outbox_runtime::consumer::KeyError> {
     ///     let (show, number): (String, i32) = delivery.aggregate_key()?;
     ///     Ok(format!("seat {number} for {show}"))
     /// }
@@ -121,8 +121,8 @@ impl Delivery {
         self.event.context.occurred_at
     }
 
-    /// Returns the event's headers. For a [foreign event](crate::ConsumerBuilder::accept_foreign_events), these are its
-    /// CloudEvents attributes, including the original `id` and `source`.
+    /// Returns the event's headers. For a [foreign event](crate::consumer::ConsumerBuilder::accept_foreign_events),
+    /// these are its CloudEvents attributes, including the original `id` and `source`.
     pub fn headers(&self) -> &Headers {
         &self.event.context.headers
     }

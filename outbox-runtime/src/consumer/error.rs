@@ -13,7 +13,7 @@ use crate::{
 /// A permanent error that ended a [`Consumer`](crate::Consumer). Temporary errors are retried instead.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum ConsumeError {
+pub enum ConsumerError {
     /// The consumer's tables cannot be read or written at startup, or have another schema version.
     #[error("failed to access the inbox tables{}", remedy(.0))]
     Tables(#[source] StoreError),
@@ -68,7 +68,7 @@ pub type HandlerError = anyhow::Error;
 /// to it, make it the source of another error, or use it as context, as in `.context(permanent(…))`.
 ///
 /// ```
-/// use outbox_runtime::{HandlerError, permanent};
+/// use outbox_runtime::{HandlerError, consumer::permanent};
 ///
 /// fn parse_amount(text: &str) -> Result<i64, HandlerError> {
 ///     let cents = text.parse::<i64>().map_err(permanent)?;

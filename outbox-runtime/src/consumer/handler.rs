@@ -25,10 +25,10 @@ use crate::{
 /// An async function or closure that takes `(E, Delivery, &Tx)` and returns `anyhow::Result<T>`, with a `Send` future.
 ///
 /// Use this trait to write a function that takes or returns a handler. To wrap all handlers of a consumer, use
-/// [`ConsumerBuilder::middleware`](crate::ConsumerBuilder::middleware).
+/// [`ConsumerBuilder::middleware`](crate::consumer::ConsumerBuilder::middleware).
 ///
 /// ```
-/// use outbox_runtime::{Handler, prelude::*};
+/// use outbox_runtime::{consumer::Handler, prelude::*};
 ///
 /// fn unless_replayed<E: Send + 'static>(handler: impl Handler<E>) -> impl Handler<E> {
 ///     async move |event: E, delivery: Delivery, tx: &Tx| {
@@ -83,7 +83,7 @@ type Prepare<C> = Box<dyn Fn(&Decoder, &Envelope) -> Result<(Handling, Vec<C>), 
 
 type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handled> + Send + Sync>;
 
-/// The remaining [middleware](crate::ConsumerBuilder::middleware) and the handlers of one event.
+/// The remaining [middleware](crate::consumer::ConsumerBuilder::middleware) and the handlers of one event.
 #[derive(derive_more::Debug)]
 #[debug("Next {{ .. }}")]
 pub struct Next {

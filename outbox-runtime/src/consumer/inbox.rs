@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::{
     config::{Gap, GapAction, OrderPolicy},
-    error::ConsumeError,
+    error::ConsumerError,
     instance::Instance,
     memory::Reservation,
     ordering::{self, DeliveryDecision, RetryDecision},
@@ -111,7 +111,7 @@ pub(super) fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_
         }
         for saga in &instance.sagas {
             let outbox = try_with_retry(instance, || check_outbox(db)).await?;
-            outbox.map_err(|error| Halt::Fatal(ConsumeError::SagaOutbox(error)))?;
+            outbox.map_err(|error| Halt::Fatal(ConsumerError::SagaOutbox(error)))?;
             with_retry(instance, || saga.initialize(db)).await?;
         }
         if instance.config.join_mid_stream {

@@ -3,27 +3,27 @@
 //! A delivery runs in one transaction that locks the aggregate's position, records the event as processed and calls
 //! the handlers. An event that cannot be applied yet is *parked*: its envelope is stored for a later retry. In both
 //! cases the delivery is acknowledged only after the commit.
-//!
-//! Each module imports only modules that are listed before it:
-//!
-//! | Modules | Responsibility |
-//! | --- | --- |
-//! | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
-//! | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
-//! | `retry`, `timeout` | Error classification, backoff and timeouts |
-//! | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
-//! | `effects`, `key`, `delivery`, `handler` | The interface to application code |
-//! | `inbox` | The statements before and after a handler call |
-//! | `processor` | Transactions and handler calls |
-//! | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
-//! | `runner`, `rebuild`, `control`, `builder` | Entry points |
+
+// Each module imports only modules that are listed before it:
+//
+// | Modules | Responsibility |
+// | --- | --- |
+// | `error`, `types`, `status`, `retention`, `config`, `memory` | Data, counters and settings |
+// | `saga`, `instance` | The I/O of sagas, and the handles that the other modules share |
+// | `retry`, `timeout` | Error classification, backoff and timeouts |
+// | `ordering`, `batching` | Whether to apply or park an event, and the limits of a batch, without I/O |
+// | `effects`, `key`, `delivery`, `handler` | The interface to application code |
+// | `inbox` | The statements before and after a handler call |
+// | `processor` | Transactions and handler calls |
+// | `scheduler`, `permits`, `poller`, `reader` | Which work runs next |
+// | `runner`, `rebuild`, `control`, `builder` | Entry points |
 
 mod batching;
 mod builder;
 mod config;
 mod control;
 mod delivery;
-mod effects;
+pub mod effects;
 mod error;
 mod handler;
 mod inbox;
@@ -50,9 +50,8 @@ pub use builder::{Consumer, ConsumerBuilder};
 pub use config::{Gap, GapAction, OlderVersions, OrderPolicy, ReconcileFuture, Reconciler, UnknownTypes};
 pub(crate) use control::{ConsumerControl, ConsumerTask};
 pub use delivery::Delivery;
-pub use effects::{CallError, EffectError, Effects, MAX_EFFECT_RESPONSE};
 pub(crate) use error::into_boxed;
-pub use error::{ConsumeError, HandlerError, permanent};
+pub use error::{ConsumerError, HandlerError, permanent};
 pub use handler::{Handled, Handler, Next};
 pub use key::{FromAggregateId, KeyError};
 pub(crate) use rebuild::{ClearError, Cleared, Coverage, ReplayConsumer, ReplayOutcome, StopOn};

@@ -6,7 +6,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::{error::ConsumeError, status::StatusReporter};
+use super::{error::ConsumerError, status::StatusReporter};
 use crate::retention::{CleanupConfig, CleanupRunner, CleanupStatus, policy::retention_millis};
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,13 +20,13 @@ pub(super) struct InboxRetention {
 
 impl InboxRetention {
     /// Checks that rows outlive the redelivery window. Otherwise late duplicates would not be recognized.
-    pub(super) fn validate(&self) -> Result<(), ConsumeError> {
+    pub(super) fn validate(&self) -> Result<(), ConsumerError> {
         match (self.duration, self.redelivery_window) {
-            (Some(duration), Some(window)) if duration < window => Err(ConsumeError::InvalidConfig(format!(
+            (Some(duration), Some(window)) if duration < window => Err(ConsumerError::InvalidConfig(format!(
                 "`inbox_retention` ({duration:?}) must be at least `redelivery_window` ({window:?}) to detect \
                  duplicates"
             ))),
-            (Some(duration), None) => Err(ConsumeError::InvalidConfig(format!(
+            (Some(duration), None) => Err(ConsumerError::InvalidConfig(format!(
                 "`inbox_retention` ({duration:?}) requires `redelivery_window`; set it to the maximum delay of a \
                  duplicate"
             ))),
@@ -41,9 +41,9 @@ impl InboxRetention {
         consumer: &str,
         reporter: StatusReporter,
         shutdown: CancellationToken,
-    ) -> Result<Option<BoxFuture<'static, ()>>, ConsumeError> {
+    ) -> Result<Option<BoxFuture<'static, ()>>, ConsumerError> {
         let Some(retention_ms) = self.duration.map(retention_millis) else { return Ok(None) };
-        let runner = CleanupRunner::inbox(db, consumer, retention_ms, self.cleanup).map_err(ConsumeError::Tables)?;
+        let runner = CleanupRunner::inbox(db, consumer, retention_ms, self.cleanup).map_err(ConsumerError::Tables)?;
         let mut previous = 0_u64;
         let on_status = move |status: &CleanupStatus| {
             reporter.record_cleanup(status.deleted - previous);

@@ -17,7 +17,7 @@ use sea_orm::ConnectionTrait as _;
 
 use super::{
     config::Config,
-    error::ConsumeError,
+    error::ConsumerError,
     instance::Instance,
     status::OutageGuard,
     types::{AttemptError, FailedAttempt, Failure, Halt, PriorAttempt},
@@ -199,7 +199,7 @@ impl<'a> Retry<'a> {
         // The new guard exists before the old one is dropped, so readiness does not flap between retries.
         self.outage = (class == ErrorClass::Outage && !is_isolated).then(|| instance.status.outage_guard());
         match class {
-            ErrorClass::PoolClosed => return Err(Halt::Fatal(ConsumeError::Closed(error))),
+            ErrorClass::PoolClosed => return Err(Halt::Fatal(ConsumerError::Closed(error))),
             ErrorClass::Rejection => return Ok(Err(error)),
             ErrorClass::Conflict | ErrorClass::Outage => {}
         }
@@ -240,7 +240,7 @@ pub(super) async fn with_retry<T, F>(instance: &Instance, operation: impl Fn() -
 where
     F: Future<Output = Result<T, StoreError>>,
 {
-    try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumeError::Tables(error)))
+    try_with_retry(instance, operation).await?.map_err(|error| Halt::Fatal(ConsumerError::Tables(error)))
 }
 
 /// Returns the state in which to park an event after the given attempt failed.

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     config::{DEFAULT_CONCURRENCY, OrderPolicy},
-    error::ConsumeError,
+    error::ConsumerError,
     inbox,
     instance::Instance,
     permits::{Permit, Permits},
@@ -58,7 +58,11 @@ struct JobResult {
 ///
 /// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
 /// leaves them unacknowledged.
-pub(super) async fn run<S: Source>(processor: Processor, source: S, shutdown: impl Future) -> Result<(), ConsumeError> {
+pub(super) async fn run<S: Source>(
+    processor: Processor,
+    source: S,
+    shutdown: impl Future,
+) -> Result<(), ConsumerError> {
     let instance = processor.instance();
     let Instance { config, status, .. } = instance;
     let mut shutdown = pin!(shutdown);
@@ -163,7 +167,7 @@ pub(super) async fn run<S: Source>(processor: Processor, source: S, shutdown: im
 }
 
 /// Returns a future that runs inbox cleanup and the timers of sagas until `stop` is cancelled.
-fn maintenance(instance: &Instance, stop: CancellationToken) -> Result<BoxFuture<'_, ()>, ConsumeError> {
+fn maintenance(instance: &Instance, stop: CancellationToken) -> Result<BoxFuture<'_, ()>, ConsumerError> {
     let Instance { name, config, db, quota, sagas, status, .. } = instance;
     let cleanup = config.retention.cleanup_future(db, name, status.clone(), stop.clone())?;
     Ok(Box::pin(async move {
@@ -213,7 +217,7 @@ fn enqueue(
     instance: &Instance,
     scheduler: &mut Scheduler,
     received: Result<Option<Incoming>, SourceError>,
-    fatal: &mut Option<ConsumeError>,
+    fatal: &mut Option<ConsumerError>,
 ) -> bool {
     match received {
         Ok(Some(incoming)) => {
@@ -229,7 +233,7 @@ fn enqueue(
     }
 }
 
-fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<ConsumeError>) {
+fn finish_job(scheduler: &mut Scheduler, result: JobResult, fatal: &mut Option<ConsumerError>) {
     match result.deferred_retry {
         Ok(None) | Err(Halt::Shutdown) => {}
         Ok(Some(key)) => scheduler.defer_retry(key),

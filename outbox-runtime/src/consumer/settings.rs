@@ -8,13 +8,13 @@ use super::config::{OlderVersions, OrderPolicy, UnknownTypes};
 use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_duration};
 
 /// A consumer's options from a configuration file, for
-/// [`ConsumerBuilder::settings`](crate::ConsumerBuilder::settings).
+/// [`ConsumerBuilder::settings`](crate::consumer::ConsumerBuilder::settings).
 ///
 /// Each key is the name of a builder method that takes a plain value. Durations are strings such as `"30s"` or
 /// `"1h 30m"`, and policies are in lowercase. All keys are optional, and an unknown key is an error.
 ///
 /// ```
-/// let settings: outbox_runtime::ConsumerSettings = serde_json::from_value(serde_json::json!({
+/// let settings: outbox_runtime::consumer::ConsumerSettings = serde_json::from_value(serde_json::json!({
 ///     "concurrency": 4,
 ///     "handler_timeout": "10s",
 ///     "retries": { "max_attempts": 5 },

@@ -37,7 +37,7 @@ pub struct ConsumerStatus {
     /// Parked events cannot be queried, or an operation is being retried because the database is unreachable,
     /// read-only or full. An idle consumer only reads, so it detects the last two with its next event.
     pub database_unavailable: bool,
-    /// The source has [connected](crate::Source::connect). Stays `true` during later outages.
+    /// The source has [connected](crate::transport::Source::connect). Stays `true` during later outages.
     pub source_connected: bool,
     /// The statement of a timed-out handler is still running, or slow handlers leave this consumer no connection.
     pub blocked_by_handler: bool,
@@ -49,11 +49,11 @@ pub struct ConsumerStatus {
     /// Events that were handled and committed.
     pub applied: u64,
     /// Applied events that were not next in sequence, which
-    /// [`OrderPolicy::Reconcile`](crate::OrderPolicy::Reconcile) and
-    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore) allow.
+    /// [`OrderPolicy::Reconcile`](crate::consumer::OrderPolicy::Reconcile) and
+    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore) allow.
     pub out_of_order: u64,
     /// Aggregates whose first events were skipped because of
-    /// [`ConsumerBuilder::join_mid_stream`](crate::ConsumerBuilder::join_mid_stream).
+    /// [`ConsumerBuilder::join_mid_stream`](crate::consumer::ConsumerBuilder::join_mid_stream).
     pub joined_mid_stream: u64,
     /// Deliveries of events that were already processed or parked.
     pub duplicates: u64,
@@ -61,7 +61,7 @@ pub struct ConsumerStatus {
     pub ignored: u64,
     /// Events that were parked, for any reason.
     pub parked: u64,
-    /// Events that were parked for their newer schema version or [unknown type](crate::UnknownTypes::Park).
+    /// Events that were parked for their newer schema version or [unknown type](crate::consumer::UnknownTypes::Park).
     pub parked_for_upgrade: u64,
     /// Failed attempts that counted towards an event's retry limit.
     pub failures: u64,
@@ -74,8 +74,8 @@ pub struct ConsumerStatus {
     pub write_errors: u64,
     /// Expired inbox rows that this instance deleted.
     pub cleaned: u64,
-    /// Gaps that outlasted [`ConsumerBuilder::gap_alert_after`](crate::ConsumerBuilder::gap_alert_after) or quarantined
-    /// an event.
+    /// Gaps that outlasted [`ConsumerBuilder::gap_alert_after`](crate::consumer::ConsumerBuilder::gap_alert_after) or
+    /// quarantined an event.
     pub overdue_gaps: u64,
 }
 

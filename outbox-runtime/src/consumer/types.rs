@@ -5,7 +5,7 @@ use std::{any::Any, sync::Arc, time::Duration};
 use chrono::{DateTime, Utc};
 use uuid::Uuid;
 
-use super::error::{ConsumeError, HandlerError, into_boxed, is_permanent};
+use super::error::{ConsumerError, HandlerError, into_boxed, is_permanent};
 use crate::{
     db::StoreError,
     event::{BoxError, DecodeError, Envelope, EventContext, REPLAY_HEADER},
@@ -303,5 +303,5 @@ impl<E: Into<StoreError>> From<E> for AttemptError {
 #[derive(Debug)]
 pub(crate) enum Halt {
     Shutdown,
-    Fatal(ConsumeError),
+    Fatal(ConsumerError),
 }

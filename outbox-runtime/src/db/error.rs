@@ -154,7 +154,7 @@ impl TxError {
 }
 
 /// Returns the database's error unchanged after [`TxError::Begin`] and [`TxError::Rejected`]. Wraps the other variants,
-/// so that [`find_cause`](crate::find_cause) can tell a [`TxError::Commit`] from a rollback.
+/// so that [`find_cause`](crate::aggregate::find_cause) can tell a [`TxError::Commit`] from a rollback.
 impl From<TxError> for DbErr {
     fn from(error: TxError) -> Self {
         match error {

@@ -5,7 +5,7 @@
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
 /// # fn main() {
-/// let found = outbox_runtime::AggregateDescriptor::all().find(|aggregate| aggregate.name == "order");
+/// let found = outbox_runtime::event::AggregateDescriptor::all().find(|aggregate| aggregate.name == "order");
 /// assert!(found.is_some_and(|order| order.sequence_name == "order" && order.rust_path.ends_with("::Order")));
 /// # }
 /// ```

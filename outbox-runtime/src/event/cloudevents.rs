@@ -47,7 +47,7 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `subject` | The aggregate ID |
 /// | `time` | The time the event was emitted, by the producer's clock |
 /// | `aggregatetype` | The aggregate type |
-/// | `producerid`, `sequencename`, `sequenceid` | The [ordering key](crate::OrderingKey) |
+/// | `producerid`, `sequencename`, `sequenceid` | The [ordering key](crate::event::OrderingKey) |
 /// | `sequence` | The event's sequence number for that key |
 /// | `schemaversion` | The payload's schema version |
 /// | `compatibleversion` | The oldest version whose readers can read the payload, if below `schemaversion` |
@@ -55,13 +55,13 @@ pub(super) const RESERVED_ATTRIBUTES: [&str; 16] = [
 /// | `headers` | All other event headers, as a JSON object |
 ///
 /// ```
-/// use outbox_runtime::{CloudEvents, Envelope};
+/// use outbox_runtime::{Envelope, event::CloudEvents};
 ///
 /// let event = Envelope::new("order.paid", 1, serde_json::json!({ "cents": 4_200 }));
 /// let message = CloudEvents::default().encode(&event);
 /// assert_eq!(message.body, br#"{"cents":4200}"#);
 /// assert_eq!(CloudEvents::decode(message.attributes, &message.content_type, &message.body)?, event);
-/// # Ok::<(), outbox_runtime::CloudEventError>(())
+/// # Ok::<(), outbox_runtime::event::CloudEventError>(())
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct CloudEvents {

@@ -18,7 +18,7 @@ use super::{
 /// The registry is used for redaction, repairs and schema locking. Consumers dispatch events without it.
 ///
 /// ```
-/// use outbox_runtime::{EventDescriptor, prelude::*};
+/// use outbox_runtime::{event::EventDescriptor, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "stock.counted", version = 1)]
@@ -101,7 +101,7 @@ impl EventDescriptor {
 
     /// Returns the redaction rule for `version`, or `None` if this descriptor does not cover that version.
     ///
-    /// [`redacted`](crate::redacted) additionally applies the rule of the latest version.
+    /// [`redacted`](crate::event::redacted) additionally applies the rule of the latest version.
     pub fn redaction(&self, version: u16) -> Option<Redaction> {
         let index = version.checked_sub(self.oldest_version).filter(|_| version <= self.latest_version)?;
         Some(self.redactions.get(usize::from(index)).copied().unwrap_or(Redaction::NONE))
@@ -133,7 +133,10 @@ impl fmt::Debug for EventDescriptor {
 /// The fields to redact in one version of a payload, identified by their JSON names.
 ///
 /// ```
-/// use outbox_runtime::{EventDescriptor, Redaction, prelude::*};
+/// use outbox_runtime::{
+///     event::{EventDescriptor, Redaction},
+///     prelude::*,
+/// };
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "guest.arrived", version = 1, redact(passport))]

@@ -158,7 +158,7 @@ impl fmt::Display for OrderingKey<'_> {
 /// An event with its JSON payload, as sent by a publisher and received by a consumer.
 ///
 /// Duplicates have the same `event_id` and `aggregate_sequence` as the original. The `Debug` output masks the payload
-/// with [`redacted`](crate::redacted).
+/// with [`redacted`](crate::event::redacted).
 ///
 /// ```
 /// use outbox_runtime::Envelope;

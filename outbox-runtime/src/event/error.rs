@@ -6,7 +6,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync + 'static>;
 /// An error returned when a stored event cannot be decoded.
 ///
 /// ```
-/// use outbox_runtime::{DecodeError, Envelope, prelude::*};
+/// use outbox_runtime::{Envelope, event::DecodeError, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "order.paid", version = 1)]

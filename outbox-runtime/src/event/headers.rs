@@ -33,8 +33,8 @@ pub enum HeaderError {
         /// The header's name.
         name: String,
     },
-    /// Ignoring case, the name is a [CloudEvents attribute](crate::CloudEvents), is a correlation, causation or trace
-    /// header, or starts with `outbox-`.
+    /// Ignoring case, the name is a [CloudEvents attribute](crate::event::CloudEvents), is a correlation, causation or
+    /// trace header, or starts with `outbox-`.
     #[error("header name `{name}` is reserved; choose another name")]
     #[non_exhaustive]
     Reserved {

@@ -1,6 +1,6 @@
 //! Event payloads and envelopes, with their validation, encoding and redaction.
-//!
-//! This module is also compiled without a database feature. Its code and links must not refer to other modules.
+
+// This module is also compiled without a database feature. Its code and links must not refer to other modules.
 
 mod aggregates;
 mod cloudevents;
@@ -23,12 +23,10 @@ mod validate;
 pub use aggregates::AggregateDescriptor;
 pub use cloudevents::{CloudEventError, CloudEventMessage, CloudEvents};
 pub(crate) use decode::{check_type_and_version, deserialize_payload, has_type, has_type_of, parse};
-pub use descriptor::{EventDescriptor, EventSetDescriptor, Redaction};
+pub use descriptor::{EventDescriptor, Redaction};
 pub(crate) use descriptor::{check_decodable, reset_compatible_version};
-#[cfg(feature = "_schemas")]
-pub use descriptor::{schema_of, upcast_to_json};
+pub use emitted::DuplicateEventError;
 pub(crate) use emitted::check_emitted_events;
-pub use emitted::{DuplicateEventError, EmittedEvent};
 #[cfg(feature = "transport")]
 pub(crate) use envelope::SPLIT_HEADER;
 pub use envelope::{
@@ -43,13 +41,26 @@ pub use headers::{CAUSATION_HEADER, CORRELATION_HEADER, HeaderError};
 pub use payload::{DomainEvent, EventOf, EventSet, Payload, UpcastFrom};
 pub use redact::redacted;
 pub(crate) use redact::{REDACTED, find_redaction_placeholder};
-#[cfg(feature = "_schemas")]
-pub use show::Show;
 #[cfg(feature = "schema-lock")]
 pub(crate) use show::ShowFields;
 pub(crate) use upcaster::LocalUpcasters;
-pub use upcaster::{ExternalFrom, ExternalFromJson, ExternalStep, Upcaster, UpcasterDescriptor, UpcasterError};
+pub use upcaster::{ExternalFrom, ExternalFromJson, UpcasterError};
+pub(crate) use upcaster::{ExternalStep, Upcaster};
 #[cfg(feature = "schema-lock")]
 pub(crate) use validate::find_key;
 pub use validate::{MAX_PAYLOAD_DEPTH, PayloadError};
 pub(crate) use validate::{to_payload, to_validated_json};
+
+/// Items used by the code that the derives generate.
+pub(crate) mod generated {
+    pub use super::{
+        descriptor::EventSetDescriptor,
+        emitted::EmittedEvent,
+        upcaster::{ExternalStep, Upcaster, UpcasterDescriptor},
+    };
+    #[cfg(feature = "_schemas")]
+    pub use super::{
+        descriptor::{schema_of, upcast_to_json},
+        show::Show,
+    };
+}

@@ -71,7 +71,7 @@ pub trait Payload: Sized {
 /// let raw = Envelope::new("hall.measured", 1, serde_json::json!({ "metres": vec![7; 32] }));
 /// let events = HallEvent::decode(&raw)?;
 /// assert!(matches!(&events[..], [HallEvent::Measured(hall)] if hall.metres[0] == 7));
-/// # Ok::<(), outbox_runtime::DecodeError>(())
+/// # Ok::<(), outbox_runtime::event::DecodeError>(())
 /// ```
 impl<P: Payload> Payload for Box<P> {
     const TYPE: &'static str = P::TYPE;
@@ -95,7 +95,7 @@ impl<P: Payload> Payload for Box<P> {
 /// `retired` event of the same type and reference it with `from`:
 ///
 /// ```
-/// use outbox_runtime::{BoxError, EventContext, Envelope, UpcastFrom, prelude::*};
+/// use outbox_runtime::{BoxError, Envelope, EventContext, event::UpcastFrom, prelude::*};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "invoice.sent", version = 1, retired)]
@@ -118,7 +118,7 @@ impl<P: Payload> Payload for Box<P> {
 ///
 /// let stored = Envelope::new("invoice.sent", 1, serde_json::json!({"lines": "a;b"}));
 /// assert_eq!(InvoiceSent::load(&stored)?.lines, ["a", "b"]);
-/// # Ok::<(), outbox_runtime::DecodeError>(())
+/// # Ok::<(), outbox_runtime::event::DecodeError>(())
 /// ```
 #[diagnostic::on_unimplemented(
     message = "no upcaster from `{Old}` to `{Self}`",
@@ -158,7 +158,7 @@ pub trait DomainEvent: Payload + Serialize + JsonSchema + Send + Sync + 'static 
 /// #[event(type = "stray", version = 1)]
 /// struct Stray {}
 /// struct Order;
-/// fn emit<E: outbox_runtime::EventOf<Order>>(_: E) {}
+/// fn emit<E: outbox_runtime::event::EventOf<Order>>(_: E) {}
 /// emit(Stray {}); // `Stray` is not an event of the aggregate `Order`
 /// ```
 #[diagnostic::on_unimplemented(
@@ -188,7 +188,7 @@ pub trait EventOf<Root>: DomainEvent {}
 /// let raw = outbox_runtime::Envelope::new("seat.taken", 1, serde_json::json!({"by": "Ada"}));
 /// let events = SeatEvent::decode(&raw)?;
 /// assert!(matches!(&events[..], [SeatEvent::Taken(taken)] if taken.by == "Ada"));
-/// # Ok::<(), outbox_runtime::DecodeError>(())
+/// # Ok::<(), outbox_runtime::event::DecodeError>(())
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not an event set",

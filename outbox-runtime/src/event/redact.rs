@@ -18,7 +18,7 @@ pub(crate) const REDACTED: &str = "[redacted]";
 /// or version is not linked into this program, all values are redacted and only the field names remain.
 ///
 /// ```
-/// use outbox_runtime::{prelude::*, redacted};
+/// use outbox_runtime::{event::redacted, prelude::*};
 /// use serde_json::json;
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -46,7 +46,7 @@ static ARMED_FAULTS: Mutex<Vec<ArmedFault>> = Mutex::new(Vec::new());
 ///     let mut order = Order::place(4_200);
 ///     assert!(order.save(db).await.is_err());
 ///     fault.reached().await;
-///     assert!(matches!(order.save(db).await, Err(outbox_runtime::SaveError::AlreadyCommitted { .. })));
+///     assert!(matches!(order.save(db).await, Err(outbox_runtime::aggregate::SaveError::AlreadyCommitted { .. })));
 /// }
 /// # fn main() {}
 /// ```

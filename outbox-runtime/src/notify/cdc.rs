@@ -45,7 +45,7 @@ const CREATE_SLOT_TIMEOUT: Duration = Duration::from_mins(1);
 /// The tag of an insert in the `pgoutput` format.
 const INSERT_MESSAGE: u8 = b'I';
 
-/// The reason why change data capture cannot run. See [`RelayBuilder::cdc`](crate::RelayBuilder::cdc).
+/// The reason why change data capture cannot run. See [`RelayBuilder::cdc`](crate::relay::RelayBuilder::cdc).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CdcError {

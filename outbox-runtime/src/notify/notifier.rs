@@ -55,7 +55,7 @@ pub struct NotifierStatus {
 /// Wakes relays in other processes when this process commits events. Requires PostgreSQL.
 ///
 /// A notifier only reduces latency: without one, relays find new events at their next poll. Relays opt in with
-/// [`RelayBuilder::listen`](crate::RelayBuilder::listen). One notifier covers all saves in the process.
+/// [`RelayBuilder::listen`](crate::relay::RelayBuilder::listen). One notifier covers all saves in the process.
 ///
 /// - It sends `NOTIFY` on one additional connection, opened at the first commit. Sending inside the application's
 ///   transactions would serialize their commits, which reduced throughput to 53% with 8 writers and 33% with 32.
@@ -67,9 +67,9 @@ pub struct NotifierStatus {
 /// Dropping the notifier aborts its task. Call [`stop`](Self::stop) to send outstanding notifications first.
 ///
 /// ```
-/// use outbox_runtime::Notifier;
+/// use outbox_runtime::notify::Notifier;
 ///
-/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::NotifierError> {
+/// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::notify::NotifierError> {
 /// let notifier = Notifier::builder(db).start().await?;
 /// // Save aggregates.
 /// notifier.stop().await?;

@@ -1,4 +1,4 @@
-//! The relay's settings. [`RelayBuilder`](crate::RelayBuilder) documents each of them.
+//! The relay's settings. [`RelayBuilder`](crate::relay::RelayBuilder) documents each of them.
 
 use std::{sync::Arc, time::Duration};
 

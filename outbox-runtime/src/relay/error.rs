@@ -4,7 +4,7 @@ use crate::{db::StoreError, event::DuplicateEventError};
 
 /// An error from starting or stopping a [`Relay`](crate::Relay).
 ///
-/// A running relay retries failures and reports them in [`RelayStatus`](crate::RelayStatus).
+/// A running relay retries failures and reports them in [`RelayStatus`](crate::relay::RelayStatus).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RelayError {

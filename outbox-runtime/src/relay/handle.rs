@@ -44,7 +44,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// their leases expire, and events in flight are published again.
 ///
 /// ```
-/// use outbox_runtime::{LocalBus, Relay};
+/// use outbox_runtime::{Relay, transport::LocalBus};
 ///
 /// # async fn run(db: sea_orm::DatabaseConnection) -> Result<(), outbox_runtime::BoxError> {
 /// let relay = Relay::builder(db, LocalBus::new(["billing"])?).start().await?;
@@ -279,8 +279,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// Sets the maximum number of concurrent publishes, each for a different aggregate. Defaults to 256; 0 is treated
     /// as 1. A lower [`Publisher::max_in_flight`] takes precedence.
     ///
-    /// One route of a [`Router`](crate::Router) uses at most three quarters, so a hanging broker cannot block the
-    /// others.
+    /// One route of a [`Router`](crate::transport::Router) uses at most three quarters, so a hanging broker cannot
+    /// block the others.
     pub fn max_in_flight(mut self, events: usize) -> Self {
         self.config.max_in_flight = events.max(1);
         self
@@ -371,8 +371,8 @@ impl<P: Publisher> RelayBuilder<P> {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use outbox_runtime::{Relay, Retention};
-    /// # use outbox_runtime::{ArchiveSink, LocalBus, RelayError};
+    /// use outbox_runtime::{Relay, retention::Retention};
+    /// # use outbox_runtime::{relay::RelayError, retention::ArchiveSink, transport::LocalBus};
     ///
     /// # async fn run(db: sea_orm::DatabaseConnection, bus: LocalBus, sink: impl ArchiveSink)
     /// # -> Result<(), RelayError> {
@@ -392,8 +392,8 @@ impl<P: Publisher> RelayBuilder<P> {
         self
     }
 
-    /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::Notifier). Requires PostgreSQL.
-    /// Defaults to `false`.
+    /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::notify::Notifier). Requires
+    /// PostgreSQL. Defaults to `false`.
     ///
     /// Listening uses one additional connection with the pool's options, and reconnects automatically. Polling
     /// continues as a fallback. [`RelayStatus::notifications`] reports whether notifications arrive.

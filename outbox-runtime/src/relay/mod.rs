@@ -1,7 +1,10 @@
 //! Publishes committed events at least once, in order per aggregate.
 //!
-//! [`state`] makes every decision, using one component per concern. [`driver`] connects it to the clock and to
-//! [`executor`], which calls the database and the publisher. No transaction is open while an event is published.
+//! A [`Relay`] reads the outbox and sends its events to a [`Publisher`](crate::transport::Publisher). No transaction is
+//! open while an event is published.
+
+// `state` makes every decision, using one component per concern. `driver` connects it to the clock and to `executor`,
+// which calls the database and the publisher.
 
 mod breaker;
 mod buffer;
@@ -30,3 +33,5 @@ pub use handle::{Relay, RelayBuilder};
 pub use poison::QuarantinePolicy;
 pub use settings::RelaySettings;
 pub use status::{Quarantined, RelayStatus};
+
+pub use crate::store::{DEFAULT_LANES, MAX_LANES, lane_of};

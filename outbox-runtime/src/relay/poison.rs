@@ -17,7 +17,7 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(24);
 /// How a relay handles an event that is rejected permanently or has exhausted its retries.
 ///
 /// Later events of the same aggregate wait until the event is published or skipped. Other aggregates are unaffected.
-/// Set with [`RelayBuilder::quarantine_policy`](crate::RelayBuilder::quarantine_policy).
+/// Set with [`RelayBuilder::quarantine_policy`](crate::relay::RelayBuilder::quarantine_policy).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]

@@ -11,14 +11,14 @@ use crate::{
     settings::{Bounds, optional_duration},
 };
 
-/// A relay's options from a configuration file, for [`RelayBuilder::settings`](crate::RelayBuilder::settings).
+/// A relay's options from a configuration file, for [`RelayBuilder::settings`](crate::relay::RelayBuilder::settings).
 ///
 /// Each key is the name of a builder method that takes plain values. Durations are strings such as `"30s"` or
 /// `"1h 30m"`, and `poll` and `backoff` have the keys `min` and `max`. All keys are optional, and an unknown key is an
 /// error.
 ///
 /// ```
-/// let settings: outbox_runtime::RelaySettings = serde_json::from_value(serde_json::json!({
+/// let settings: outbox_runtime::relay::RelaySettings = serde_json::from_value(serde_json::json!({
 ///     "lease": "30s",
 ///     "poll": { "max": "500ms" },
 ///     "retries": { "max_attempts": 5 },

@@ -30,7 +30,7 @@ pub struct RelayStatus {
     pub database_unavailable: bool,
     /// Whether the relay is retrying a failed read of pending events, or a failed write of publish results.
     pub failing: bool,
-    /// The publisher's number of routes. This is 1 unless it is a [`Router`](crate::Router).
+    /// The publisher's number of routes. This is 1 unless it is a [`Router`](crate::transport::Router).
     pub routes: usize,
     /// The number of routes whose circuit breaker is open because the broker is unavailable.
     pub paused_routes: usize,
@@ -82,7 +82,7 @@ impl RelayStatus {
     }
 }
 
-/// A quarantined event, as passed to [`RelayBuilder::on_quarantine`](crate::RelayBuilder::on_quarantine).
+/// A quarantined event, as passed to [`RelayBuilder::on_quarantine`](crate::relay::RelayBuilder::on_quarantine).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Quarantined {

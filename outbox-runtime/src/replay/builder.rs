@@ -51,7 +51,7 @@ pub struct Replay<T> {
 }
 
 impl<P: Publisher> Replay<P> {
-    /// Creates a replay that publishes the selected events, each with a [`REPLAY_HEADER`](crate::REPLAY_HEADER).
+    /// Creates a replay that publishes the selected events, each with a [`REPLAY_HEADER`](crate::event::REPLAY_HEADER).
     pub fn to_publisher(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
         Self::new(db, StartMode::New(selection), |_| publisher)
     }
@@ -74,7 +74,8 @@ impl<P: Publisher> Replay<P> {
     /// Sets the initial and maximum delay between publish attempts. Defaults to 100 ms and 30 seconds.
     ///
     /// An unavailable publisher is retried indefinitely. An event counts as [rejected](Self::on_rejected) after eight
-    /// retryable rejections. A longer [`retry_after`](crate::PublishError::retry_after) is respected, up to one hour.
+    /// retryable rejections. A longer [`retry_after`](crate::transport::PublishError::retry_after) is respected, up to
+    /// one hour.
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.config.initial_backoff = initial;
         self.config.max_backoff = max.max(initial).max(Duration::from_millis(1));
@@ -98,7 +99,7 @@ impl Replay<Redelivery> {
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     ConsumerBuilder,
+    ///     consumer::ConsumerBuilder,
     ///     replay::{Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::DatabaseConnection;
@@ -133,7 +134,8 @@ where
     ///
     /// ```
     /// use outbox_runtime::{
-    ///     ConsumerBuilder, Tx,
+    ///     Tx,
+    ///     consumer::ConsumerBuilder,
     ///     replay::{Outcome, Replay, ReplayError, Selection},
     /// };
     /// use sea_orm::{ConnectionTrait as _, DatabaseConnection};
@@ -158,7 +160,7 @@ where
     /// # External effects
     ///
     /// Events that the consumer had already applied, or that predate it, carry a
-    /// [`REPLAY_HEADER`](crate::REPLAY_HEADER). Handlers should check
+    /// [`REPLAY_HEADER`](crate::event::REPLAY_HEADER). Handlers should check
     /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
     /// add the header to events that were parked or still in transit.
     #[doc(alias("projection", "read model"))]

@@ -4,7 +4,7 @@ use uuid::Uuid;
 
 use super::outcome::ReportedEvent;
 use crate::{
-    consumer::ConsumeError, db::StoreError, event::BoxError, store::outbox::replays::LogPosition,
+    consumer::ConsumerError, db::StoreError, event::BoxError, store::outbox::replays::LogPosition,
     transport::PublishError,
 };
 
@@ -34,7 +34,7 @@ pub enum ReplayError {
     )]
     #[non_exhaustive]
     HistoryGap {
-        /// The name in the event's [`OrderingKey`](crate::OrderingKey): the aggregate's original name.
+        /// The name in the event's [`OrderingKey`](crate::event::OrderingKey): the aggregate's original name.
         sequence_name: String,
         /// The ID in the event's ordering key.
         sequence_id: String,
@@ -118,7 +118,7 @@ pub enum ReplayError {
     InvalidConfig(String),
     /// The consumer failed permanently, for example because its tables are missing.
     #[error("consumer failed during the replay")]
-    Consumer(#[source] ConsumeError),
+    Consumer(#[source] ConsumerError),
     /// Reading the log or saving progress failed.
     #[error("failed to read the log or save replay progress")]
     Store(#[from] StoreError),

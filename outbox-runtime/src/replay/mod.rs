@@ -6,8 +6,8 @@
 //!
 //! ```
 //! use outbox_runtime::{
-//!     Publisher,
 //!     replay::{Replay, ReplayError, Selection},
+//!     transport::Publisher,
 //! };
 //!
 //! async fn backfill(db: sea_orm::DatabaseConnection, topic: impl Publisher) -> Result<u64, ReplayError> {

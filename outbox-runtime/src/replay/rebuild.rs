@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     consumer::{
-        ClearError, Cleared, ConsumeError, ConsumerBuilder, Coverage, DeliveryOrigin, Halt, HandlerError,
+        ClearError, Cleared, ConsumerBuilder, ConsumerError, Coverage, DeliveryOrigin, Halt, HandlerError,
         ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
@@ -20,11 +20,11 @@ use crate::{
 };
 
 /// A replay target that delivers missed events to a consumer. See [`Replay::redeliver`](super::Replay::redeliver).
-pub struct Redelivery(Result<ReplayConsumer, ConsumeError>);
+pub struct Redelivery(Result<ReplayConsumer, ConsumerError>);
 
 /// A replay target that rebuilds a consumer's state. See [`Replay::rebuild`](super::Replay::rebuild).
 pub struct Rebuild<R> {
-    consumer: Result<ReplayConsumer, ConsumeError>,
+    consumer: Result<ReplayConsumer, ConsumerError>,
     reset: R,
 }
 
@@ -136,12 +136,12 @@ where
 }
 
 /// Reports an invalid consumer configuration, which the infallible constructors of `Replay` have to defer.
-fn validated(consumer: &Result<ReplayConsumer, ConsumeError>) -> Result<&ReplayConsumer, ReplayError> {
+fn validated(consumer: &Result<ReplayConsumer, ConsumerError>) -> Result<&ReplayConsumer, ReplayError> {
     consumer.as_ref().map_err(|error| ReplayError::InvalidConfig(error.to_string()))
 }
 
 async fn receive(
-    consumer: &Result<ReplayConsumer, ConsumeError>,
+    consumer: &Result<ReplayConsumer, ConsumerError>,
     event: &Envelope,
     origin: DeliveryOrigin,
     options: ReceiveOptions,

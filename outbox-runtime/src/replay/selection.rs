@@ -36,7 +36,7 @@ impl Selection {
         Self(ReplaySpec { aggregate_type: Some(aggregate_type.into()), ..ReplaySpec::default() })
     }
 
-    /// Selects one aggregate's sequence, by the ID in its [`OrderingKey`](crate::OrderingKey).
+    /// Selects one aggregate's sequence, by the ID in its [`OrderingKey`](crate::event::OrderingKey).
     pub fn aggregate(mut self, id: impl Into<String>) -> Self {
         self.0.sequence_id = Some(id.into());
         self

@@ -12,7 +12,10 @@ use crate::{event::BoxError, store::cleanup::archive::ArchivedEvent};
 /// events again. Deduplicate by [`ArchivedEvent::event_id`].
 ///
 /// ```
-/// use outbox_runtime::{ArchiveSink, ArchivedEvent, BoxError};
+/// use outbox_runtime::{
+///     BoxError,
+///     retention::{ArchiveSink, ArchivedEvent},
+/// };
 ///
 /// struct JsonLines(tokio::sync::Mutex<std::fs::File>);
 ///

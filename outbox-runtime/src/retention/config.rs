@@ -12,7 +12,7 @@ use crate::settings::{apply_settings, optional_duration};
 ///
 /// ```
 /// use std::time::Duration;
-/// use outbox_runtime::CleanupConfig;
+/// use outbox_runtime::retention::CleanupConfig;
 ///
 /// // Run hourly, without pausing between batches.
 /// let config = CleanupConfig::default().interval(Duration::from_secs(3_600)).pause_factor(0);

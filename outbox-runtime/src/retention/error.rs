@@ -9,11 +9,11 @@ pub enum CleanupError {
     /// A relay or another manual cleanup holds the cleanup lease.
     #[error("another cleanup is in progress; try again later")]
     Busy,
-    /// A live relay is configured with [`Retention::Forever`](crate::Retention::Forever).
+    /// A live relay is configured with [`Retention::Forever`](crate::retention::Retention::Forever).
     #[error("cleanup is disabled by a running relay with `Retention::Forever`; stop it or change its retention")]
     RetainedForever,
-    /// A relay has been started with an [archive](crate::RelayBuilder::archive), but this cleanup has none. Nothing was
-    /// deleted.
+    /// A relay has been started with an [archive](crate::relay::RelayBuilder::archive), but this cleanup has none.
+    /// Nothing was deleted.
     #[error(
         "cannot delete events without archiving them, because a relay was started with an archive; configure it here \
          too, or run `outbox cleanup` with `--without-archive` or `--stop-archiving`"

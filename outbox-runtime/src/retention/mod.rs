@@ -2,18 +2,19 @@
 
 mod archive;
 mod config;
-mod error;
+pub(crate) mod error;
 mod pass;
 pub(crate) mod policy;
 mod runner;
-mod status;
+pub(crate) mod status;
 
 pub use archive::ArchiveSink;
 pub(crate) use archive::SharedSink;
 pub use config::CleanupConfig;
-pub use error::CleanupError;
+pub(crate) use error::CleanupError;
 pub use policy::Retention;
 pub(crate) use runner::{CleanupRunner, DEFAULT_LEASE};
-pub use status::{CleanupReport, CleanupStatus};
+pub(crate) use status::CleanupReport;
+pub use status::CleanupStatus;
 
 pub use crate::store::cleanup::archive::{ArchivedEvent, ArchivedRepair};

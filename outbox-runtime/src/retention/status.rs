@@ -22,14 +22,14 @@ pub struct CleanupStatus {
     /// Number of passes that this relay has completed.
     pub passes: u64,
     /// Number of events that this relay's passes have deleted. Excludes events deleted on acknowledgement under
-    /// [`Retention::None`](crate::Retention::None).
+    /// [`Retention::None`](crate::retention::Retention::None).
     pub deleted: u64,
     /// Number of expired events that the latest pass [kept](CleanupReport::kept).
     pub kept: u64,
     /// Duration of the last completed pass.
     pub last_pass_duration: Option<Duration>,
     /// Whether cleanup is suspended because another live relay uses
-    /// [`Retention::Forever`](crate::Retention::Forever).
+    /// [`Retention::Forever`](crate::retention::Retention::Forever).
     pub retained_forever: bool,
     /// The most recent database, archive or decoding error. Not cleared on recovery.
     pub last_error: Option<Arc<str>>,

@@ -28,7 +28,7 @@ pub struct DefinitionError {
 
 /// The definition of a workflow, created by [`Saga::builder`]. Cheap to clone.
 ///
-/// Run it with [`ConsumerBuilder::saga`](crate::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
+/// Run it with [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga), or test it with `testing::SagaTest`.
 #[derive(Clone)]
 #[doc(alias("workflow", "process manager", "orchestration"))]
 pub struct Saga(pub(super) Arc<Definition>);

@@ -1,7 +1,7 @@
 //! Workflows that span several services and compensate their completed steps after a failure.
 //!
 //! A [`Saga`] defines a sequence of steps. Each step sends a command and waits for a reply.
-//! [`ConsumerBuilder::saga`](crate::ConsumerBuilder::saga) runs it, with one instance per key. Every instance
+//! [`ConsumerBuilder::saga`](crate::consumer::ConsumerBuilder::saga) runs it, with one instance per key. Every instance
 //! completes, is compensated in reverse order, or becomes *stuck* until a late reply or a [repair](crate::admin::sagas)
 //! resumes it.
 //!

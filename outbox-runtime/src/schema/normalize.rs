@@ -185,7 +185,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::event::schema_of;
+    use crate::event::generated::schema_of;
 
     fn normalized<T: JsonSchema>() -> Value {
         normalize(schema_of::<T>(Contract::Serialize))

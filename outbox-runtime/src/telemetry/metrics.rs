@@ -115,7 +115,8 @@ define_metrics! {
     CONSUMER_WRITE_ERRORS: Counter("outbox_consumer_write_errors_total", ["consumer"]),
         "Database writes that failed for a specific event, excluding outages.";
 
-    /// `state` is `succeeded`, `failed`, or `unknown` if there was no response. See [`Effects`](crate::Effects).
+    /// `state` is `succeeded`, `failed`, or `unknown` if there was no response. See
+    /// [`Effects`](crate::consumer::effects::Effects).
     CONSUMER_EFFECTS: Counter("outbox_consumer_effects_total", ["consumer", "state"]),
         "Completed attempts of external effects, by result.";
 

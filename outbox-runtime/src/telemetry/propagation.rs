@@ -11,7 +11,7 @@ tokio::task_local! {
 /// Runs `future` and adds `headers` to every event that it emits, saves or appends.
 ///
 /// Scopes nest, and the innermost value wins. Saving an event never replaces a header that it already has. An invalid
-/// header makes the save fail with a [`HeaderError`](crate::HeaderError).
+/// header makes the save fail with a [`HeaderError`](crate::event::HeaderError).
 ///
 /// The scope is task-local, so spawned tasks do not inherit it. Events emitted by a consumer's handler do not inherit
 /// the custom headers of the event being handled; call this function in the handler to forward them.
@@ -44,7 +44,7 @@ pub async fn with_headers<F: Future>(
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
-/// use outbox_runtime::{CORRELATION_HEADER, correlated};
+/// use outbox_runtime::{correlated, event::CORRELATION_HEADER};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() {

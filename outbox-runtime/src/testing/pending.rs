@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::{
-    consumer::{ConsumeError, ConsumerBuilder, Halt},
+    consumer::{ConsumerBuilder, ConsumerError, Halt},
     db::StoreError,
     event::BoxError,
     store::outbox::{completion::complete_without_lease, pending::first_ready},
@@ -85,7 +85,7 @@ pub enum DeliverError {
     },
     /// A consumer could not start.
     #[error(transparent)]
-    Consumer(#[from] ConsumeError),
+    Consumer(#[from] ConsumerError),
     /// The outbox could not be read or updated.
     #[error(transparent)]
     Store(#[from] StoreError),

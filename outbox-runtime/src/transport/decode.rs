@@ -15,16 +15,16 @@ use crate::event::{
 const MAX_ATTRIBUTES: usize = 64;
 const MAX_ATTRIBUTE_CHARS: usize = 1024;
 
-/// Decodes a CloudEvents message that a [`Source`](crate::Source) has received. The names in `attributes` must not
-/// include the protocol's prefix.
+/// Decodes a CloudEvents message that a [`Source`](crate::transport::Source) has received. The names in `attributes`
+/// must not include the protocol's prefix.
 ///
 /// Unlike [`CloudEvents::decode`], this function never fails, so a bad message cannot block a subscription. A message
-/// that is invalid, or that a database could not store, becomes an [`UNREADABLE_EVENT`](crate::UNREADABLE_EVENT) with
-/// the start of its body and attributes. Its ID is derived from `location`, which must identify the message and stay
-/// the same on redelivery.
+/// that is invalid, or that a database could not store, becomes an [`UNREADABLE_EVENT`](crate::event::UNREADABLE_EVENT)
+/// with the start of its body and attributes. Its ID is derived from `location`, which must identify the message and
+/// stay the same on redelivery.
 ///
 /// ```
-/// use outbox_runtime::{UNREADABLE_EVENT, decode_message};
+/// use outbox_runtime::{event::UNREADABLE_EVENT, transport::decode_message};
 ///
 /// let event = decode_message(Default::default(), "text/plain", b"hello", "orders/3/1207");
 /// assert_eq!(event.event_type, UNREADABLE_EVENT);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::event::BoxError;
 
-/// An error returned by a [`Publisher`](crate::Publisher). The variant determines how the relay retries.
+/// An error returned by a [`Publisher`](crate::transport::Publisher). The variant determines how the relay retries.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PublishError {
@@ -57,7 +57,7 @@ impl PublishError {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use outbox_runtime::PublishError;
+    /// use outbox_runtime::transport::PublishError;
     ///
     /// let _error = PublishError::rejected_retryable("quota").retry_after(Duration::from_secs(60));
     /// ```
@@ -72,7 +72,7 @@ impl PublishError {
     }
 }
 
-/// An error while reading from a [`Source`](crate::Source) or acknowledging a delivery.
+/// An error while reading from a [`Source`](crate::transport::Source) or acknowledging a delivery.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {

@@ -52,7 +52,7 @@ pub enum LocalBusError {
 /// Dropping the last clone closes the sources, which stops their consumers.
 ///
 /// ```
-/// use outbox_runtime::{LocalBus, LocalBusError};
+/// use outbox_runtime::transport::{LocalBus, LocalBusError};
 ///
 /// let bus = LocalBus::new(["billing", "loyalty"])?;
 /// let billing = bus.source("billing")?; // pass this to `ConsumerBuilder::start`

@@ -21,7 +21,10 @@ use crate::event::Envelope;
 /// # Examples
 ///
 /// ```
-/// use outbox_runtime::{Envelope, PublishError, Publisher};
+/// use outbox_runtime::{
+///     Envelope,
+///     transport::{PublishError, Publisher},
+/// };
 ///
 /// /// Writes to a log file that another program reads.
 /// struct FilePublisher(tokio::sync::Mutex<std::fs::File>);
@@ -78,8 +81,8 @@ pub trait Publisher: Send + Sync + 'static {
 
     /// Returns the destinations that can fail independently. Defaults to a single one.
     ///
-    /// A wrapper should forward this, in case it contains a [`Router`](crate::Router). Otherwise every event still
-    /// reaches the right broker, but an outage of one broker can delay the others.
+    /// A wrapper should forward this, in case it contains a [`Router`](crate::transport::Router). Otherwise every event
+    /// still reaches the right broker, but an outage of one broker can delay the others.
     fn routes(&self) -> Routes {
         Routes::single()
     }
@@ -112,7 +115,7 @@ pub trait Publisher: Send + Sync + 'static {
 /// A type-erased publisher, created by [`Publisher::boxed`]. Clones share the underlying publisher.
 ///
 /// ```
-/// use outbox_runtime::{BoxPublisher, LocalBus, Publisher as _};
+/// use outbox_runtime::transport::{BoxPublisher, LocalBus, Publisher as _};
 ///
 /// fn broker(name: &str) -> Result<BoxPublisher, Box<dyn std::error::Error>> {
 ///     match name {

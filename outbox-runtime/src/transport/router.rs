@@ -19,7 +19,7 @@ type Predicate = dyn Fn(&Envelope) -> bool + Send + Sync;
 /// Each event takes exactly one route. Use the broker for fan-out.
 ///
 /// ```
-/// use outbox_runtime::{LocalBus, LocalBusError, Router};
+/// use outbox_runtime::transport::{LocalBus, LocalBusError, Router};
 ///
 /// let orders = LocalBus::new(["billing"])?;
 /// let customers = LocalBus::new(["crm"])?;
@@ -57,8 +57,9 @@ impl Router {
     /// Adds a route for individual events, which splits an aggregate's sequence between routes.
     ///
     /// Consumers on every affected route, including the fallback, receive sequences with permanent gaps. They must use
-    /// [`OrderPolicy::Ignore`](crate::OrderPolicy::Ignore). The router adds the header `outbox-split` to all events, so
-    /// that any other consumer reports this cause when it parks one. The relay still publishes the events in order.
+    /// [`OrderPolicy::Ignore`](crate::consumer::OrderPolicy::Ignore). The router adds the header `outbox-split` to all
+    /// events, so that any other consumer reports this cause when it parks one. The relay still publishes the events in
+    /// order.
     ///
     /// The marker that replaces a skipped event must take that event's route. `predicate` therefore receives the marker
     /// with the original type, aggregate and headers, but not the original payload.

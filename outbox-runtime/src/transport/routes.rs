@@ -6,9 +6,10 @@ use crate::event::Envelope;
 
 type IndexFn = dyn Fn(&Envelope) -> usize + Send + Sync;
 
-/// The destinations of a publisher that can fail independently. See [`Publisher::routes`](crate::Publisher::routes).
+/// The destinations of a publisher that can fail independently. See
+/// [`Publisher::routes`](crate::transport::Publisher::routes).
 ///
-/// Only a [`Router`](crate::Router) has more than one.
+/// Only a [`Router`](crate::transport::Router) has more than one.
 #[derive(Clone)]
 pub struct Routes {
     count: usize,

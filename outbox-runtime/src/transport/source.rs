@@ -26,7 +26,10 @@ pub type AckFuture = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send
 /// # Examples
 ///
 /// ```
-/// use outbox_runtime::{Envelope, Incoming, Source, SourceError};
+/// use outbox_runtime::{
+///     Envelope,
+///     transport::{Incoming, Source, SourceError},
+/// };
 ///
 /// /// A batch in memory, for a one-off import.
 /// struct Batch(std::vec::IntoIter<Envelope>);
@@ -80,7 +83,7 @@ pub struct ConsumerInfo {
     /// faster.
     ///
     /// A consumer allows this if it parks every early event, which it does with
-    /// [`OrderPolicy::Ordered`](crate::OrderPolicy::Ordered) unless it joins mid-stream.
+    /// [`OrderPolicy::Ordered`](crate::consumer::OrderPolicy::Ordered) unless it joins mid-stream.
     pub allows_reordering: bool,
 }
 
@@ -104,14 +107,14 @@ impl Source for mpsc::Receiver<Incoming> {
 /// Async closures implement this trait: `Incoming::new(envelope, async move || client.ack(offset).await)`.
 ///
 /// ```
-/// use outbox_runtime::{AckFuture, Acknowledge};
+/// use outbox_runtime::transport::{AckFuture, Acknowledge};
 ///
 /// /// Sends the offset to the task that owns the connection.
 /// struct Offset(u64, tokio::sync::mpsc::UnboundedSender<u64>);
 ///
 /// impl Acknowledge for Offset {
 ///     fn acknowledge(self: Box<Self>) -> AckFuture {
-///         Box::pin(async move { self.1.send(self.0).map_err(outbox_runtime::SourceError::unavailable) })
+///         Box::pin(async move { self.1.send(self.0).map_err(outbox_runtime::transport::SourceError::unavailable) })
 ///     }
 /// }
 /// ```

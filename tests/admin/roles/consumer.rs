@@ -4,7 +4,13 @@ use std::time::Duration;
 
 use checkout::events::OutOfStock;
 use outbox_runtime::{
-    CallError, CleanupConfig, Consumer, Delivery, Effects, Envelope, HandlerError, OrderPolicy, Tx, admin::Sampler,
+    Consumer, Delivery, Envelope, HandlerError, Tx,
+    admin::Sampler,
+    consumer::{
+        OrderPolicy,
+        effects::{CallError, Effects},
+    },
+    retention::CleanupConfig,
     testing::advance_clock,
 };
 

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    Consumer, Delivery, Envelope, HandlerError, PublishError, RetryPolicy, Tx, admin,
+    Consumer, Delivery, Envelope, HandlerError, RetryPolicy, Tx, admin,
     admin::{
         Cleanup, IDEMPOTENCY_KEY_RETENTION, Publication, Sampler, Severity, delete_expired_idempotency_keys, events,
         repair::{self, Audit, Change, RepairFilter, Target},
     },
     replay::{Replay, ReplayError, Selection},
     saga::Repair,
+    transport::PublishError,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 use serde_json::json;

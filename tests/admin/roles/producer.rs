@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use outbox_runtime::{
-    IdempotencyKey, MigrateOptions, Notifier, SaveError, Tx, TxPolicy,
+    MigrateOptions, Tx,
     admin::{self, Publication},
-    save_all, transact, transact_once,
+    aggregate::{IdempotencyKey, SaveError, TxPolicy, save_all},
+    notify::Notifier,
+    transact, transact_once,
 };
 use sea_orm::ConnectionTrait as _;
 

@@ -10,13 +10,16 @@ use std::{
 
 use chrono::Utc;
 use outbox_runtime::{
-    ArchiveSink, ArchivedEvent, BoxError, CleanupConfig, Envelope, Notifications, PublishError, QuarantinePolicy,
-    Relay, RelayStatus, Retention,
+    BoxError, Envelope, Relay,
     admin::{
         Sampler,
         repair::{self, RepairFilter, Target},
     },
-    save_all,
+    aggregate::save_all,
+    notify::Notifications,
+    relay::{QuarantinePolicy, RelayStatus},
+    retention::{ArchiveSink, ArchivedEvent, CleanupConfig, Retention},
+    transport::PublishError,
 };
 
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};

@@ -9,7 +9,11 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{CdcStatus, Envelope, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    notify::CdcStatus,
+    transport::{PublishError, Publisher},
+};
 use rand::Rng as _;
 use tokio::{process::Command, sync::mpsc, time::sleep};
 

@@ -4,7 +4,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use chrono::Utc;
-use outbox_runtime::{CleanupConfig, Envelope, PublishError, Publisher, Relay, Retention};
+use outbox_runtime::{
+    Envelope, Relay,
+    retention::{CleanupConfig, Retention},
+    transport::{PublishError, Publisher},
+};
 use sea_orm::{ConnectionTrait, DatabaseConnection, Schema, Statement};
 use tokio::{task::JoinSet, time::MissedTickBehavior};
 

@@ -6,7 +6,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use outbox_runtime::{ConsumeError, Consumer, Delivery, Envelope, HandlerError, Incoming, Tx, permanent, prelude::*};
+use outbox_runtime::{
+    Consumer, Delivery, Envelope, HandlerError, Tx,
+    consumer::{ConsumerError, permanent},
+    prelude::*,
+    transport::Incoming,
+};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbBackend, Statement,
     sqlx::{self, PgPool},
@@ -172,7 +177,7 @@ fn spawn_consumer(
     variant: Variant,
     workload: Workload,
     deliveries: mpsc::Receiver<Incoming>,
-) -> JoinHandle<Result<(), ConsumeError>> {
+) -> JoinHandle<Result<(), ConsumerError>> {
     let consumer =
         Consumer::builder(db.clone(), "bench").on(async move |event: Raised, delivery: Delivery, tx: &Tx| {
             match workload {

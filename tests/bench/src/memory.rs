@@ -10,8 +10,9 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
-    Consumer, Envelope, Incoming, PublishError, Publisher, Relay,
+    Consumer, Envelope, Relay,
     replay::{Replay, Selection},
+    transport::{Incoming, PublishError, Publisher},
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, sqlx};
 use tokio::sync::mpsc;

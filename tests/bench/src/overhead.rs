@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    transport::{PublishError, Publisher},
+};
 use sea_orm::{ConnectionTrait as _, DbBackend, Schema};
 use tokio::{sync::watch, time::sleep};
 

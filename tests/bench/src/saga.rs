@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
-    Envelope, Incoming,
+    Envelope,
     prelude::*,
     saga::{Saga, StartPoint},
+    transport::Incoming,
 };
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, DbBackend, Statement};
 use tokio::sync::mpsc;

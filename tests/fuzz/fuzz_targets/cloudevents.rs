@@ -4,7 +4,10 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use outbox_runtime::{CloudEvents, Envelope, MAX_PAYLOAD_DEPTH};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, MAX_PAYLOAD_DEPTH},
+};
 use serde_json::Value;
 
 fuzz_target!(|input: &[u8]| run(input));

@@ -6,7 +6,7 @@
 use std::{env, fs, hint::black_box, process};
 
 use libfuzzer_sys::fuzz_target;
-use outbox_runtime::{EventDescriptor, Payload, schema::SchemaLock};
+use outbox_runtime::{Payload, event::EventDescriptor, schema::SchemaLock};
 use versioning::{custom::ReceiptSent, retyped::InvoicePaid};
 
 fuzz_target!(|input: &[u8]| run(input));

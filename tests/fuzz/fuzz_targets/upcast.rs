@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, error::Error, fmt::Debug, num::ParseIntError};
 
 use libfuzzer_sys::fuzz_target;
-use outbox_runtime::{COMPATIBLE_VERSION_HEADER, Envelope, prelude::*};
+use outbox_runtime::{Envelope, event::COMPATIBLE_VERSION_HEADER, prelude::*};
 use serde_json::Value;
 use versioning::{
     added::OrderPlaced,

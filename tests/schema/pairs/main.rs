@@ -22,7 +22,8 @@
 )]
 
 use outbox_runtime::{
-    DecodeError, Envelope, EventDescriptor,
+    Envelope,
+    event::{DecodeError, EventDescriptor},
     schema::{LockError, LockProblem, LockReport, SchemaLock},
 };
 use serde::Serialize;

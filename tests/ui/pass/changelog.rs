@@ -114,7 +114,7 @@ pub struct SeatTaken {
     pub number: u16,
 }
 
-impl outbox_runtime::UpcastFrom<SeatTakenV1> for SeatTaken {
+impl outbox_runtime::event::UpcastFrom<SeatTakenV1> for SeatTaken {
     fn upcast_from(old: SeatTakenV1, _: &EventContext) -> Result<Self, BoxError> {
         let mut letters = old.row_and_number.chars();
         let row = letters.next().ok_or("no row")?;

@@ -42,7 +42,7 @@ impl Cart {
     }
 }
 
-pub async fn fill(db: &DatabaseConnection, loaded: ModelEx) -> Result<(), outbox_runtime::SaveError> {
+pub async fn fill(db: &DatabaseConnection, loaded: ModelEx) -> Result<(), outbox_runtime::aggregate::SaveError> {
     let mut cart = Cart::from(loaded);
     cart.add("4711");
     cart.save(db).await?;

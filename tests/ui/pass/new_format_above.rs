@@ -50,7 +50,7 @@ pub async fn use_all(db: &DatabaseConnection, tx: &sea_orm::DatabaseTransaction)
         future
     }
     let mut order = Order::place(4_200);
-    let first = order.pending().first().map(outbox_runtime::PendingEvent::event_id);
+    let first = order.pending().first().map(outbox_runtime::aggregate::PendingEvent::event_id);
     assert!(first.is_some_and(|first| order.retract(first)));
     order.emit_with(|model| OrderPlaced { total_cents: model.total_cents }).emit(OrderPaid { payment: Uuid::nil() });
     assert!(spawnable(order.clone().save(db)).await.is_ok());

@@ -34,7 +34,9 @@ impl Seat {
         seat
     }
 
-    pub async fn seat_a1<T: outbox_runtime::OutboxTransaction>(tx: &T) -> Result<Self, outbox_runtime::LoadError> {
+    pub async fn seat_a1<T: outbox_runtime::aggregate::OutboxTransaction>(
+        tx: &T,
+    ) -> Result<Self, outbox_runtime::aggregate::LoadError> {
         Seat::load(tx, ("A".to_owned(), 1)).await
     }
 }

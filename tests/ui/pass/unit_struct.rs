@@ -13,7 +13,7 @@ pub struct Trolley;
 pub fn load(
     tx: &outbox_runtime::Tx,
     id: sea_orm::prelude::Uuid,
-) -> impl Future<Output = Result<Trolley, outbox_runtime::LoadError>> + Send {
+) -> impl Future<Output = Result<Trolley, outbox_runtime::aggregate::LoadError>> + Send {
     Trolley::load(tx, id)
 }
 

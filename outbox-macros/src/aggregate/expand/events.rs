@@ -12,7 +12,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     quote! {
         #(
             #[automatically_derived]
-            impl #krate::EventOf<#root> for #events {}
+            impl #krate::event::EventOf<#root> for #events {}
             #krate::__private::inventory::submit!(#krate::__private::EmittedEvent::of::<#events>());
         )*
         #set

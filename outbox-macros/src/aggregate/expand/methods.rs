@@ -24,7 +24,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
-            #vis fn emit<__E: #krate::EventOf<Self>>(&mut self, event: __E) -> &mut Self {
+            #vis fn emit<__E: #krate::event::EventOf<Self>>(&mut self, event: __E) -> &mut Self {
                 self.__outbox_state.emit::<Self, __E>(&event);
                 self
             }
@@ -32,7 +32,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             /// Queues an event that is not published before `instant`, by the database clock.
             ///
             /// Later events of this aggregate are delayed too, to preserve their order.
-            #vis fn emit_at<__E: #krate::EventOf<Self>>(
+            #vis fn emit_at<__E: #krate::event::EventOf<Self>>(
                 &mut self,
                 instant: #krate::__private::chrono::DateTime<#krate::__private::chrono::Utc>,
                 event: __E,
@@ -42,7 +42,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Queues an event that is built from the saved row, including generated keys and column defaults.
-            #vis fn emit_with<__E: #krate::EventOf<Self>>(
+            #vis fn emit_with<__E: #krate::event::EventOf<Self>>(
                 &mut self,
                 build: impl ::core::ops::Fn(&#saved) -> __E
                 + ::core::marker::Send
@@ -66,7 +66,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             }
 
             /// Returns the unsaved events in the order they were emitted.
-            #vis fn pending(&self) -> &[#krate::PendingEvent<#saved>] {
+            #vis fn pending(&self) -> &[#krate::aggregate::PendingEvent<#saved>] {
                 self.__outbox_state.pending()
             }
 
@@ -86,10 +86,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events, so the save can be retried.
-            #vis async fn save<__C: #krate::OutboxConnection>(
+            #vis async fn save<__C: #krate::aggregate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::Saved<#saved>, #krate::SaveError> {
+            ) -> ::core::result::Result<#krate::aggregate::Saved<#saved>, #krate::aggregate::SaveError> {
                 #krate::__private::save(self, db).await
             }
 
@@ -97,10 +97,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// See `SaveError`. On failure the root keeps its changes and events.
-            #vis async fn delete<__C: #krate::OutboxConnection>(
+            #vis async fn delete<__C: #krate::aggregate::OutboxConnection>(
                 &mut self,
                 db: &__C,
-            ) -> ::core::result::Result<#krate::Deleted, #krate::SaveError> {
+            ) -> ::core::result::Result<#krate::aggregate::Deleted, #krate::aggregate::SaveError> {
                 #krate::__private::delete(self, db).await
             }
 
@@ -126,10 +126,10 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// Returns `LoadError::NotFound` if the row does not exist.
-            #vis async fn load<__C: #krate::OutboxTransaction>(
+            #vis async fn load<__C: #krate::aggregate::OutboxTransaction>(
                 tx: &__C,
                 id: #key,
-            ) -> ::core::result::Result<Self, #krate::LoadError> {
+            ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
                 #krate::__private::load_locked(tx, id).await
             }
 
@@ -140,10 +140,10 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// Returns `LoadError::Db` if the query fails.
-            #vis async fn find<__C: #krate::OutboxTransaction>(
+            #vis async fn find<__C: #krate::aggregate::OutboxTransaction>(
                 tx: &__C,
                 id: #key,
-            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::LoadError> {
+            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
                 #krate::__private::find_locked(tx, id).await
             }
         }
@@ -154,10 +154,10 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// Returns `LoadError::NotFound` if the row does not exist.
-            #vis async fn load<__C: #krate::OutboxConnection>(
+            #vis async fn load<__C: #krate::aggregate::OutboxConnection>(
                 db: &__C,
                 id: #key,
-            ) -> ::core::result::Result<Self, #krate::LoadError> {
+            ) -> ::core::result::Result<Self, #krate::aggregate::LoadError> {
                 #krate::__private::load(db, id).await
             }
 
@@ -168,10 +168,10 @@ fn load_methods(aggregate: &Aggregate) -> TokenStream {
             ///
             /// # Errors
             /// Returns `LoadError::Db` if the query fails.
-            #vis async fn find<__C: #krate::OutboxConnection>(
+            #vis async fn find<__C: #krate::aggregate::OutboxConnection>(
                 db: &__C,
                 id: #key,
-            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::LoadError> {
+            ) -> ::core::result::Result<::core::option::Option<Self>, #krate::aggregate::LoadError> {
                 #krate::__private::find(db, id).await
             }
         }

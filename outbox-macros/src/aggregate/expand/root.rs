@@ -45,7 +45,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #from_impls
 
         #[automatically_derived]
-        impl #krate::Aggregate for #root {
+        impl #krate::aggregate::Aggregate for #root {
             const NAME: &'static str = #name;
             const SEQUENCE_NAME: &'static str = #sequence_name;
             const __ROOT_NAME: &'static str = ::core::stringify!(#root);
@@ -71,7 +71,7 @@ pub(super) fn descriptor(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { root, name, sequence_name, krate, .. } = aggregate;
     quote! {
         #krate::__private::inventory::submit! {
-            #krate::AggregateDescriptor::__new(
+            #krate::event::AggregateDescriptor::__new(
                 #name,
                 #sequence_name,
                 ::core::concat!(::core::module_path!(), "::", ::core::stringify!(#root)),

@@ -15,7 +15,7 @@ pub(super) fn expand(aggregate: &Aggregate, key: &Type) -> TokenStream {
         #vis struct #root;
 
         #[automatically_derived]
-        impl #krate::Append for #root {
+        impl #krate::aggregate::Append for #root {
             type Key = #key;
             const __NAME: &'static str = #name;
             const __SEQUENCE_NAME: &'static str = #sequence_name;

@@ -19,9 +19,9 @@ pub(super) fn marker_impl(event: &EventDefinition, old: &TokenStream, new: &Vers
     let EventDefinition { ident, krate, .. } = event;
     let (name, from) = (&new.ident, new.number - 1);
     let header = if let UpcastStep::Json(_) = new.step.as_ref().filter(|step| step.is_external())? {
-        quote!(#krate::ExternalFromJson<#from> for #ident)
+        quote!(#krate::event::ExternalFromJson<#from> for #ident)
     } else {
-        quote!(#krate::ExternalFrom<#old> for #name)
+        quote!(#krate::event::ExternalFrom<#old> for #name)
     };
     let step = step(event, new);
     Some(quote! {

@@ -199,7 +199,7 @@ fn payload_impl(event: &EventDefinition, version: &Version) -> TokenStream {
             #external_steps
             // Defers code generation to the crates that decode the event.
             #[inline]
-            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::DecodeError> {
+            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::event::DecodeError> {
                 #load
             }
         }
@@ -225,7 +225,7 @@ fn upcast_impl(event: &EventDefinition, old: Option<&Version>, new: &Version) ->
             #[automatically_derived]
             #[allow(clippy::useless_conversion)]
             #(#lint_allows)*
-            impl #krate::UpcastFrom<#old> for #name {
+            impl #krate::event::UpcastFrom<#old> for #name {
                 #[inline]
                 fn upcast_from(old: #old, cx: &#krate::EventContext) -> #result {
                     #body

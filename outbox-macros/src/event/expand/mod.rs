@@ -50,11 +50,11 @@ pub(super) fn event(event: &EventDefinition) -> TokenStream {
     let redactions = redactions.iter().map(|redaction| match redaction {
         Redaction::Fields(names) => {
             let names = names.iter();
-            quote!(#krate::Redaction::Fields(&[#(#names),*]))
+            quote!(#krate::event::Redaction::Fields(&[#(#names),*]))
         }
         Redaction::AllExcept(names) => {
             let names = names.iter();
-            quote!(#krate::Redaction::AllExcept(&[#(#names),*]))
+            quote!(#krate::event::Redaction::AllExcept(&[#(#names),*]))
         }
     });
     let optional_assertions = omissible_types.iter().map(|ty| {
@@ -110,8 +110,8 @@ pub(super) fn fallback(event: &EventDefinition) -> TokenStream {
             const TYPE: &'static str = #event_type;
             // Version 0 disables the assertion in a newer event that references this one with `from`.
             const VERSION: u16 = 0;
-            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::DecodeError> {
-                ::core::result::Result::Err(#krate::DecodeError::unknown_type(&raw.event_type))
+            fn load(raw: &#krate::Envelope) -> ::core::result::Result<Self, #krate::event::DecodeError> {
+                ::core::result::Result::Err(#krate::event::DecodeError::unknown_type(&raw.event_type))
             }
         }
     };

@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, OrderingKey},
+    transport::{PublishError, Publisher},
+};
 use rdkafka::{
     ClientConfig,
     error::{KafkaError, RDKafkaErrorCode},

@@ -3,7 +3,10 @@
 use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Duration};
 
 use futures_util::FutureExt as _;
-use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use outbox_runtime::{
+    Envelope,
+    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+};
 use rdkafka::{
     ClientConfig, ClientContext, Message as _, Offset, TopicPartitionList,
     consumer::{BaseConsumer, CommitMode, Consumer as _, ConsumerContext, Rebalance, StreamConsumer},

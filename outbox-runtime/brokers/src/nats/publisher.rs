@@ -12,7 +12,11 @@ use async_nats::{
         publish::PublishAck,
     },
 };
-use outbox_runtime::{CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEvents, OrderingKey},
+    transport::{PublishError, Publisher},
+};
 
 use super::stream::{CREATE_TIMEOUT, LazyStream};
 use crate::{destination::Destination, partition::partition_of, percent};

@@ -22,7 +22,8 @@ use futures_util::{
     stream::{SelectAll, Stream, StreamExt as _},
 };
 use outbox_runtime::{
-    AckFuture, Acknowledge, BoxError, ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message,
+    BoxError, Envelope,
+    transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError, decode_message},
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 

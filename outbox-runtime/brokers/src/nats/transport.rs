@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use async_nats::{Client, ConnectError, ConnectOptions, jetstream::stream::Config};
-use outbox_runtime::{BoxError, Transport};
+use outbox_runtime::{BoxError, transport::Transport};
 
 use super::{connection::connect_nats, publisher::NatsPublisher, source::NatsSource, stream::LazyStream};
 use crate::destination::DEFAULT_DESTINATION;

@@ -13,7 +13,11 @@ use lapin::{
     options::{BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions},
     types::{AMQPValue, FieldTable, ShortString},
 };
-use outbox_runtime::{BoxError, CloudEventMessage, CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use outbox_runtime::{
+    BoxError, Envelope,
+    event::{CloudEventMessage, CloudEvents, OrderingKey},
+    transport::{PublishError, Publisher},
+};
 
 use super::connection::{RabbitConnector, is_precondition_failed};
 use crate::{destination::Destination, partition::partition_of};

@@ -20,7 +20,10 @@ use lapin::{
     },
     types::{AMQPValue, FieldTable, ShortString},
 };
-use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use outbox_runtime::{
+    Envelope,
+    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 

@@ -1,6 +1,6 @@
 //! Connects a service to RabbitMQ.
 
-use outbox_runtime::{BoxError, Transport};
+use outbox_runtime::{BoxError, transport::Transport};
 
 use super::{connection::RabbitConnector, publisher::RabbitPublisher, source::RabbitSource};
 

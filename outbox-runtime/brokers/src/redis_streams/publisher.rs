@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{BoxError, CloudEvents, Envelope, OrderingKey, PublishError, Publisher};
+use outbox_runtime::{
+    BoxError, Envelope,
+    event::{CloudEvents, OrderingKey},
+    transport::{PublishError, Publisher},
+};
 use redis::{
     Client, Cmd, RedisError, RedisResult,
     aio::{ConnectionManager, ConnectionManagerConfig},

@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use outbox_runtime::{ConsumerInfo, Envelope, Incoming, Source, SourceError, decode_message};
+use outbox_runtime::{
+    Envelope,
+    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+};
 use redis::{Client, aio::MultiplexedConnection};
 use tokio::runtime::Handle;
 use uuid::Uuid;

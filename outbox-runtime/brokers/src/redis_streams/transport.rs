@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use outbox_runtime::{BoxError, Transport};
+use outbox_runtime::{BoxError, transport::Transport};
 use redis::Client;
 
 use super::{publisher::RedisPublisher, source::RedisSource};

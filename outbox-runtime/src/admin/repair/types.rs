@@ -62,7 +62,8 @@ pub enum Change {
     /// Fails like a retry, with [`AdminError::TypeMismatch`] if the original has another event type, and with
     /// [`AdminError::NotInLog`] or [`AdminError::Corrupt`] if that type cannot be determined.
     Replace(Replacement),
-    /// Replaces the event with a [`SKIPPED_EVENT`](crate::SKIPPED_EVENT) marker that contains its type and the reason.
+    /// Replaces the event with a [`SKIPPED_EVENT`](crate::event::SKIPPED_EVENT) marker that contains its type and the
+    /// reason.
     ///
     /// Consumers advance past the marker without calling a handler. A parked event is removed instead if the consumer
     /// is already past its sequence, or if another parked event has the same sequence. Retry or skip that event next.

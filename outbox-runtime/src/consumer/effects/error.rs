@@ -10,7 +10,7 @@ use crate::{event::BoxError, telemetry::chain};
 /// if the call certainly had no effect.
 ///
 /// ```
-/// use outbox_runtime::CallError;
+/// use outbox_runtime::consumer::effects::CallError;
 ///
 /// fn check_status(status: u16) -> Result<(), CallError> {
 ///     match status {
@@ -61,10 +61,10 @@ impl fmt::Display for CallError {
     }
 }
 
-/// An error from a step of [`Effects`](crate::Effects).
+/// An error from a step of [`Effects`](crate::consumer::effects::Effects).
 ///
 /// If the effects closure returns it, the event is parked and retried according to the consumer's
-/// [`RetryPolicy`](crate::RetryPolicy), unless the call's error is [`permanent`](crate::permanent).
+/// [`RetryPolicy`](crate::RetryPolicy), unless the call's error is [`permanent`](crate::consumer::permanent).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EffectError {
@@ -89,7 +89,8 @@ pub enum EffectError {
         source: BoxError,
     },
     /// The call succeeded and is not repeated, but its response could not be serialized, was rejected by the database
-    /// or exceeded [`MAX_EFFECT_RESPONSE`](crate::MAX_EFFECT_RESPONSE). Retrying does not recover the response.
+    /// or exceeded [`MAX_EFFECT_RESPONSE`](crate::consumer::effects::MAX_EFFECT_RESPONSE). Retrying does not recover
+    /// the response.
     #[error("step `{step}` succeeded and will not be repeated, but its response was not stored: {reason}")]
     #[non_exhaustive]
     ResponseNotStored {

@@ -20,7 +20,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Makes the external calls of one event. Passed to the closure of
-/// [`ConsumerBuilder::effects`](crate::ConsumerBuilder::effects).
+/// [`ConsumerBuilder::effects`](crate::consumer::ConsumerBuilder::effects).
 ///
 /// Each call is a named *step*, which is recorded in `consumer_effects` before it starts and after it ends. A step that
 /// has succeeded returns its stored response instead of running again. A crash or timeout can leave the outcome
@@ -41,7 +41,7 @@ const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 /// effects closures of the consumer, and must not change while events may still be retried. Number the steps of a loop:
 ///
 /// ```
-/// use outbox_runtime::{Effects, HandlerError};
+/// use outbox_runtime::{HandlerError, consumer::effects::Effects};
 ///
 /// async fn notify(effects: &Effects, addresses: &[String]) -> Result<(), HandlerError> {
 ///     for (index, address) in addresses.iter().enumerate() {
@@ -107,7 +107,7 @@ impl Effects {
     /// If another instance is making the call, the event waits until that call ends or times out.
     ///
     /// ```
-    /// use outbox_runtime::{CallError, EffectError, Effects};
+    /// use outbox_runtime::consumer::effects::{CallError, EffectError, Effects};
     ///
     /// async fn ship(effects: &Effects) -> Result<String, EffectError> {
     ///     effects.reconciled("ship", async |key| find(key).await, async |key| book(key).await).await

@@ -55,8 +55,8 @@ use crate::db::{classify::is_transient, error::TxError, failover::reconnect_if_r
 ///
 /// `tx.begin()` creates a savepoint and returns a nested `Tx`. While it is open, statements on the outer `Tx` also run
 /// inside the savepoint and are rolled back with it. The outer `Tx` therefore rejects `save`, `delete` and any `load`
-/// or `find` that locks (see [`SaveError::SavepointOpen`](crate::SaveError::SavepointOpen)). It still accepts plain
-/// statements, which should be limited to reads.
+/// or `find` that locks (see [`SaveError::SavepointOpen`](crate::aggregate::SaveError::SavepointOpen)). It still
+/// accepts plain statements, which should be limited to reads.
 ///
 /// Rolling back a savepoint can release the locks taken inside it, so load the affected roots again.
 ///

@@ -46,7 +46,7 @@ pub(super) struct LockEntry {
     pub(super) accepted: u32,
 }
 
-/// The stored form of a [`Redaction`](crate::Redaction).
+/// The stored form of a [`Redaction`](crate::event::Redaction).
 #[derive(Clone, Debug, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum RedactionRule {

@@ -95,7 +95,8 @@ fn hides(rules: &[RedactionRule], field: &str) -> bool {
     })
 }
 
-/// Returns the rules that [`redacted`](crate::redacted) applies to `version`. Without a struct, it hides everything.
+/// Returns the rules that [`redacted`](crate::event::redacted) applies to `version`. Without a struct, it hides
+/// everything.
 fn redaction_rules(descriptors: &[&'static EventDescriptor], version: u16) -> Vec<RedactionRule> {
     let rule_of = |version: u16| descriptors.iter().find_map(|event| event.redaction(version));
     let latest = descriptors.last().and_then(|latest| rule_of(latest.latest_version));

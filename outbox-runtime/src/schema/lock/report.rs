@@ -7,7 +7,7 @@ use crate::schema::compatibility::Compatibility;
 /// The result of a successful schema lock check.
 ///
 /// ```
-/// use outbox_runtime::{EventDescriptor, schema::SchemaLock, prelude::*};
+/// use outbox_runtime::{event::EventDescriptor, prelude::*, schema::SchemaLock};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "door.opened", version = 1)]

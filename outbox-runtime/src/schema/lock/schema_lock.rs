@@ -23,7 +23,7 @@ use crate::event::EventDescriptor;
 /// Most tests can use [`assert_schemas_locked!`](crate::assert_schemas_locked) instead.
 ///
 /// ```
-/// use outbox_runtime::{EventDescriptor, schema::SchemaLock, prelude::*};
+/// use outbox_runtime::{event::EventDescriptor, prelude::*, schema::SchemaLock};
 ///
 /// #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
 /// #[event(type = "lamp.lit", version = 1)]

@@ -14,7 +14,8 @@ use crate::{
     event::redacted,
 };
 
-/// A published event with its publication time and repair, as passed to an [`ArchiveSink`](crate::ArchiveSink).
+/// A published event with its publication time and repair, as passed to an
+/// [`ArchiveSink`](crate::retention::ArchiveSink).
 #[derive(Clone, derive_more::Debug, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct ArchivedEvent {
@@ -24,7 +25,7 @@ pub struct ArchivedEvent {
     pub aggregate_type: String,
     /// ID of the aggregate.
     pub aggregate_id: String,
-    /// The producer ID in the event's [`OrderingKey`](crate::OrderingKey).
+    /// The producer ID in the event's [`OrderingKey`](crate::event::OrderingKey).
     pub producer_id: String,
     /// The name in the event's ordering key.
     pub sequence_name: String,
@@ -45,8 +46,8 @@ pub struct ArchivedEvent {
     pub occurred_at: DateTime<Utc>,
     /// When the event was stored, by the database clock.
     pub recorded_at: DateTime<Utc>,
-    /// When the event was published, by the database clock. Only recorded for [late](crate::Retention::For) or
-    /// [audited](crate::RelayBuilder::audit_publications) publications.
+    /// When the event was published, by the database clock. Only recorded for [late](crate::retention::Retention::For)
+    /// or [audited](crate::relay::RelayBuilder::audit_publications) publications.
     pub published_at: Option<DateTime<Utc>>,
     /// The repair that was published in place of the event.
     pub repair: Option<ArchivedRepair>,

@@ -34,7 +34,7 @@ pub(crate) fn lane_hash(aggregate_type: &str, aggregate_id: &str) -> i64 {
 /// original name.
 ///
 /// ```
-/// assert_eq!(outbox_runtime::lane_of("order", "42", 64), Some(28));
+/// assert_eq!(outbox_runtime::relay::lane_of("order", "42", 64), Some(28));
 /// ```
 #[doc(alias = "shard")]
 pub fn lane_of(aggregate_type: &str, aggregate_id: &str, lanes: u16) -> Option<u16> {

@@ -4,7 +4,11 @@
 //! [`Broker`] for the pair, then run [`check`] for each of [`Case::ALL`] against a real server.
 //!
 //! ```
-//! use outbox_runtime::{BoxError, LocalBus, LocalSource, testing::conformance::{Broker, Case, check}};
+//! use outbox_runtime::{
+//!     BoxError,
+//!     testing::conformance::{Broker, Case, check},
+//!     transport::{LocalBus, LocalSource},
+//! };
 //!
 //! struct InProcess(LocalBus);
 //!
@@ -50,13 +54,13 @@ pub enum Case {
     Headers,
     /// An oversized event is rejected permanently, and later events are still published.
     TooLarge,
-    /// Publishing fails with [`Unavailable`](crate::PublishError::Unavailable) during an outage. The existing publisher
-    /// and source recover afterwards.
+    /// Publishing fails with [`Unavailable`](crate::transport::PublishError::Unavailable) during an outage. The
+    /// existing publisher and source recover afterwards.
     Outage,
     /// A slow consumer eventually receives every event.
     SlowConsumer,
-    /// [`publish_batch`](crate::Publisher::publish_batch) stops at the first failure and reports how many events were
-    /// acknowledged. Skipped if [`max_batch_size`](crate::Publisher::max_batch_size) is 1.
+    /// [`publish_batch`](crate::transport::Publisher::publish_batch) stops at the first failure and reports how many
+    /// events were acknowledged. Skipped if [`max_batch_size`](crate::transport::Publisher::max_batch_size) is 1.
     Batch,
 }
 

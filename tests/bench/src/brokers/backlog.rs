@@ -4,7 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use outbox_runtime::{Consumer, Envelope, LocalBus, Publisher, Source};
+use outbox_runtime::{
+    Consumer, Envelope,
+    transport::{LocalBus, Publisher, Source},
+};
 use sea_orm::DatabaseConnection;
 
 use super::{BrokersArguments, harness::BrokerHarness};
@@ -30,7 +33,7 @@ pub(super) async fn measure<H: BrokerHarness>(
         }
         let harness = H::start().await?;
         // Connecting creates RabbitMQ's queues.
-        harness.source().await?.connect(&outbox_runtime::ConsumerInfo::new("bench")).await?;
+        harness.source().await?.connect(&outbox_runtime::transport::ConsumerInfo::new("bench")).await?;
         // Wait until the dropped source has unsubscribed, so that it does not receive part of the backlog.
         tokio::time::sleep(Duration::from_millis(500)).await;
         publish(&harness.publisher().await?, &log, aggregates).await?;

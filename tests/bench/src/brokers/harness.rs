@@ -19,7 +19,11 @@ use outbox_brokers::{
     },
     redis,
 };
-use outbox_runtime::{CloudEventMessage, CloudEvents, Envelope, Publisher, Source};
+use outbox_runtime::{
+    Envelope,
+    event::{CloudEventMessage, CloudEvents},
+    transport::{Publisher, Source},
+};
 use uuid::Uuid;
 
 use super::server::{Server, is_listening};

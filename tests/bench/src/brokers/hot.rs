@@ -4,7 +4,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use outbox_brokers::{RedisPublisher, redis};
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    transport::{PublishError, Publisher},
+};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use outbox_runtime::{Consumer, Envelope, Publisher as _, Relay};
+use outbox_runtime::{Consumer, Envelope, Relay, transport::Publisher as _};
 use sea_orm::ConnectionTrait as _;
 
 use self::harness::{BrokerHarness, Kafka, Message, Nats, Rabbit, Redis};

@@ -7,7 +7,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use futures_util::future::select_all;
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay, RelayStatus};
+use outbox_runtime::{
+    Envelope, Relay,
+    relay::RelayStatus,
+    transport::{PublishError, Publisher},
+};
 use sea_orm::DatabaseConnection;
 use tokio::sync::watch;
 

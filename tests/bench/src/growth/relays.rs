@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use outbox_runtime::{DEFAULT_LANES, Publisher, Relay};
+use outbox_runtime::{Relay, relay::DEFAULT_LANES, transport::Publisher};
 
 use super::{GrowthArguments, database_with_log, drain, drain::TimestampPublisher, throughput_case};
 use crate::{database::BenchDatabase, report::Side};

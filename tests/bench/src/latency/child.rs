@@ -7,7 +7,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use outbox_runtime::{DEFAULT_LANES, Envelope, Notifications, Notifier, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    notify::{Notifications, Notifier},
+    relay::DEFAULT_LANES,
+    transport::{PublishError, Publisher},
+};
 use sea_orm::DatabaseConnection;
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader, Lines},
@@ -36,7 +41,7 @@ fn now() -> Result<u128> {
 pub(crate) async fn relay(url: &str) -> Result<()> {
     let relay = Relay::builder(connect(url).await?, StdoutPublisher).listen(true).start().await?;
     // The previous round's relay was killed, so wait for its leases to expire.
-    let ready = |status: &outbox_runtime::RelayStatus| {
+    let ready = |status: &outbox_runtime::relay::RelayStatus| {
         status.lanes == usize::from(DEFAULT_LANES) && status.notifications == Notifications::Working && status.caught_up
     };
     relay.status().wait_for(ready).await?;

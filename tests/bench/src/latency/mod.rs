@@ -11,7 +11,10 @@ use std::{
 
 use anyhow::Result;
 use clap::ValueEnum;
-use outbox_runtime::{Envelope, PublishError, Publisher, Relay};
+use outbox_runtime::{
+    Envelope, Relay,
+    transport::{PublishError, Publisher},
+};
 use rand::Rng as _;
 use sea_orm::{ConnectionTrait as _, DatabaseConnection, Schema};
 use tokio::task::JoinSet;

@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::Result;
 use clap::ValueEnum;
-use outbox_runtime::{SaveError, TxPolicy, save_all, transact};
+use outbox_runtime::{
+    aggregate::{SaveError, TxPolicy, save_all},
+    transact,
+};
 use sea_orm::{
     ActiveModelTrait as _, ConnectionTrait as _, DatabaseConnection, DbBackend, Schema, Set, TransactionTrait as _,
 };

@@ -9,7 +9,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use outbox_runtime::{Envelope, PublishError, Publisher};
+use outbox_runtime::{
+    Envelope,
+    transport::{PublishError, Publisher},
+};
 
 #[derive(Clone, Debug)]
 pub(crate) struct FakeBroker {

@@ -7,7 +7,11 @@ use std::{collections::HashMap, ops::RangeInclusive};
 use anyhow::{Context as _, Result};
 use chrono::{DateTime, Utc};
 use futures_util::{TryStreamExt as _, stream::FuturesUnordered};
-use outbox_runtime::{Envelope, EventContext, Headers, PublishError, Publisher as _};
+use outbox_runtime::{
+    Envelope, EventContext,
+    event::Headers,
+    transport::{PublishError, Publisher as _},
+};
 use sea_orm::{
     ConnectionTrait as _, DatabaseConnection, DbBackend,
     sqlx::{self, AssertSqlSafe, FromRow, Row as _, postgres::PgRow, sqlite::SqliteRow, types::Json},

@@ -121,7 +121,7 @@ pub(crate) async fn run(arguments: &SoakArguments) -> Result<()> {
         .await?;
     let (orders, sample_count) = if arguments.quick { (QUICK_ORDERS, QUICK_SAMPLES) } else { (ORDERS, SAMPLES) };
     let mut orders: Vec<Order> = (0..orders).map(|_| Order::place(0)).collect();
-    outbox_runtime::save_all(&mut orders, db).await?;
+    outbox_runtime::aggregate::save_all(&mut orders, db).await?;
 
     let mut pipelines =
         (0..PIPELINES).map(|_| spawn_child("pipeline", &database.url, 0)).collect::<Result<Vec<_>>>()?;
