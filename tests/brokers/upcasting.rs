@@ -1,7 +1,7 @@
 //! Upcasting of events that an older producer published through a broker.
 
 use outbox_brokers::NatsSource;
-use outbox_runtime::{Consumer, Envelope, prelude::*, testing::conformance::Broker as _, transport::Publisher as _};
+use outbox_runtime::{Consumer, Envelope, prelude::*, testing::conformance::Broker as _};
 use tokio::sync::mpsc;
 use uuid::Uuid;
 

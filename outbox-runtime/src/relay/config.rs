@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{error::RelayError, poison::QuarantinePolicy, status::Quarantined};
+use super::{error::RelayError, quarantine::QuarantinePolicy, status::Quarantined};
 use crate::{
     backoff::RetryPolicy,
     db::Dialect,

@@ -16,7 +16,7 @@ use super::{
     driver::{Driver, Signals},
     error::RelayError,
     executor::Executor,
-    poison::QuarantinePolicy,
+    quarantine::QuarantinePolicy,
     settings::RelaySettings,
     state::RelayState,
     status::{Quarantined, RelayStatus},

@@ -47,8 +47,8 @@ impl Limits {
 
     /// Several unavailable routes share about half a batch.
     fn max_heads(self) -> usize {
-        let Self { batch, routes, .. } = self;
-        if routes > 1 { (batch / (2 * routes) + 1).max((batch / 4 + 1).min(128)) } else { batch }
+        let Self { fetch_size, routes, .. } = self;
+        if routes > 1 { (fetch_size / (2 * routes) + 1).max((fetch_size / 4 + 1).min(128)) } else { fetch_size }
     }
 
     /// Returns whether a route may start another publish. One of several routes may use three times as many slots as

@@ -17,7 +17,7 @@ mod handle;
 mod holds;
 mod leases;
 mod limits;
-mod poison;
+mod quarantine;
 mod scanner;
 mod sequence_cache;
 mod settings;
@@ -30,7 +30,7 @@ mod types;
 
 pub use error::RelayError;
 pub use handle::{Relay, RelayBuilder};
-pub use poison::QuarantinePolicy;
+pub use quarantine::QuarantinePolicy;
 pub use settings::RelaySettings;
 pub use status::{Quarantined, RelayStatus};
 

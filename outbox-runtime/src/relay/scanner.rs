@@ -516,7 +516,7 @@ mod tests {
         };
         let checked = |dialect, cursor, batch, is_truncated| {
             let now = Instant::now();
-            let mut scanner = Scanner::new(&RelayConfig { batch, ..RelayConfig::default() }, dialect, now);
+            let mut scanner = Scanner::new(&RelayConfig { fetch_size: batch, ..RelayConfig::default() }, dialect, now);
             scanner.passes.insert(3, Pass { cursor, ..Pass::default() });
             let scan = scanner.start_scan(&[(3, 0)], std::iter::empty(), now);
             let mut page = Page { rows: Vec::from([(11, 4), (12, 2), (13, 1)].map(row)), is_truncated };

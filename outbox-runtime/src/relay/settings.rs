@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::poison::QuarantinePolicy;
+use super::quarantine::QuarantinePolicy;
 use crate::{
     backoff::RetryPolicy,
     retention::{CleanupConfig, Retention},

@@ -23,7 +23,7 @@ use super::{
     holds::Holds,
     leases::Leases,
     limits::{Limits, PROBE_SEARCH_READS, Quota, RESERVED_HEADS, RouteCapacity},
-    poison::HoldDecision,
+    quarantine::HoldDecision,
     scanner::{ScanProgress, Scanner, sort_sequences},
     standby::{MAX_PERIOD, Role, RouteHealth, Standby},
     status::{Quarantined, RelayStatus},

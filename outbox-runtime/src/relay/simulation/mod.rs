@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use super::{
     config::{RelayConfig, Topology},
-    poison::QuarantinePolicy,
+    quarantine::QuarantinePolicy,
     state::RelayState,
     types::{Batch, Command, Input, Operation},
 };
