@@ -1365,7 +1365,10 @@ impl ::outbox_runtime::EventSet for History {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <PurchasePlaced as ::outbox_runtime::Payload>::TYPE,
@@ -1382,9 +1385,9 @@ impl ::outbox_runtime::EventSet for History {
             return <CrateSent as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Crate(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]

@@ -92,7 +92,10 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerRenamed as ::outbox_runtime::Payload>::TYPE,
@@ -126,16 +129,16 @@ impl ::outbox_runtime::EventSet for CustomerEvent {
                     &raw.context,
                 )
                 .map_err(|source| {
-                    ::outbox_runtime::event::DecodeError::Upcast {
-                        event_type: <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
-                        from: raw.schema_version,
+                    ::outbox_runtime::event::DecodeError::upcast(
+                        <CustomerDetailsChanged as ::outbox_runtime::Payload>::TYPE,
+                        raw.schema_version,
                         source,
-                    }
+                    )
                 });
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]
@@ -191,7 +194,10 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <CustomerMoved as ::outbox_runtime::Payload>::TYPE,
@@ -200,9 +206,9 @@ impl ::outbox_runtime::EventSet for OnlyMoves {
             return <CustomerMoved as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::Moved(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]
@@ -220,10 +226,13 @@ impl ::outbox_runtime::EventSet for Nothing {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 ::outbox_runtime::__private::inventory::submit! {

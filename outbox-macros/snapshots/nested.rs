@@ -34,12 +34,12 @@ pub struct Model;
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Cart {
-    __outbox_row: ActiveModelEx,
-    __outbox_state: ::outbox_runtime::RootState<Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<ActiveModelEx>,
+    __outbox_state: ::outbox_runtime::__private::RootState<ModelEx>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Cart {
-    type Target = ActiveModelEx;
+    type Target = ::outbox_runtime::__private::RootRow<ActiveModelEx>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -54,10 +54,12 @@ impl ::core::ops::DerefMut for Cart {
 impl ::core::convert::From<Model> for Cart {
     fn from(model: Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(
-                <ActiveModel as ::core::convert::From<Model>>::from(model),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(
+                    <ActiveModel as ::core::convert::From<Model>>::from(model),
+                ),
             ),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -65,8 +67,10 @@ impl ::core::convert::From<Model> for Cart {
 impl ::core::convert::From<ModelEx> for Cart {
     fn from(model: ModelEx) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -78,41 +82,97 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
     type Entity = Entity;
     type Model = Model;
     type Row = ActiveModelEx;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = ModelEx;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
+    }
+    #[allow(unused_mut, clippy::all, clippy::pedantic)]
+    fn __load<__C: ::outbox_runtime::__private::ConnectionTrait>(
+        model: Self::Model,
+        db: &__C,
+    ) -> ::outbox_runtime::__private::LoadFuture<'_, Self> {
+        ::std::boxed::Box::pin(async move {
+            let mut __with = <EntityLoaderWith as ::core::default::Default>::default();
+            let mut __nest = <EntityLoaderNest as ::core::default::Default>::default();
+            __with.lines = true;
+            let models = ::std::vec![
+                < ModelEx as ::core::convert::From < Self::Model >> ::from(model)
+            ];
+            let loaded = EntityLoader::load(models, &__with, &__nest, db).await?.pop();
+            ::core::result::Result::Ok(
+                loaded.map(<Self as ::core::convert::From<ModelEx>>::from),
+            )
+        })
+    }
+    fn __advance_version(
+        row: &mut Self::Row,
+        write: ::outbox_runtime::__private::Write,
+    ) -> ::core::result::Result<
+        ::outbox_runtime::__private::VersionCheck,
+        ::outbox_runtime::__private::WriteError,
+    > {
+        let expected = ::outbox_runtime::__private::next_version(
+            &mut row.revision,
+            write,
+        )?;
+        ::core::result::Result::Ok(
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::Revision,
+                    expected,
+                ),
+            ),
+        )
     }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks);
-        let saved: ModelEx = match write {
+        let saved: Self::SavedModel = match write {
             ::outbox_runtime::__private::Write::Insert => row.insert(conn).await?,
             ::outbox_runtime::__private::Write::Update => {
-                ::outbox_runtime::__private::lock_row(&row, tx).await?;
+                ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
                 ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };
         hooks.check_usable().await?;
-        let model: Model = ::core::convert::From::from(
+        let row: Self::Row = ::core::convert::From::from(
             ::core::clone::Clone::clone(&saved),
         );
-        ::core::result::Result::Ok((::core::convert::From::from(saved), model))
+        ::core::result::Result::Ok((row, saved))
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
+        let version_check = {
+            let expected = ::outbox_runtime::__private::current_version(&row.revision)?;
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::Revision,
+                    expected,
+                ),
+            )
+        };
+        ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let deleted = row
             .delete(&::outbox_runtime::__private::NoSavepoints::new(&hooks))
@@ -123,9 +183,8 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "cart", sequence_name : "cart",
-    rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Cart)),
-    }
+    ::outbox_runtime::event::AggregateDescriptor::__new("cart", "cart",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Cart)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -135,8 +194,8 @@ impl Cart {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModelEx>) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -164,7 +223,7 @@ impl Cart {
     pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
-            &Model,
+            &ModelEx,
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
@@ -182,7 +241,7 @@ impl Cart {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<Model>] {
+    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<ModelEx>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -203,7 +262,7 @@ impl Cart {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<Model>,
+        ::outbox_runtime::aggregate::Saved<ModelEx>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
@@ -215,33 +274,34 @@ impl Cart {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row and locks it until the transaction ends.
-    ///
-    /// The lock blocks other calls to `load` for this row, but not plain reads. Related rows are not locked.
-    /// SQLite has no row locks, so `transact` serializes whole transactions instead.
+    /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
+    /// changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
-    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
-        tx: &__C,
+    pub async fn load<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
     ) -> ::core::result::Result<Self, ::outbox_runtime::aggregate::LoadError> {
-        ::outbox_runtime::__private::load_locked(tx, id).await
+        ::outbox_runtime::__private::load(db, id).await
     }
-    /// Loads and locks the row like `load`, but returns `None` if it does not exist.
+    /// Loads the row like `load`, but returns `None` if it does not exist.
     ///
-    /// A missing row cannot be locked. If two transactions both create it, one fails with a unique violation,
-    /// which `transact` does not retry.
+    /// A missing row has no version to check. If two transactions both create it, one fails with a unique
+    /// violation, which `transact` does not retry.
     ///
     /// # Errors
     /// Returns `LoadError::Db` if the query fails.
-    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxTransaction>(
-        tx: &__C,
+    pub async fn find<__C: ::outbox_runtime::aggregate::OutboxConnection>(
+        db: &__C,
         id: impl ::core::convert::Into<
             <<Entity as ::outbox_runtime::__private::EntityTrait>::PrimaryKey as ::outbox_runtime::__private::PrimaryKeyTrait>::ValueType,
         > + ::core::marker::Send,
@@ -249,7 +309,7 @@ impl Cart {
         ::core::option::Option<Self>,
         ::outbox_runtime::aggregate::LoadError,
     > {
-        ::outbox_runtime::__private::find_locked(tx, id).await
+        ::outbox_runtime::__private::find(db, id).await
     }
 }
 #[automatically_derived]
@@ -276,7 +336,10 @@ impl ::outbox_runtime::EventSet for CartEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <LineAdded as ::outbox_runtime::Payload>::TYPE,
@@ -285,9 +348,9 @@ impl ::outbox_runtime::EventSet for CartEvent {
             return <LineAdded as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::LineAdded(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]

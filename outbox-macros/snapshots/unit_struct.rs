@@ -4,12 +4,12 @@
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct CartLine {
-    __outbox_row: crate::nested::line::ActiveModel,
-    __outbox_state: ::outbox_runtime::RootState<crate::nested::line::Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<crate::nested::line::ActiveModel>,
+    __outbox_state: ::outbox_runtime::__private::RootState<crate::nested::line::Model>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for CartLine {
-    type Target = crate::nested::line::ActiveModel;
+    type Target = ::outbox_runtime::__private::RootRow<crate::nested::line::ActiveModel>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -24,8 +24,10 @@ impl ::core::ops::DerefMut for CartLine {
 impl ::core::convert::From<crate::nested::line::Model> for CartLine {
     fn from(model: crate::nested::line::Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -37,20 +39,26 @@ impl ::outbox_runtime::aggregate::Aggregate for CartLine {
     type Entity = crate::nested::line::Entity;
     type Model = crate::nested::line::Model;
     type Row = crate::nested::line::ActiveModel;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = crate::nested::line::Model;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
     }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
@@ -61,19 +69,13 @@ impl ::outbox_runtime::aggregate::Aggregate for CartLine {
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        ::outbox_runtime::__private::delete_row(
-                row,
-                ::core::option::Option::None,
-                true,
-                tx,
-            )
-            .await
+        let version_check = ::core::option::Option::None;
+        ::outbox_runtime::__private::delete_row(row, version_check, true, tx).await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "line", sequence_name : "line",
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(CartLine)), }
+    ::outbox_runtime::event::AggregateDescriptor::__new("line", "line",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(CartLine)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -85,8 +87,8 @@ impl CartLine {
         row: impl ::core::convert::Into<crate::nested::line::ActiveModel>,
     ) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -167,12 +169,15 @@ impl CartLine {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row and locks it until the transaction ends.
+    /// Locks the row until the transaction ends, and loads it with any children listed in `nested(…)`.
     ///
-    /// The lock blocks other calls to `load` for this row, but not plain reads. Related rows are not locked.
+    /// The lock blocks other calls to `load` for this row, but not plain reads.
     /// SQLite has no row locks, so `transact` serializes whole transactions instead.
     ///
     /// # Errors
@@ -228,7 +233,10 @@ impl ::outbox_runtime::EventSet for CartLineEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <crate::nested::LineAdded as ::outbox_runtime::Payload>::TYPE,
@@ -237,9 +245,9 @@ impl ::outbox_runtime::EventSet for CartLineEvent {
             return <crate::nested::LineAdded as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::LineAdded(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]
@@ -258,12 +266,12 @@ impl ::core::convert::From<crate::nested::LineAdded> for CartLineEvent {
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Trolley {
-    __outbox_row: crate::nested::ActiveModelEx,
-    __outbox_state: ::outbox_runtime::RootState<crate::nested::Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>,
+    __outbox_state: ::outbox_runtime::__private::RootState<crate::nested::ModelEx>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Trolley {
-    type Target = crate::nested::ActiveModelEx;
+    type Target = ::outbox_runtime::__private::RootRow<crate::nested::ActiveModelEx>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -278,12 +286,14 @@ impl ::core::ops::DerefMut for Trolley {
 impl ::core::convert::From<crate::nested::Model> for Trolley {
     fn from(model: crate::nested::Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(
-                <crate::nested::ActiveModel as ::core::convert::From<
-                    crate::nested::Model,
-                >>::from(model),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(
+                    <crate::nested::ActiveModel as ::core::convert::From<
+                        crate::nested::Model,
+                    >>::from(model),
+                ),
             ),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -291,8 +301,10 @@ impl ::core::convert::From<crate::nested::Model> for Trolley {
 impl ::core::convert::From<crate::nested::ModelEx> for Trolley {
     fn from(model: crate::nested::ModelEx) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -304,41 +316,73 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
     type Entity = crate::nested::Entity;
     type Model = crate::nested::Model;
     type Row = crate::nested::ActiveModelEx;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = crate::nested::ModelEx;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
+    }
+    #[allow(unused_mut, clippy::all, clippy::pedantic)]
+    fn __load<__C: ::outbox_runtime::__private::ConnectionTrait>(
+        model: Self::Model,
+        db: &__C,
+    ) -> ::outbox_runtime::__private::LoadFuture<'_, Self> {
+        ::std::boxed::Box::pin(async move {
+            let mut __with = <crate::nested::EntityLoaderWith as ::core::default::Default>::default();
+            let mut __nest = <crate::nested::EntityLoaderNest as ::core::default::Default>::default();
+            __with.lines = true;
+            __nest.lines.cart = true;
+            let models = ::std::vec![
+                < crate ::nested::ModelEx as ::core::convert::From < Self::Model >>
+                ::from(model)
+            ];
+            let loaded = crate::nested::EntityLoader::load(models, &__with, &__nest, db)
+                .await?
+                .pop();
+            ::core::result::Result::Ok(
+                loaded.map(<Self as ::core::convert::From<crate::nested::ModelEx>>::from),
+            )
+        })
     }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
+        let mut row = row;
+        let version_check = Self::__advance_version(&mut row, write)?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks);
-        let saved: crate::nested::ModelEx = match write {
+        let saved: Self::SavedModel = match write {
             ::outbox_runtime::__private::Write::Insert => row.insert(conn).await?,
             ::outbox_runtime::__private::Write::Update => {
-                ::outbox_runtime::__private::lock_row(&row, tx).await?;
+                ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
                 ::core::convert::TryFrom::try_from(row.save(conn).await?)?
             }
         };
         hooks.check_usable().await?;
-        let model: crate::nested::Model = ::core::convert::From::from(
+        let row: Self::Row = ::core::convert::From::from(
             ::core::clone::Clone::clone(&saved),
         );
-        ::core::result::Result::Ok((::core::convert::From::from(saved), model))
+        ::core::result::Result::Ok((row, saved))
     }
     async fn __delete(
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
+        let version_check = ::core::option::Option::None;
+        ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
         let deleted = row
             .delete(&::outbox_runtime::__private::NoSavepoints::new(&hooks))
@@ -349,9 +393,8 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "trolley", sequence_name : "trolley",
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(Trolley)), }
+    ::outbox_runtime::event::AggregateDescriptor::__new("trolley", "trolley",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Trolley)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -361,8 +404,8 @@ impl Trolley {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<crate::nested::ActiveModelEx>) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -390,7 +433,7 @@ impl Trolley {
     pub fn emit_with<__E: ::outbox_runtime::event::EventOf<Self>>(
         &mut self,
         build: impl ::core::ops::Fn(
-            &crate::nested::Model,
+            &crate::nested::ModelEx,
         ) -> __E + ::core::marker::Send + ::core::marker::Sync + 'static,
     ) -> &mut Self {
         self.__outbox_state.emit_with::<Self, __E>(build);
@@ -408,7 +451,9 @@ impl Trolley {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<crate::nested::Model>] {
+    pub fn pending(
+        &self,
+    ) -> &[::outbox_runtime::aggregate::PendingEvent<crate::nested::ModelEx>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -429,7 +474,7 @@ impl Trolley {
         &mut self,
         db: &__C,
     ) -> ::core::result::Result<
-        ::outbox_runtime::aggregate::Saved<crate::nested::Model>,
+        ::outbox_runtime::aggregate::Saved<crate::nested::ModelEx>,
         ::outbox_runtime::aggregate::SaveError,
     > {
         ::outbox_runtime::__private::save(self, db).await
@@ -441,12 +486,15 @@ impl Trolley {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row and locks it until the transaction ends.
+    /// Locks the row until the transaction ends, and loads it with any children listed in `nested(…)`.
     ///
-    /// The lock blocks other calls to `load` for this row, but not plain reads. Related rows are not locked.
+    /// The lock blocks other calls to `load` for this row, but not plain reads.
     /// SQLite has no row locks, so `transact` serializes whole transactions instead.
     ///
     /// # Errors
@@ -478,18 +526,26 @@ impl Trolley {
         ::outbox_runtime::__private::find_locked(tx, id).await
     }
 }
+#[allow(dead_code, unused_imports, clippy::all, clippy::pedantic)]
+const _: () = {
+    struct RelatedEntity;
+    {
+        use crate::nested::*;
+        ::outbox_runtime::__private::require_dense_entity::<RelatedEntity>();
+    }
+};
 ///The root of the `purse` aggregate, which holds its row and unsaved events.
 ///
 ///Generated by `#[aggregate]`. Dereferences to the row's active model.
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Purse {
-    __outbox_row: super::version::ActiveModel,
-    __outbox_state: ::outbox_runtime::RootState<super::version::Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<super::version::ActiveModel>,
+    __outbox_state: ::outbox_runtime::__private::RootState<super::version::Model>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Purse {
-    type Target = super::version::ActiveModel;
+    type Target = ::outbox_runtime::__private::RootRow<super::version::ActiveModel>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -504,8 +560,10 @@ impl ::core::ops::DerefMut for Purse {
 impl ::core::convert::From<super::version::Model> for Purse {
     fn from(model: super::version::Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -517,13 +575,19 @@ impl ::outbox_runtime::aggregate::Aggregate for Purse {
     type Entity = super::version::Entity;
     type Model = super::version::Model;
     type Row = super::version::ActiveModel;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = super::version::Model;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
     }
     fn __advance_version(
         row: &mut Self::Row,
@@ -550,7 +614,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Purse {
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
@@ -561,25 +625,23 @@ impl ::outbox_runtime::aggregate::Aggregate for Purse {
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        let expected = ::outbox_runtime::__private::current_version(&row.row_version)?;
-        ::outbox_runtime::__private::delete_row(
-                row,
-                ::core::option::Option::Some(
-                    <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                        &super::version::Column::RowVersion,
-                        expected,
-                    ),
+        let version_check = {
+            let expected = ::outbox_runtime::__private::current_version(
+                &row.row_version,
+            )?;
+            ::core::option::Option::Some(
+                <super::version::Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &super::version::Column::RowVersion,
+                    expected,
                 ),
-                true,
-                tx,
             )
-            .await
+        };
+        ::outbox_runtime::__private::delete_row(row, version_check, true, tx).await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "purse", sequence_name : "wallet",
-    rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Purse)),
-    }
+    ::outbox_runtime::event::AggregateDescriptor::__new("purse", "wallet",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Purse)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -589,8 +651,8 @@ impl Purse {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<super::version::ActiveModel>) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -636,7 +698,9 @@ impl Purse {
         self
     }
     /// Returns the unsaved events in the order they were emitted.
-    pub fn pending(&self) -> &[::outbox_runtime::aggregate::PendingEvent<super::version::Model>] {
+    pub fn pending(
+        &self,
+    ) -> &[::outbox_runtime::aggregate::PendingEvent<super::version::Model>] {
         self.__outbox_state.pending()
     }
     /// Removes an unsaved event. Returns `false` if no unsaved event has this ID.
@@ -669,10 +733,14 @@ impl Purse {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row without locking it. `save` detects concurrent changes through the version column.
+    /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
+    /// changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.

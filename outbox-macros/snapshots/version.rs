@@ -35,12 +35,12 @@ pub struct Model;
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Account {
-    __outbox_row: ActiveModel,
-    __outbox_state: ::outbox_runtime::RootState<Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<ActiveModel>,
+    __outbox_state: ::outbox_runtime::__private::RootState<Model>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Account {
-    type Target = ActiveModel;
+    type Target = ::outbox_runtime::__private::RootRow<ActiveModel>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -55,8 +55,10 @@ impl ::core::ops::DerefMut for Account {
 impl ::core::convert::From<Model> for Account {
     fn from(model: Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -68,13 +70,19 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
     type Entity = Entity;
     type Model = Model;
     type Row = ActiveModel;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = Model;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
     }
     fn __advance_version(
         row: &mut Self::Row,
@@ -101,7 +109,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
@@ -112,25 +120,23 @@ impl ::outbox_runtime::aggregate::Aggregate for Account {
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        let expected = ::outbox_runtime::__private::current_version(&row.row_version)?;
-        ::outbox_runtime::__private::delete_row(
-                row,
-                ::core::option::Option::Some(
-                    <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                        &Column::RowVersion,
-                        expected,
-                    ),
+        let version_check = {
+            let expected = ::outbox_runtime::__private::current_version(
+                &row.row_version,
+            )?;
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::RowVersion,
+                    expected,
                 ),
-                true,
-                tx,
             )
-            .await
+        };
+        ::outbox_runtime::__private::delete_row(row, version_check, true, tx).await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "account", sequence_name : "account",
-    rust_path : ::core::concat!(::core::module_path!(), "::",
-    ::core::stringify!(Account)), }
+    ::outbox_runtime::event::AggregateDescriptor::__new("account", "account",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Account)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -140,8 +146,8 @@ impl Account {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -220,10 +226,14 @@ impl Account {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row without locking it. `save` detects concurrent changes through the version column.
+    /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
+    /// changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
@@ -278,7 +288,10 @@ impl ::outbox_runtime::EventSet for AccountEvent {
     #[inline]
     fn decode(
         raw: &::outbox_runtime::Envelope,
-    ) -> ::core::result::Result<::std::vec::Vec<Self>, ::outbox_runtime::event::DecodeError> {
+    ) -> ::core::result::Result<
+        ::std::vec::Vec<Self>,
+        ::outbox_runtime::event::DecodeError,
+    > {
         if ::outbox_runtime::__private::has_type(
             raw,
             <AccountDebited as ::outbox_runtime::Payload>::TYPE,
@@ -287,9 +300,9 @@ impl ::outbox_runtime::EventSet for AccountEvent {
             return <AccountDebited as ::outbox_runtime::Payload>::load(raw)
                 .map(|event| ::std::vec::Vec::from([Self::AccountDebited(event)]));
         }
-        ::core::result::Result::Err(::outbox_runtime::event::DecodeError::UnknownType {
-            event_type: ::core::clone::Clone::clone(&raw.event_type),
-        })
+        ::core::result::Result::Err(
+            ::outbox_runtime::event::DecodeError::unknown_type(&raw.event_type),
+        )
     }
 }
 #[automatically_derived]
@@ -311,12 +324,12 @@ pub struct Model;
 #[derive(::core::clone::Clone, ::core::fmt::Debug)]
 #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
 pub struct Lock {
-    __outbox_row: ActiveModel,
-    __outbox_state: ::outbox_runtime::RootState<Model>,
+    __outbox_row: ::outbox_runtime::__private::RootRow<ActiveModel>,
+    __outbox_state: ::outbox_runtime::__private::RootState<Model>,
 }
 #[automatically_derived]
 impl ::core::ops::Deref for Lock {
-    type Target = ActiveModel;
+    type Target = ::outbox_runtime::__private::RootRow<ActiveModel>;
     fn deref(&self) -> &Self::Target {
         &self.__outbox_row
     }
@@ -331,8 +344,10 @@ impl ::core::ops::DerefMut for Lock {
 impl ::core::convert::From<Model> for Lock {
     fn from(model: Model) -> Self {
         Self {
-            __outbox_row: ::core::convert::Into::into(model),
-            __outbox_state: ::outbox_runtime::RootState::loaded(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(
+                ::core::convert::Into::into(model),
+            ),
+            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
         }
     }
 }
@@ -344,13 +359,19 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
     type Entity = Entity;
     type Model = Model;
     type Row = ActiveModel;
-    fn __parts(&self) -> (&Self::Row, &::outbox_runtime::RootState<Self::Model>) {
-        (&self.__outbox_row, &self.__outbox_state)
+    type SavedModel = Model;
+    fn __parts(
+        &self,
+    ) -> (&Self::Row, &::outbox_runtime::__private::RootState<Self::SavedModel>) {
+        (&*self.__outbox_row, &self.__outbox_state)
     }
     fn __parts_mut(
         &mut self,
-    ) -> (&mut Self::Row, &mut ::outbox_runtime::RootState<Self::Model>) {
-        (&mut self.__outbox_row, &mut self.__outbox_state)
+    ) -> (
+        &mut Self::Row,
+        &mut ::outbox_runtime::__private::RootState<Self::SavedModel>,
+    ) {
+        (&mut *self.__outbox_row, &mut self.__outbox_state)
     }
     fn __advance_version(
         row: &mut Self::Row,
@@ -374,7 +395,7 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
         write: ::outbox_runtime::__private::Write,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<
-        (Self::Row, Self::Model),
+        (Self::Row, Self::SavedModel),
         ::outbox_runtime::__private::WriteError,
     > {
         let mut row = row;
@@ -385,25 +406,21 @@ impl ::outbox_runtime::aggregate::Aggregate for Lock {
         row: Self::Row,
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
-        let expected = ::outbox_runtime::__private::current_version(&row.r#try)?;
-        ::outbox_runtime::__private::delete_row(
-                row,
-                ::core::option::Option::Some(
-                    <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
-                        &Column::Try,
-                        expected,
-                    ),
+        let version_check = {
+            let expected = ::outbox_runtime::__private::current_version(&row.r#try)?;
+            ::core::option::Option::Some(
+                <Column as ::outbox_runtime::__private::ColumnTrait>::eq(
+                    &Column::Try,
+                    expected,
                 ),
-                true,
-                tx,
             )
-            .await
+        };
+        ::outbox_runtime::__private::delete_row(row, version_check, true, tx).await
     }
 }
 ::outbox_runtime::__private::inventory::submit! {
-    ::outbox_runtime::event::AggregateDescriptor { name : "lock", sequence_name : "lock",
-    rust_path : ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Lock)),
-    }
+    ::outbox_runtime::event::AggregateDescriptor::__new("lock", "lock",
+    ::core::concat!(::core::module_path!(), "::", ::core::stringify!(Lock)),)
 }
 #[automatically_derived]
 #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -413,8 +430,8 @@ impl Lock {
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
         Self {
-            __outbox_row: row.into(),
-            __outbox_state: ::outbox_runtime::RootState::fresh(),
+            __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
+            __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
         }
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
@@ -493,10 +510,14 @@ impl Lock {
     pub async fn delete<__C: ::outbox_runtime::aggregate::OutboxConnection>(
         &mut self,
         db: &__C,
-    ) -> ::core::result::Result<::outbox_runtime::aggregate::Deleted, ::outbox_runtime::aggregate::SaveError> {
+    ) -> ::core::result::Result<
+        ::outbox_runtime::aggregate::Deleted,
+        ::outbox_runtime::aggregate::SaveError,
+    > {
         ::outbox_runtime::__private::delete(self, db).await
     }
-    /// Loads the row without locking it. `save` detects concurrent changes through the version column.
+    /// Loads the row, with any children listed in `nested(…)`, without locking it. `save` detects concurrent
+    /// changes through the version column.
     ///
     /// # Errors
     /// Returns `LoadError::NotFound` if the row does not exist.
