@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::{
     fixtures::{
         self,
+        bill::{self, Bill},
         cart::{self, Cart, CartId},
         quote::{self, Quote, remark},
     },
@@ -253,5 +254,25 @@ each_database! {
         })
         .await;
         assert_eq!(lines.unwrap(), 1);
+    }
+}
+
+each_database! {
+    /// Generated entities have a relation for every foreign key, including those of other aggregates.
+    async fn delete_keeps_rows_of_unlisted_relations(db: TestDb) {
+        db.create_table(bill::Entity).await;
+        db.create_table(bill::line::Entity).await;
+        db.create_table(bill::payment::Entity).await;
+        db.run("INSERT INTO bills (id, revision) VALUES (1, 1)").await;
+        db.run("INSERT INTO bill_lines (bill_id) VALUES (1)").await;
+        db.run("INSERT INTO bill_payments (bill_id) VALUES (1)").await;
+        let mut bill = Bill::load(&db.conn, 1).await.unwrap();
+        let outcome = bill.delete(&db.conn).await;
+        assert!(matches!(outcome, Err(SaveError::Db { .. })), "a payment references the bill: {outcome:?}");
+        assert_eq!((db.rows("bill_lines").await, db.rows("bill_payments").await), (1, 1));
+
+        db.run("DELETE FROM bill_payments").await;
+        bill.delete(&db.conn).await.unwrap();
+        assert_eq!((db.rows("bills").await, db.rows("bill_lines").await), (0, 0));
     }
 }
