@@ -1,6 +1,9 @@
 //! Loading, versioning and saving `nested` roots with their child rows.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::{
+    marker::PhantomData,
+    sync::atomic::{AtomicU32, Ordering},
+};
 
 use outbox_runtime::{
     aggregate::{LoadError, SaveError},
@@ -275,4 +278,24 @@ each_database! {
         bill.delete(&db.conn).await.unwrap();
         assert_eq!((db.rows("bills").await, db.rows("bill_lines").await), (0, 0));
     }
+}
+
+/// A root without its children looks empty, so removing one child with `replace_all` would delete them all.
+#[test]
+fn root_with_listed_children_does_not_convert_from_a_childless_model() {
+    struct Source<M>(PhantomData<M>);
+    impl<M: Into<Quote>> Source<M> {
+        fn converts() -> bool {
+            true
+        }
+    }
+    trait Fallback {
+        fn converts() -> bool {
+            false
+        }
+    }
+    impl<M> Fallback for Source<M> {}
+
+    assert!(Source::<quote::ModelEx>::converts());
+    assert!(!Source::<quote::Model>::converts());
 }
