@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Relay, Tx,
     aggregate::IdempotencyKey,
-    consumer::OrderPolicy,
+    consumer::{GapAction, Handled, Next, OrderPolicy},
     prelude::*,
     replay::{Replay, ReplayError, Selection},
     retention::{CleanupConfig, Retention},
@@ -19,7 +19,7 @@ use tokio::{
 };
 
 use super::{
-    fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked},
+    fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked, until},
     shop::{book, shop, unbook},
 };
 use crate::{
@@ -132,6 +132,60 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
         .await;
         assert_eq!((db.rows("ledger").await, db.rows("scratch").await, db.rows("processed_events").await), (3, 3, 3));
     }
+}
+
+async fn commit_early(next: Next, _: Delivery, tx: &Tx) -> Result<Handled, HandlerError> {
+    tx.execute_unprepared("CALL commits()").await?;
+    next.run(tx).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_is_counted_as_a_quarantine() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    db.run("CREATE PROCEDURE commits() COMMIT").await;
+    make_ledger(&db.conn).await;
+    let (mut broker, source) = Broker::new();
+    let builder = Consumer::builder(db.conn.clone(), "billing").on(add::<1>).middleware(commit_early);
+    let consumer = builder.start(source).await.unwrap();
+    broker.settle(&event("a", 1)).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
+    let status = *consumer.status().borrow();
+    assert_eq!((status.quarantined, status.parked, status.duplicates), (1, 1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_stops_a_rebuild() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    shop(&db, 1, 2).await;
+    db.run("CREATE PROCEDURE commits() COMMIT").await;
+    let billing = Consumer::builder(db.conn.clone(), "billing").on(book).middleware(commit_early);
+    let result = soon(Replay::rebuild(db.conn.clone(), Selection::all(), billing, unbook).run()).await;
+    let Err(ReplayError::Failed { event, .. }) = &result else { panic!("{result:?}") };
+    assert!(event.problem.starts_with("a procedure committed"), "{event:?}");
+    assert_eq!((db.rows("consumer_parked").await, db.rows("ledger").await), (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_cannot_commit_the_writes_of_a_reconciler() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    db.run("CREATE TABLE scratch (id integer)").await;
+    db.run("CREATE PROCEDURE note() BEGIN INSERT INTO scratch VALUES (1); COMMIT; END").await;
+    make_ledger(&db.conn).await;
+    let order = OrderPolicy::reconcile(|_, tx| {
+        Box::pin(async move {
+            tx.execute_unprepared("CALL note()").await?;
+            Ok(GapAction::Apply)
+        })
+    });
+    let (mut broker, source) = Broker::new();
+    let builder = Consumer::builder(db.conn.clone(), "billing").order(order).retries(fast_retries()).on(add::<1>);
+    let consumer = builder.start(source).await.unwrap();
+    broker.settle(&event("a", 2)).await;
+    until(&mut consumer.status(), |status| status.quarantined == 1).await;
+    assert_eq!(db.rows("scratch").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

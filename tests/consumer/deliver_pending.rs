@@ -107,3 +107,15 @@ async fn event_that_would_be_parked_is_reported_by_every_call() {
         assert!(format!("{error:?}").contains("`gap`"), "{error:?}");
     }
 }
+
+/// The second consumer would discard every event as a duplicate.
+#[tokio::test]
+async fn repeated_consumer_name_is_rejected() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    fixtures::create_tables(&db).await;
+    Tally::open(1, 5).save(&db.conn).await.unwrap();
+    let namesake = Consumer::builder(db.conn.clone(), "payments").on(open_account);
+    let result = deliver_pending(&db.conn, [payments(&db), namesake]).await;
+    assert!(matches!(result, Err(DeliverError::Consumer(_))), "{result:?}");
+    assert_eq!(db.rows("outbox_pending").await, 1);
+}

@@ -302,3 +302,31 @@ async fn consumer_handle_stops_aborts_and_reports_failures() {
     let result = within(billing().handler_timeout(Duration::ZERO).start(source)).await;
     assert!(matches!(result, Err(ConsumerError::InvalidConfig(_))), "{result:?}");
 }
+
+/// Like a broker, it accepts any number of sources for one name.
+struct SharedGroups;
+
+impl outbox_runtime::transport::Transport for SharedGroups {
+    type Publisher = Gated;
+    type Source = LateSource;
+
+    fn publisher(&self) -> Result<Gated, BoxError> {
+        Ok(Gated::new())
+    }
+
+    fn source(&self, _: &str) -> Result<LateSource, BoxError> {
+        Ok(LateSource(CancellationToken::new()))
+    }
+}
+
+/// Both would share a group and an inbox, so each event would reach the handlers of only one.
+#[tokio::test]
+async fn repeated_consumer_name_is_rejected() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let builder = Service::builder(db.conn.clone(), SharedGroups)
+        .consumer("billing", |consumer| consumer.on(accept))
+        .consumer("billing", |consumer| consumer.on(accept));
+    let result = within(builder.start()).await;
+    let is_rejected = matches!(result, Err(ServiceError::Consumer { source: ConsumerError::InvalidConfig(_), .. }));
+    assert!(is_rejected, "{result:?}");
+}
