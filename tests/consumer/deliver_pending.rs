@@ -13,6 +13,7 @@ use crate::{
     fixtures,
     fixtures::{
         account::{Account, Credited},
+        cart::{Cart, CartId, LineAdded},
         tally::{Opened, Paid, Tally},
     },
     support::{Kind, TestDb, each_database},
@@ -118,4 +119,36 @@ async fn repeated_consumer_name_is_rejected() {
     let result = deliver_pending(&db.conn, [payments(&db), namesake]).await;
     assert!(matches!(result, Err(DeliverError::Consumer(_))), "{result:?}");
     assert_eq!(db.rows("outbox_pending").await, 1);
+}
+
+async fn fill_cart(tx: &Tx, sku: &'static str) -> Result<(), HandlerError> {
+    let mut cart = Cart::load(tx, CartId("c".into())).await?;
+    cart.add("pen");
+    cart.emit_at(Utc::now() + TimeDelta::hours(1), LineAdded { sku: "reminder".into() });
+    // This payload is checked only after the child has been written.
+    cart.emit_with(move |_| LineAdded { sku: sku.into() });
+    cart.save(tx).await?;
+    Ok(())
+}
+
+each_database! {
+    async fn refused_payload_rolls_back_children_and_scheduled_events(db: TestDb) {
+        fixtures::create_tables(&db).await;
+        Cart::open("c", "ana").save(&db.conn).await.unwrap();
+        Tally::open(1, 5).save(&db.conn).await.unwrap();
+        let carts = |sku: &'static str| {
+            Consumer::builder(db.conn.clone(), "carts")
+                .on(async move |_: Opened, _: Delivery, tx: &Tx| Box::pin(fill_cart(tx, sku)).await)
+        };
+        let error = deliver_pending(&db.conn, [carts("\0")]).await.unwrap_err();
+        let DeliverError::Event { source, .. } = &error else { panic!("{error:?}") };
+        assert!(source.to_string().contains("invalid payload"), "{source}");
+        assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (0, 1));
+
+        assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
+        assert_eq!(db.rows("outbox_pending").await, 2);
+        advance_clock(&db.conn, Duration::from_hours(2)).await.unwrap();
+        assert_eq!(deliver_pending(&db.conn, [carts("ink")]).await.unwrap(), 2);
+        assert_eq!((db.rows("cart_lines").await, db.rows("outbox_pending").await), (1, 0));
+    }
 }
