@@ -18,6 +18,7 @@ use crate::{
         bill::{self, Bill},
         cart::{self, Cart, CartId},
         quote::{self, Quote, remark},
+        route::{self, Route, depot, parcel, stop, trip},
     },
     support::{Failed, Kind, TestDb, each_database},
 };
@@ -277,6 +278,95 @@ each_database! {
         db.run("DELETE FROM bill_payments").await;
         bill.delete(&db.conn).await.unwrap();
         assert_eq!((db.rows("bills").await, db.rows("bill_lines").await), (0, 0));
+    }
+}
+
+fn new_stop(id: u128, town: &str) -> stop::ActiveModelEx {
+    stop::ActiveModel::builder().set_id(uuid::Uuid::from_u128(id)).set_town(town)
+}
+
+each_database! {
+    async fn children_with_assigned_keys_can_be_added_to_a_stored_root(db: TestDb) {
+        route::create_tables(&db).await;
+        let mut route = Route::new(route::ActiveModel::builder().add_stop(new_stop(1, "Ayr")));
+        route.save(&db.conn).await.unwrap();
+        route.stops[0].town = Set("Bath".to_owned());
+        route.stops[0].parcels.push(parcel::ActiveModel::builder().set_slot(1));
+        route.stops.as_mut_vec().insert(0, new_stop(2, "Cork").add_parcel(parcel::ActiveModel::builder().set_slot(2)));
+        let saved = route.save(&db.conn).await.unwrap();
+        let stops: Vec<_> = saved.stops.iter().map(|stop| (stop.town.as_str(), stop.parcels[0].slot)).collect();
+        assert_eq!((saved.revision, stops), (2, vec![("Cork", 2), ("Bath", 1)]));
+        assert_eq!(db.rows("route_parcels").await, 2);
+
+        let kept = route.stops[0].clone();
+        route.stops.replace_all([kept, new_stop(3, "Derry")]);
+        route.save(&db.conn).await.unwrap();
+        assert_eq!(db.texts("SELECT town FROM route_stops ORDER BY town").await, ["Cork", "Derry"]);
+        assert_eq!(db.rows("route_parcels").await, 1);
+    }
+}
+
+each_database! {
+    async fn update_of_a_deleted_child_does_not_insert_it(db: TestDb) {
+        route::create_tables(&db).await;
+        let mut route = Route::new(route::ActiveModel::builder().add_stop(new_stop(1, "Ayr")));
+        route.save(&db.conn).await.unwrap();
+        db.run("DELETE FROM route_stops").await;
+        route.stops[0].town = Set("Bath".to_owned());
+        route.stops.push(new_stop(2, "Cork"));
+        let outcome = route.save(&db.conn).await;
+        assert!(matches!(outcome, Err(SaveError::Db { .. })), "{outcome:?}");
+        assert_eq!(db.rows("route_stops").await, 0);
+    }
+}
+
+each_database! {
+    async fn relation_that_sea_orm_skips_fails_the_save(db: TestDb) {
+        db.create_table(depot::Entity).await;
+        db.create_table(trip::Entity).await;
+        let mut depot = depot::Depot::new(depot::ActiveModel::builder().set_id(1));
+        depot.departures.push(trip::ActiveModel::builder().set_destination_id(1));
+        let error = depot.save(&db.conn).await.unwrap_err();
+        assert!(error.to_string().contains("SeaORM does not save `departures`"), "{error}");
+        assert_eq!(db.rows("depots").await, 0);
+    }
+}
+
+each_database! {
+    async fn children_that_were_not_loaded_cannot_be_replaced(db: TestDb) {
+        let id = prepare(&db).await;
+        let model = quote::Entity::find_by_id(id).one(&db.conn).await.unwrap().unwrap();
+        let mut quote = Quote::from(model.into_ex());
+        quote.add("paper");
+        quote.save(&db.conn).await.unwrap();
+        quote.remove("pen");
+        let error = quote.save(&db.conn).await.unwrap_err();
+        assert!(error.to_string().contains("cannot replace `items`"), "{error}");
+        assert_eq!(skus(&db).await, ["pen", "ink", "paper"]);
+    }
+}
+
+each_database! {
+    async fn replace_removes_children_committed_after_the_first_read(db: TestDb) {
+        if db.kind == Kind::Sqlite {
+            return;
+        }
+        fixtures::create_tables(&db).await;
+        Cart::open("c", "ana").save(&db.conn).await.unwrap();
+        let attempts = AtomicU32::new(0);
+        transact(&db.conn, TxPolicy::default(), async |tx: &Tx| -> Result<(), Failed> {
+            cart::line::Entity::find().all(tx).await?;
+            if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
+                db.run("INSERT INTO cart_lines (cart_id, sku) VALUES ('c', 'pen')").await;
+            }
+            let mut cart = Cart::load(tx, CartId("c".into())).await?;
+            cart.lines.replace_all([]);
+            cart.save(tx).await?;
+            Ok(())
+        })
+        .await
+        .unwrap();
+        assert_eq!(db.rows("cart_lines").await, 0);
     }
 }
 
