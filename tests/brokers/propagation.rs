@@ -25,7 +25,8 @@ async fn assert_single_trace(broker: &impl Broker) {
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
     let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer));
 
-    let db = TestDb::new(Kind::Sqlite).await;
+    // SQLite's worker threads would keep spans open, and close them without this thread's subscriber.
+    let db = TestDb::new(Kind::Postgres).await;
     fixtures::create_tables(&db).await;
     let billing = Consumer::builder(db.conn.clone(), "billing").on(async |_: OrderEvent, _: Delivery, _: &Tx| Ok(()));
     let mut status = billing.status();
@@ -40,8 +41,6 @@ async fn assert_single_trace(broker: &impl Broker) {
     Replay::to_publisher(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
     status.wait_for(|status| status.duplicates == 1).await.unwrap();
 
-    // Closing the pool stops the SQLite worker threads, which keep the last spans open.
-    db.conn.clone().close().await.unwrap();
     let all = exporter.get_finished_spans().unwrap();
     let delivered: Vec<_> = all.iter().filter(|span| span.name == "outbox.deliver").collect();
     assert!(!delivered.is_empty());

@@ -115,7 +115,8 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
             }
         })
         .await;
-        assert!(last_errors(&db.conn, "a").await[0].starts_with("a procedure committed"));
+        let errors = last_errors(&db.conn, "a").await;
+        assert!(errors[0].starts_with("a procedure committed"), "{size} {failing_attempts} {is_ordered}: {errors:?}");
         assert_eq!(effects(&db.conn, "a").await, if is_ordered { vec![1] } else { vec![1, 3] });
         assert_eq!(db.count("SELECT count(*) FROM scratch WHERE id = 2").await, 1);
 

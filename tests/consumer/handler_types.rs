@@ -10,6 +10,7 @@ use outbox_runtime::{
     event::SKIPPED_EVENT,
     prelude::*,
 };
+use sea_orm::TransactionTrait as _;
 use serde_json::json;
 
 use super::fixture::*;
@@ -153,4 +154,17 @@ async fn consumer_without_handlers_does_not_start() {
     let db = TestDb::new(Kind::Sqlite).await;
     let result = Consumer::builder(db.conn.clone(), "billing").run(Broker::new().1).await;
     assert!(matches!(result, Err(ConsumerError::InvalidConfig(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn middleware_cannot_run_handlers_in_a_savepoint_that_it_drops() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    make_ledger(&db.conn).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing")
+        .on(add::<1>)
+        .middleware(async |next: Next, _: Delivery, tx: &Tx| next.run(&tx.begin().await?).await);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker.settle(&event("a", 1)).await;
+    assert_eq!(parked(&db.conn, "a").await, ["1 quarantined 1"]);
 }
