@@ -212,7 +212,8 @@ pub fn derive_event_set(input: TokenStream) -> TokenStream {
 /// - `sequence = "…"`: numbers the events together with those of all aggregates that name this sequence, so that they
 ///   are published and applied in commit order. Transactions that write to a shared sequence run one at a time.
 /// - `nested`: uses `ActiveModelEx` as the row, so that child rows are saved too, and passes `ModelEx` to `emit_with`
-///   and `Saved`. Requires `#[sea_orm::model]`. With `nested(lines, lines.discounts)`, `load` also reads these relations.
+///   and `Saved`. Requires `#[sea_orm::model]`. With `nested(lines, lines.discounts)`, `load` also reads these
+///   relations, and `delete` leaves the root's other relations alone.
 /// - `skip_hooks`: saves and deletes without calling the entity's `ActiveModelBehavior`, as SeaORM's `insert_many` does.
 ///   On PostgreSQL, this lets `save` store the row and its events in one statement, and `save_all` insert new rows
 ///   together. Outside a transaction, that statement may still commit after its `save` was cancelled. Cannot be

@@ -34,8 +34,8 @@ pub(crate) mod generated {
         root::{LoadFuture, RootState},
         root_row::{RootRow, WithoutEvents},
         row::{
-            DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
-            next_version, require_dense_entity, write_row,
+            Children, DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row,
+            lock_row, next_version, require_dense_entity, write_row,
         },
         save::{delete, save},
     };

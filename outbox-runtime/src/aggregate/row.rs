@@ -2,9 +2,9 @@
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
-    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DbBackend, DbErr, EntityTrait,
-    IntoActiveModel, Iterable as _, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _,
-    Value,
+    ActiveBelongsTo, ActiveHasMany, ActiveHasOne, ActiveModelBehavior, ActiveModelTrait, ActiveValue,
+    BelongsToCardinality, ConnectionTrait as _, DbBackend, DbErr, EntityTrait, IntoActiveModel, Iterable as _,
+    PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _, Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
@@ -165,7 +165,7 @@ async fn select_for_update<E: EntityTrait>(
     select.one(&tx).await
 }
 
-/// Locks the row of a `nested` root, and checks that it exists and has the expected version.
+/// Locks and returns the row of a `nested` root, and checks that it exists and has the expected version.
 ///
 /// SeaORM cannot add a condition to a nested write, and does not access the row if no column has changed. Its error for
 /// a missing row could also come from a child or a hook.
@@ -173,12 +173,32 @@ pub async fn lock_row<R: ActiveModelTrait>(
     row: &R,
     version_check: VersionCheck,
     tx: ConnectionRef<'_>,
-) -> Result<(), WriteError> {
+) -> Result<ModelOf<R>, WriteError> {
     let versioned = version_check.is_some();
-    match select_for_update::<R::Entity>(row.get_primary_key_value(), version_check, tx).await? {
-        Some(_) => Ok(()),
-        None => Err(no_match_error(versioned, false)),
+    let model = select_for_update::<R::Entity>(row.get_primary_key_value(), version_check, tx).await?;
+    model.ok_or_else(|| no_match_error(versioned, false))
+}
+
+/// A relation field that is listed in `nested(…)`.
+pub trait Children {
+    /// Makes the next save of the parent remove the related rows that it owns.
+    fn remove_all(&mut self);
+}
+
+impl<E: EntityTrait> Children for ActiveHasMany<E> {
+    fn remove_all(&mut self) {
+        *self = Self::Replace(Vec::new());
     }
+}
+
+impl<E: EntityTrait> Children for ActiveHasOne<E> {
+    fn remove_all(&mut self) {
+        *self = Self::Set(None);
+    }
+}
+
+impl<T: BelongsToCardinality> Children for ActiveBelongsTo<T> {
+    fn remove_all(&mut self) {}
 }
 
 /// The `RelatedEntity` enum of an entity in SeaORM's dense format.

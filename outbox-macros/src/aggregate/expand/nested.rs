@@ -60,3 +60,20 @@ pub(super) fn load(aggregate: &Aggregate) -> Option<TokenStream> {
         }
     })
 }
+
+/// Returns an expression that deletes the listed children of `__locked` and then `row`, if `nested` lists children.
+///
+/// SeaORM's own delete follows every relation, including those to the rows of other aggregates.
+pub(super) fn delete_listed(aggregate: &Aggregate) -> Option<TokenStream> {
+    let Aggregate { module, krate, .. } = aggregate;
+    let children = &aggregate.nested.as_ref().filter(|nested| !nested.children.is_empty())?.children;
+    let fields = children.iter().map(|(child, _)| child);
+    Some(quote!({
+        let stored = <Self::SavedModel as ::core::convert::From<Self::Model>>::from(__locked);
+        let mut stored = <Self::Row as ::core::convert::From<Self::SavedModel>>::from(stored);
+        #(#krate::__private::Children::remove_all(&mut stored.#fields);)*
+        stored.save(conn).await?;
+        let row = <#module ActiveModel as ::core::convert::From<Self::Row>>::from(row);
+        #krate::__private::ActiveModelTrait::delete(row, conn).await?
+    }))
+}

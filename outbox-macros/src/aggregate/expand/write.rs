@@ -3,7 +3,10 @@
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
 
-use super::super::check::{Aggregate, Version};
+use super::{
+    super::check::{Aggregate, Version},
+    nested,
+};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let krate = &aggregate.krate;
@@ -90,10 +93,12 @@ fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
         let row: Self::Row = ::core::convert::From::from(::core::clone::Clone::clone(&saved));
         ::core::result::Result::Ok((row, saved))
     };
+    let delete_rows = nested::delete_listed(aggregate).unwrap_or_else(|| quote!(row.delete(conn).await?));
     let delete = quote! {
-        #krate::__private::lock_row(&row, version_check, tx).await?;
+        let __locked = #krate::__private::lock_row(&row, version_check, tx).await?;
         let hooks = #krate::__private::HookConnection::new(tx);
-        let deleted = row.delete(&#krate::__private::NoSavepoints::new(&hooks)).await?.rows_affected;
+        let conn = &#krate::__private::NoSavepoints::new(&hooks);
+        let deleted = #delete_rows.rows_affected;
         hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
     };
