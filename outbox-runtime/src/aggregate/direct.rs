@@ -95,7 +95,7 @@ pub(super) async fn insert_all<A: Aggregate>(
 
 /// Converts a stored model to the row that its root holds after a save.
 pub(super) fn to_row<A: Aggregate>(model: &A::Model) -> A::Row {
-    A::from(model.clone()).__parts().0.clone()
+    A::from(A::SavedModel::from(model.clone())).__parts().0.clone()
 }
 
 fn all_columns<A: Aggregate>() -> impl Iterator<Item = Expr> {

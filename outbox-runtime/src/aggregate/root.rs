@@ -23,7 +23,7 @@ use crate::{
 )]
 #[doc(alias("aggregate root", "AggregateRoot", "raise", "register_event", "add_domain_event"))]
 #[doc(alias("schedule", "delayed message"))]
-pub trait Aggregate: From<Self::Model> + Sized + Send + Sync + 'static {
+pub trait Aggregate: From<Self::SavedModel> + Sized + Send + Sync + 'static {
     /// The aggregate's type, stored in every outbox row.
     const NAME: &'static str;
     /// The aggregate's original name, which identifies its sequences across renames, or `outbox.shared.<name>`.
@@ -47,7 +47,7 @@ pub trait Aggregate: From<Self::Model> + Sized + Send + Sync + 'static {
     fn __parts_mut(&mut self) -> (&mut Self::Row, &mut RootState<Self::SavedModel>);
     #[doc(hidden)]
     fn __load<C: ConnectionTrait>(model: Self::Model, _: &C) -> LoadFuture<'_, Self> {
-        Box::pin(std::future::ready(Ok(Some(Self::from(model)))))
+        Box::pin(std::future::ready(Ok(Some(Self::from(Self::SavedModel::from(model))))))
     }
     #[doc(hidden)]
     fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {

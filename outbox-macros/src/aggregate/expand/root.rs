@@ -106,7 +106,8 @@ fn from_impls(aggregate: &Aggregate) -> TokenStream {
         }
     };
     let from_saved = impl_from(saved_type(aggregate), quote!(::core::convert::Into::into(model)));
-    let from_childless = aggregate.nested.is_some().then(|| {
+    // Listed children would appear to be missing, and `replace_all` would then delete them.
+    let from_childless = aggregate.nested.as_ref().is_some_and(|nested| nested.children.is_empty()).then(|| {
         let active_model = quote!(<#module ActiveModel as ::core::convert::From<#module Model>>::from(model));
         impl_from(quote!(#module Model), quote!(::core::convert::Into::into(#active_model)))
     });
