@@ -103,6 +103,27 @@ pub enum SaveError {
         /// The aggregate's name.
         aggregate: &'static str,
     },
+    /// The root was created without the children that `replace_all` would delete. Use `load`.
+    #[error("cannot replace `{relation}` of aggregate `{aggregate}`: the root was created without them; use `load`")]
+    #[non_exhaustive]
+    ChildrenNotLoaded {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The relation, as listed in `nested(…)`.
+        relation: &'static str,
+    },
+    /// SeaORM ignored a relation that is listed in `nested(…)`, so the save was rolled back.
+    #[error(
+        "SeaORM does not save `{relation}` of aggregate `{aggregate}`; a child relation must be the only one to its \
+         entity and have no `relation_enum`"
+    )]
+    #[non_exhaustive]
+    UnsupportedRelation {
+        /// The aggregate's name.
+        aggregate: &'static str,
+        /// The relation, as listed in `nested(…)`.
+        relation: &'static str,
+    },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.
     #[error("aggregate `{aggregate}` was already saved in a transaction that may have rolled back; reload it")]
     #[non_exhaustive]

@@ -1,6 +1,7 @@
 //! Aggregate roots, which buffer emitted events and save them in the same transaction as their row.
 
 mod append;
+mod children;
 mod connection;
 mod direct;
 mod error;
@@ -28,14 +29,17 @@ pub use transact::{FromTxError, TxPolicy, transact};
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {
+    pub use sea_orm::ActiveModelAction;
+
     pub use super::{
+        children::{Children, Contents, Relations, check_saved},
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
-        root::{LoadFuture, RootState},
+        root::{LoadFuture, RootState, record_unloaded},
         root_row::{RootRow, WithoutEvents},
         row::{
-            Children, DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row,
-            lock_row, next_version, require_dense_entity, write_row,
+            DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
+            next_version, require_dense_entity, write_row,
         },
         save::{delete, save},
     };

@@ -7,6 +7,7 @@ use sea_orm::{ActiveModelTrait, ConnectionTrait, DbErr, EntityTrait, ModelTrait}
 use uuid::Uuid;
 
 use super::{
+    children::{Contents, Relations},
     pending::PendingEvent,
     row::{VersionCheck, Write, WriteError},
 };
@@ -50,6 +51,10 @@ pub trait Aggregate: From<Self::SavedModel> + Sized + Send + Sync + 'static {
         Box::pin(std::future::ready(Ok(Some(Self::from(Self::SavedModel::from(model))))))
     }
     #[doc(hidden)]
+    fn __relations(_: &Self::Row) -> Relations {
+        Vec::new()
+    }
+    #[doc(hidden)]
     fn __advance_version(_: &mut Self::Row, _: Write) -> Result<VersionCheck, WriteError> {
         Ok(None)
     }
@@ -63,6 +68,14 @@ pub trait Aggregate: From<Self::SavedModel> + Sized + Send + Sync + 'static {
     fn __delete(row: Self::Row, tx: ConnectionRef<'_>) -> impl Future<Output = Result<u64, WriteError>> + Send;
 }
 
+/// Records which listed relations a root lacks when it is created, because `replace_all` erases that fact.
+pub fn record_unloaded<A: Aggregate>(mut root: A) -> A {
+    let (row, state) = root.__parts_mut();
+    let unloaded = A::__relations(row).into_iter().filter(|(_, contents)| *contents == Contents::Unloaded);
+    state.unloaded = unloaded.map(|(name, _)| name).collect();
+    root
+}
+
 /// A future that reads the children of a row and returns the root.
 pub type LoadFuture<'a, A> = Pin<Box<dyn Future<Output = Result<Option<A>, DbErr>> + Send + 'a>>;
 
@@ -74,6 +87,8 @@ pub struct RootState<M> {
     /// Whether a save was attempted since the last `emit`. Suppresses the warning on drop.
     save_attempted: bool,
     pending: Vec<PendingEvent<M>>,
+    /// The listed relations that were not loaded when the root was created.
+    pub(super) unloaded: Vec<&'static str>,
 }
 
 /// Whether a root's row exists in the database.
@@ -106,7 +121,13 @@ impl<M> RootState<M> {
     }
 
     fn new(row_status: RowStatus) -> Self {
-        Self { row_status, commit_status: CommitStatus::Committed, save_attempted: false, pending: Vec::new() }
+        Self {
+            row_status,
+            commit_status: CommitStatus::Committed,
+            save_attempted: false,
+            pending: Vec::new(),
+            unloaded: Vec::new(),
+        }
     }
 
     /// Returns the unsaved events in the order they were emitted.
@@ -185,6 +206,7 @@ impl<M> Clone for RootState<M> {
             commit_status: self.commit_status.clone(),
             save_attempted: self.save_attempted,
             pending: self.pending.clone(),
+            unloaded: self.unloaded.clone(),
         }
     }
 }

@@ -2,9 +2,9 @@
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
 use sea_orm::{
-    ActiveBelongsTo, ActiveHasMany, ActiveHasOne, ActiveModelBehavior, ActiveModelTrait, ActiveValue,
-    BelongsToCardinality, ConnectionTrait as _, DbBackend, DbErr, EntityTrait, IntoActiveModel, Iterable as _,
-    PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _, Value,
+    ActiveModelBehavior, ActiveModelTrait, ActiveValue, ConnectionTrait as _, DbBackend, DbErr, EntityTrait,
+    IntoActiveModel, Iterable as _, PrimaryKeyToColumn as _, PrimaryKeyTrait, QueryFilter as _, QuerySelect as _,
+    Value,
     sea_query::{FromValueTuple, LockType, SimpleExpr, ValueTuple},
 };
 
@@ -41,6 +41,8 @@ pub enum WriteError {
     },
     /// The version column is not set or would overflow.
     Version,
+    /// SeaORM ignored the relation with this name.
+    UnsupportedRelation(&'static str),
 }
 
 impl From<DbErr> for WriteError {
@@ -177,28 +179,6 @@ pub async fn lock_row<R: ActiveModelTrait>(
     let versioned = version_check.is_some();
     let model = select_for_update::<R::Entity>(row.get_primary_key_value(), version_check, tx).await?;
     model.ok_or_else(|| no_match_error(versioned, false))
-}
-
-/// A relation field that is listed in `nested(…)`.
-pub trait Children {
-    /// Makes the next save of the parent remove the related rows that it owns.
-    fn remove_all(&mut self);
-}
-
-impl<E: EntityTrait> Children for ActiveHasMany<E> {
-    fn remove_all(&mut self) {
-        *self = Self::Replace(Vec::new());
-    }
-}
-
-impl<E: EntityTrait> Children for ActiveHasOne<E> {
-    fn remove_all(&mut self) {
-        *self = Self::Set(None);
-    }
-}
-
-impl<T: BelongsToCardinality> Children for ActiveBelongsTo<T> {
-    fn remove_all(&mut self) {}
 }
 
 /// The `RelatedEntity` enum of an entity in SeaORM's dense format.

@@ -7,6 +7,7 @@ use tracing::Instrument as _;
 use uuid::Uuid;
 
 use super::{
+    children::Contents,
     connection::{OutboxConnection, sealed::ConnectionKind},
     direct,
     error::SaveError,
@@ -110,6 +111,7 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
         return Ok(Vec::new());
     }
     let writes = roots.iter_mut().map(|root| prepare(root, db)).collect::<Result<Vec<_>, _>>()?;
+    roots.iter().try_for_each(check_replacements::<A>)?;
     let events = EventIds::of(roots);
     let shared: &[A] = roots;
     let writes = &writes;
@@ -220,6 +222,17 @@ fn prepare<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> Result<Wr
         Some(RowStatus::Deleted) => Err(SaveError::Deleted { aggregate: A::NAME }),
         None => Err(SaveError::Spent { aggregate: A::NAME }),
     }
+}
+
+/// Fails if the save would delete children that the root never held.
+fn check_replacements<A: Aggregate>(root: &A) -> Result<(), SaveError> {
+    let (row, state) = root.__parts();
+    for (relation, contents) in A::__relations(row) {
+        if contents == Contents::Replacement && state.unloaded.contains(&relation) {
+            return Err(SaveError::ChildrenNotLoaded { aggregate: A::NAME, relation });
+        }
+    }
+    Ok(())
 }
 
 /// Writes all rows in key order, then appends all events. Returns the results in the order of `roots`.

@@ -66,6 +66,7 @@ impl SaveFailure {
             }
             WriteError::Conflict { hook_ran_sql } => (SaveError::Conflict { aggregate }, wrote || hook_ran_sql),
             WriteError::Version => (SaveError::Version { aggregate }, wrote),
+            WriteError::UnsupportedRelation(relation) => (SaveError::UnsupportedRelation { aggregate, relation }, true),
             // The error may come from a hook that ran after the row was written.
             WriteError::Db(source) => (SaveError::Db { aggregate, source }, true),
         };

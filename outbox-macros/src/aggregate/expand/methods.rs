@@ -17,10 +17,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             ///
             /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
             #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
-                Self {
+                #krate::__private::record_unloaded(Self {
                     __outbox_row: #krate::__private::RootRow::new(row.into()),
                     __outbox_state: #krate::__private::RootState::fresh(),
-                }
+                })
             }
 
             /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.

@@ -14,6 +14,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let from_impls = from_impls(aggregate);
     let write = write::expand(aggregate);
     let load = nested::load(aggregate);
+    let relations = nested::relations(aggregate);
     let descriptor = descriptor(aggregate);
     quote! {
         #(#attributes)*
@@ -60,6 +61,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
                 (&mut *self.__outbox_row, &mut self.__outbox_state)
             }
             #load
+            #relations
             #write
         }
 
@@ -97,10 +99,10 @@ fn from_impls(aggregate: &Aggregate) -> TokenStream {
             #[automatically_derived]
             impl ::core::convert::From<#source> for #root {
                 fn from(model: #source) -> Self {
-                    Self {
+                    #krate::__private::record_unloaded(Self {
                         __outbox_row: #krate::__private::RootRow::new(#row),
                         __outbox_state: #krate::__private::RootState::loaded(),
-                    }
+                    })
                 }
             }
         }

@@ -78,15 +78,15 @@ fn versioned_items(aggregate: &Aggregate, version: &Version) -> (TokenStream, To
 /// Returns the bodies of `__write` and `__delete`, which lock the root's row before they access a child.
 fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
     let krate = &aggregate.krate;
+    let (insert, update) = (nested::insert(aggregate), nested::update(aggregate));
     let write = quote! {
         let hooks = #krate::__private::HookConnection::new(tx);
         let conn = &#krate::__private::NoSavepoints::new(&hooks);
         let saved: Self::SavedModel = match write {
-            #krate::__private::Write::Insert => row.insert(conn).await?,
+            #krate::__private::Write::Insert => #insert,
             #krate::__private::Write::Update => {
                 #krate::__private::lock_row(&row, version_check, tx).await?;
-                // `update` fails on new child rows, whereas `save` inserts them.
-                ::core::convert::TryFrom::try_from(row.save(conn).await?)?
+                #update
             }
         };
         hooks.check_usable().await?;
