@@ -100,34 +100,46 @@ impl ConnectionTrait for HookConnection<'_> {
 /// rolled back as a whole. They are also harmful: if creating one fails, the driver rolls back one level too many and
 /// later statements run in autocommit mode.
 #[derive(Clone, Copy, Debug)]
-pub struct NoSavepoints<'t>(&'t HookConnection<'t>);
+pub struct NoSavepoints<'t> {
+    tx: &'t HookConnection<'t>,
+    reads_latest: bool,
+}
 
 impl<'t> NoSavepoints<'t> {
-    /// Wraps `tx`, which runs all statements.
-    pub fn new(tx: &'t HookConnection<'t>) -> Self {
-        Self(tx)
+    /// Wraps `tx`, which runs all statements. Set `reads_latest` if no version proves that its snapshot is current.
+    pub fn new(tx: &'t HookConnection<'t>, reads_latest: bool) -> Self {
+        Self { tx, reads_latest }
+    }
+
+    /// Makes SeaORM's query for the children to delete bypass MySQL's snapshot.
+    ///
+    /// Hooks share the connection, so this only changes a join that ends with a parameter and thus has no lock clause.
+    fn latest(self, query: Statement) -> Statement {
+        let sql = query.sql.trim_end_matches(')');
+        let is_related = sql.starts_with("SELECT `") && sql.contains(" INNER JOIN ") && sql.ends_with('?');
+        if self.reads_latest && is_related { bypass_snapshot(query) } else { query }
     }
 }
 
 #[async_trait]
 impl ConnectionTrait for NoSavepoints<'_> {
     fn get_database_backend(&self) -> DbBackend {
-        self.0.get_database_backend()
+        self.tx.get_database_backend()
     }
     async fn execute_raw(&self, statement: Statement) -> Result<ExecResult, DbErr> {
-        self.0.execute_raw(statement).await
+        self.tx.execute_raw(statement).await
     }
     async fn execute_unprepared(&self, sql: &str) -> Result<ExecResult, DbErr> {
-        self.0.execute_unprepared(sql).await
+        self.tx.execute_unprepared(sql).await
     }
     async fn query_one_raw(&self, statement: Statement) -> Result<Option<QueryResult>, DbErr> {
-        self.0.query_one_raw(statement).await
+        self.tx.query_one_raw(self.latest(statement)).await
     }
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
-        self.0.query_all_raw(statement).await
+        self.tx.query_all_raw(self.latest(statement)).await
     }
     fn support_returning(&self) -> bool {
-        self.0.support_returning()
+        self.tx.support_returning()
     }
 }
 
@@ -179,4 +191,12 @@ impl TransactionTrait for NoSavepoints<'_> {
     {
         self.transaction(callback).await
     }
+}
+
+/// Turns a `SELECT` into a locking read on MySQL, which returns the latest rows.
+pub(super) fn bypass_snapshot(mut select: Statement) -> Statement {
+    if select.db_backend == DbBackend::MySql {
+        select.sql.push_str(" LOCK IN SHARE MODE");
+    }
+    select
 }

@@ -11,6 +11,7 @@ use sea_orm::{
 use super::{
     connection::{OutboxConnection, OutboxTransaction, sealed::ConnectionKind},
     error::LoadError,
+    hook_connection::bypass_snapshot,
     key, locks,
     root::Aggregate,
 };
@@ -125,11 +126,4 @@ impl<C: ConnectionTrait> ConnectionTrait for LatestRows<'_, C> {
     async fn query_all_raw(&self, statement: Statement) -> Result<Vec<QueryResult>, DbErr> {
         self.0.query_all_raw(bypass_snapshot(statement)).await
     }
-}
-
-fn bypass_snapshot(mut select: Statement) -> Statement {
-    if select.db_backend == DbBackend::MySql {
-        select.sql.push_str(" LOCK IN SHARE MODE");
-    }
-    select
 }

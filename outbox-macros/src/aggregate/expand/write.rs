@@ -79,9 +79,11 @@ fn versioned_items(aggregate: &Aggregate, version: &Version) -> (TokenStream, To
 fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
     let krate = &aggregate.krate;
     let (insert, update) = (nested::insert(aggregate), nested::update(aggregate));
+    let is_unversioned = aggregate.version.is_none();
+    let reads_latest = if is_unversioned { quote!(write == #krate::__private::Write::Update) } else { quote!(false) };
     let write = quote! {
         let hooks = #krate::__private::HookConnection::new(tx);
-        let conn = &#krate::__private::NoSavepoints::new(&hooks);
+        let conn = &#krate::__private::NoSavepoints::new(&hooks, #reads_latest);
         let saved: Self::SavedModel = match write {
             #krate::__private::Write::Insert => #insert,
             #krate::__private::Write::Update => {
@@ -97,7 +99,7 @@ fn nested_bodies(aggregate: &Aggregate) -> (TokenStream, TokenStream) {
     let delete = quote! {
         let __locked = #krate::__private::lock_row(&row, version_check, tx).await?;
         let hooks = #krate::__private::HookConnection::new(tx);
-        let conn = &#krate::__private::NoSavepoints::new(&hooks);
+        let conn = &#krate::__private::NoSavepoints::new(&hooks, #is_unversioned);
         let deleted = #delete_rows.rows_affected;
         hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
