@@ -1,6 +1,6 @@
 //! Starts, supervises and stops relays, consumers and notifiers as a group.
 
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
@@ -176,12 +176,17 @@ impl<T: Transport> ServiceBuilder<T> {
     }
 
     /// Adds a consumer with the handlers and options that `configure` sets. See [`Consumer::builder`] for the
-    /// requirements on `name`.
+    /// requirements on `name`. [`start`](Self::start) fails if the name is repeated.
     pub fn consumer(mut self, name: &str, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> Self {
         let consumer = configure(Consumer::builder(self.db.clone(), name));
-        match self.transport.source(name) {
+        let source = if self.components.names.insert(name.to_owned()) {
+            self.transport.source(name).map_err(ServiceError::Transport)
+        } else {
+            Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) })
+        };
+        match source {
             Ok(source) => self.components.consumers.push(consumer.into_task(source)),
-            Err(error) => self.components.transport_error = self.components.transport_error.take().or(Some(error)),
+            Err(error) => self.components.error = self.components.error.take().or(Some(error)),
         }
         self
     }
@@ -243,8 +248,10 @@ struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
     notifiers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
-    /// The first error from creating a source.
-    transport_error: Option<BoxError>,
+    /// The consumers on the service's own database and transport. Only these must have different names.
+    names: HashSet<String>,
+    /// The first error from adding a consumer.
+    error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
     connected: CancellationToken,
 }
@@ -255,8 +262,8 @@ impl Components {
     }
 
     async fn start(self) -> Result<Service, ServiceError> {
-        if let Some(error) = self.transport_error {
-            return Err(ServiceError::Transport(error));
+        if let Some(error) = self.error {
+            return Err(error);
         }
         if self.consumers.is_empty() {
             self.connected.cancel();

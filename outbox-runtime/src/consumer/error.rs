@@ -40,6 +40,13 @@ pub enum ConsumerError {
     Ended(#[source] tokio::task::JoinError),
 }
 
+impl ConsumerError {
+    /// Consumers with one name share an inbox, so each event would reach the handlers of only one of them.
+    pub(crate) fn repeated_name(name: &str) -> Self {
+        Self::InvalidConfig(format!("consumer `{name}` was added twice; rename one, or combine their handlers"))
+    }
+}
+
 /// Suggests migrating unless the cause names its own remedy.
 fn remedy(error: &StoreError) -> &'static str {
     if matches!(error, StoreError::SchemaVersion { .. } | StoreError::Setting { .. })

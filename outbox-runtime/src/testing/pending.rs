@@ -1,5 +1,7 @@
 //! Delivers pending events to consumers without a relay or a broker.
 
+use std::collections::HashSet;
+
 use sea_orm::DatabaseConnection;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -45,7 +47,11 @@ pub async fn deliver_pending(
 ) -> Result<usize, DeliverError> {
     let consumers = consumers.into_iter().map(|consumer| consumer.into_replay(CancellationToken::new()));
     let consumers = consumers.collect::<Result<Vec<_>, _>>()?;
+    let mut names = HashSet::new();
     for consumer in &consumers {
+        if !names.insert(consumer.name()) {
+            return Err(ConsumerError::repeated_name(consumer.name()).into());
+        }
         if let Err(Halt::Fatal(error)) = consumer.initialize().await {
             return Err(error.into());
         }
