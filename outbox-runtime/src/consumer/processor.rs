@@ -163,9 +163,8 @@ impl Processor {
 
     async fn run_transaction(&self, item: &WorkItem, prior: &PriorAttempt) -> Result<Outcome, Aborted> {
         let db = &self.instance.db;
-        let (options, allows_calls) = (default_options(db), self.calls_procedures.load(Ordering::Relaxed));
-        let opened = if allows_calls { Tx::open(db, options).await } else { Tx::open_without_calls(db, options).await };
-        let tx = match opened {
+        let allows_calls = self.calls_procedures.load(Ordering::Relaxed);
+        let tx = match Tx::open_without_calls(db, default_options(db)).await {
             Ok(tx) => tx,
             Err(error) => {
                 let is_transient = error.is_transient(db);
@@ -237,6 +236,7 @@ impl Processor {
     async fn record_and_handle(&self, tx: &Tx, ready: &ReadyEvent, prior: &PriorAttempt) -> Result<Outcome, Rollback> {
         let inbox = InboxTx::new(&self.instance, tx);
         if self.calls_procedures.load(Ordering::Relaxed) && inbox.quarantine_provisionally(ready).await? {
+            tx.allow_calls();
             let mut outcome = self.handle_ready(tx, ready, prior, false).await?;
             // The commit reports a transaction that is already known to have failed.
             if let Outcome::Applied { more_due, .. } | Outcome::Ignored { more_due, .. } = &mut outcome

@@ -108,9 +108,9 @@ impl TransactionGuard {
         self
     }
 
-    /// Makes procedure calls fail on MySQL, because a procedure can commit.
-    pub(super) fn refuse_calls(&self) {
-        self.top_level.refuses_calls.store(true, Ordering::Release);
+    /// Sets whether procedure calls fail on MySQL, where a procedure can commit.
+    pub(super) fn refuse_calls(&self, refuses: bool) {
+        self.top_level.refuses_calls.store(refuses, Ordering::Release);
     }
 
     /// Returns whether a MySQL procedure was refused, or may have ended the transaction. It then cannot commit.

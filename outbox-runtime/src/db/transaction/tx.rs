@@ -197,8 +197,13 @@ impl Tx {
         options: TransactionOptions,
     ) -> Result<Self, TxError> {
         let tx = Self::open(db, options).await?;
-        tx.inner.refuse_calls();
+        tx.inner.refuse_calls(true);
         Ok(tx)
+    }
+
+    /// Lifts the restriction of [`Tx::open_without_calls`], once an early commit would be safe.
+    pub(crate) fn allow_calls(&self) {
+        self.inner.refuse_calls(false);
     }
 
     /// Commits and runs the commit callback. Rolls back instead if [`Tx::check_committable`] fails.
