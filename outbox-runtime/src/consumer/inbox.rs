@@ -39,6 +39,10 @@ use crate::{
 
 const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
 
+/// The error of a [provisional quarantine](InboxTx::quarantine_provisionally).
+pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler's transaction, so only part of its \
+                                              work is stored; remove the commit and undo that work before you retry";
+
 /// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
 const BLOCKED_BY_REBUILD: ParkState =
     ParkState { reason: ParkReason::BehindParked, attempts: 0, retry_after: Some(Duration::ZERO), error: None };
@@ -198,10 +202,8 @@ impl<'a> InboxTx<'a> {
         if store.processed.contains(tx, event_id).await? {
             return Ok(false);
         }
-        let error = "a procedure committed the handler's transaction, so only part of its work is stored; remove the \
-                     commit and undo that work before you retry";
-        let reason = ParkReason::Quarantined;
-        let state = ParkState { reason, attempts: ready.attempt, retry_after: None, error: Some(error.into()) };
+        let (reason, error) = (ParkReason::Quarantined, Some(PROCEDURE_COMMITTED.to_owned()));
+        let state = ParkState { reason, attempts: ready.attempt, retry_after: None, error };
         if !store.parked.update(tx, event_id, &state).await? {
             self.park(&ready.event, state).await?;
         }

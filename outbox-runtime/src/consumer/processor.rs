@@ -18,7 +18,7 @@ use super::{
     delivery::Delivery,
     effects::EffectContext,
     handler::{Decoder, EffectMode, Handlers},
-    inbox::{InboxTx, ParkedRetry, Plan, ReadyEvent, Recorded},
+    inbox::{InboxTx, PROCEDURE_COMMITTED, ParkedRetry, Plan, ReadyEvent, Recorded},
     instance::Instance,
     ordering,
     retry::{ProcessError, Retry},
@@ -28,9 +28,10 @@ use super::{
     },
 };
 use crate::{
-    db::{PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
+    db::{ConnectionRef, PROBE, Session, StoreError, Tx, TxError, default_options, is_outage},
     event::{DecodeError, Envelope, SKIPPED_EVENT},
     fault::{FaultPoint, reach},
+    store::inbox::ParkReason,
     telemetry::{chain, span},
 };
 
@@ -172,13 +173,19 @@ impl Processor {
             }
         };
         let plan = InboxTx::new(&self.instance, &tx).plan(item, prior).await;
+        let attempted = match &plan {
+            Ok(Plan::Apply(ready)) => Some((Arc::clone(&ready.event), ready.attempt, true)),
+            Ok(Plan::Retry(retry)) => Some((Arc::clone(&retry.ready.event), retry.ready.attempt, false)),
+            _ => None,
+        };
         let result = match plan {
             Ok(Plan::Commit(outcome)) => Ok(outcome),
             Ok(Plan::Apply(ready)) => self.apply(&tx, &ready, prior).await,
             Ok(Plan::Retry(retry)) => self.retry_parked(&tx, retry, prior).await,
             Err(error) => Err(Rollback::Error(error)),
         };
-        if !allows_calls && tx.has_failed_call() {
+        let has_failed_call = tx.has_failed_call();
+        if !allows_calls && has_failed_call {
             self.calls_procedures.store(true, Ordering::Relaxed);
             tx.mark_transient();
         }
@@ -195,7 +202,22 @@ impl Processor {
                 reason
             }
         };
+        if has_failed_call
+            && let Some((event, attempt, is_new)) = attempted
+            && let Some(outcome) = Box::pin(self.committed_quarantine(AttemptInfo::new(&event, attempt), is_new)).await
+        {
+            return Ok(outcome);
+        }
         Err(Aborted { reason, is_transient })
+    }
+
+    /// Returns the outcome to report if a procedure has committed the provisional quarantine of this attempt.
+    async fn committed_quarantine(&self, info: AttemptInfo, is_new: bool) -> Option<Outcome> {
+        let pool = ConnectionRef::pool(&self.instance.db);
+        let entry = self.instance.store.parked.get(&pool, info.event_id).await.ok().flatten()?;
+        let (reason, error) = (ParkReason::Quarantined, Some(PROCEDURE_COMMITTED.to_owned()));
+        let is_committed = entry.reason == Some(reason) && entry.attempts == info.attempt;
+        is_committed.then_some(Outcome::Parked { info, reason, is_new, is_failure: true, error })
     }
 
     /// Applies a parked event in a savepoint, so that a failure can be recorded before the position lock is released.

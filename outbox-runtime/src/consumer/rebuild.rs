@@ -40,7 +40,7 @@ pub(crate) enum ReplayOutcome {
     /// Another rebuild has taken over the consumer.
     Superseded,
     Undecodable(DecodeError),
-    /// A handler failed, or the database rejected a statement.
+    /// A handler failed, or the database rejected a statement. If a procedure committed, the event is quarantined.
     Failed(BoxError),
 }
 
@@ -152,6 +152,9 @@ impl ReplayConsumer {
         };
         instance.status.record_without_lag(&outcome);
         Ok(match outcome {
+            Outcome::Parked { error: Some(error), .. } if stop_on.failed && error == inbox::PROCEDURE_COMMITTED => {
+                ReplayOutcome::Failed(error.into())
+            }
             Outcome::Parked { is_failure: true, error, .. } => ReplayOutcome::Parked(error.unwrap_or_default()),
             Outcome::Stale => ReplayOutcome::Stale,
             Outcome::MissingPredecessor(sequence) => ReplayOutcome::MissingPredecessor(sequence),
