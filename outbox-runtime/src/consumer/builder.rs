@@ -441,7 +441,7 @@ impl ConsumerBuilder {
     ///
     /// It runs once for each attempt of an event that a handler accepts, in the event's transaction and within the
     /// [`handler_timeout`](Self::handler_timeout). Its errors count as handler errors. It does not wrap decoding,
-    /// [`effects`](Self::effects) closures or sagas, and does not resume after a handler panics or times out.
+    /// [`effects`](Self::effects) closures, sagas or reconcilers, and does not resume after a panic or timeout.
     ///
     /// ```
     /// use std::time::Instant;
