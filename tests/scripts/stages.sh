@@ -21,6 +21,8 @@ EXTENDED+=' | test(/^relay::(backpressure|config|failure|failure_isolation|missi
 EXTENDED+=' | test(/^relay::(progress|regression|routing)::.*::mariadb$/)'
 # High-volume tests that the default tier runs on SQLite only.
 EXTENDED+=' | test(/^(replay::publisher::v7_one_bad_row|relay::backpressure::scheduled_burst).*::(postgres|mariadb)$/)'
+# Searches thousands of seeds, which takes two minutes.
+EXTENDED+=' | test(=relay::simulation::removing_a_rule_violates_an_invariant)'
 # Tests that wait for long timeouts or start several servers.
 EXTENDED+=' | test(/^(drill::clock_skew|end_to_end::failover|relay::idle)::|^relay::frozen::frozen_repair/)'
 EXTENDED+=' | test(/^(notify::cdc::reader_never_releases|consumer::outage::outage_does_not_consume)/)'
