@@ -149,10 +149,10 @@ each_database! {
                 pass_tx.send_replace(progress.pass);
             },
         );
-        let (id, stop_handle) = (replay.id(), replay.stop_handle());
-        let running = tokio::spawn(replay.run());
+        let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
+        let running = tokio::spawn(replay.run_until(stopped));
         tokio::time::timeout(Duration::from_mins(1), passes.wait_for(|pass| *pass >= 2)).await.unwrap().unwrap();
-        stop_handle.stop();
+        stop.send(()).unwrap();
         assert!(running.await.unwrap().unwrap().was_stopped);
         db.run("DELETE FROM outbox_pending").await;
         delete(&db, ids[2], "= 5").await;

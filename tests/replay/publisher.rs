@@ -114,15 +114,15 @@ each_database! {
         publish_all(&db).await;
         let gated = Gated::new();
         let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
-        let (id, stop_handle) = (replay.id(), replay.stop_handle());
-        let running = tokio::spawn(replay.run());
+        let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
+        let running = tokio::spawn(replay.run_until(stopped));
         // Block the replay in its second page.
         gated.let_through(255);
         tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(256)).await.unwrap();
         let concurrent = Replay::resume(db.conn.clone(), id, Recorder::new()).run().await;
         assert!(matches!(concurrent, Err(ReplayError::AlreadyRunning(_))), "{concurrent:?}");
         if db.kind == crate::support::Kind::MariaDb {
-            stop_handle.stop();
+            stop.send(()).unwrap();
             gated.let_through(1);
             assert!(running.await.unwrap().unwrap().was_stopped);
         } else {

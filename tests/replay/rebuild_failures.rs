@@ -106,11 +106,11 @@ each_database! {
         };
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(gated_handler.clone());
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook);
-        let (id, stop_handle) = (replay.id(), replay.stop_handle());
-        let running = tokio::spawn(replay.run());
+        let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
+        let running = tokio::spawn(replay.run_until(stopped));
         gate.wait_for_arrivals(1).await;
         if db.kind == Kind::MariaDb {
-            stop_handle.stop();
+            stop.send(()).unwrap();
             gate.open();
             assert!(within(running).await.unwrap().unwrap().was_stopped);
         } else {

@@ -81,7 +81,7 @@ pub(super) async fn run(
         writeln!(err, "Starting replay. If it is interrupted, continue with --resume {id}")
     };
     let bar = if total > 0 { ProgressBar::new(total) } else { ProgressBar::new_spinner() };
-    let (stop_handle, progress_bar) = (replay.stop_handle(), bar.clone());
+    let progress_bar = bar.clone();
     let (error_sender, mut errors) = tokio::sync::mpsc::unbounded_channel::<String>();
     let replay = replay.on_progress(move |progress| {
         progress_bar.set_position(progress.sent);
@@ -89,8 +89,7 @@ pub(super) async fn run(
             let _ = error_sender.send(error.clone());
         }
     });
-    let mut running = std::pin::pin!(replay.run());
-    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut running = std::pin::pin!(replay.run_until(tokio::signal::ctrl_c()));
     let mut stall_timer = std::pin::pin!(tokio::time::sleep(STALL_WARNING_DELAY));
     let mut stall_checked = false;
     let outcome = loop {
@@ -99,11 +98,6 @@ pub(super) async fn run(
             Some(error) = errors.recv() => {
                 stall_checked = true;
                 let _ = bar.suspend(|| writeln!(err, "warning: {error}. Still retrying; press Ctrl-C to stop."));
-            }
-            // Wait for in-flight events, so that the replay can resume after them.
-            _ = &mut interrupted => {
-                stop_handle.stop();
-                break running.await;
             }
             () = &mut stall_timer, if !stall_checked => {
                 stall_checked = true;

@@ -260,16 +260,11 @@ impl<T: ReplayTarget> Replay<T> {
         self
     }
 
-    /// Returns a handle for stopping the replay gracefully.
-    pub fn stop_handle(&self) -> StopHandle {
-        StopHandle(self.shutdown.clone())
-    }
-
-    /// Runs the replay until it completes, fails or is stopped.
+    /// Runs the replay until it completes or fails.
     ///
     /// # Cancellation
     /// If the future is dropped, the replay can be resumed once its lease expires. On MariaDB, do not drop the future:
-    /// spawn it and use a [`StopHandle`].
+    /// use [`run_until`](Self::run_until).
     ///
     /// # Errors
     /// After most errors the replay can be resumed. The exceptions are [`ReplayError::NotFound`],
@@ -279,6 +274,23 @@ impl<T: ReplayTarget> Replay<T> {
     pub async fn run(self) -> Result<Outcome, ReplayError> {
         // Box the large future so that it does not inflate the caller's.
         Box::pin(self.run_inner()).await
+    }
+
+    /// Like [`run`](Self::run), but stops after the current event once `shutdown` completes. The replay can then be
+    /// resumed, and [`Outcome::was_stopped`] is set. If the replay ends first, `shutdown` is dropped.
+    ///
+    /// # Errors
+    /// Fails like [`run`](Self::run).
+    #[doc(alias("graceful shutdown", "stop"))]
+    pub async fn run_until<F: IntoFuture>(self, shutdown: F) -> Result<Outcome, ReplayError> {
+        let stop = self.shutdown.clone();
+        let mut running = Box::pin(self.run_inner());
+        tokio::select! {
+            biased;
+            _ = shutdown.into_future() => stop.cancel(),
+            result = &mut running => return result,
+        }
+        running.await
     }
 
     async fn run_inner(self) -> Result<Outcome, ReplayError> {
@@ -307,16 +319,5 @@ impl<T: ReplayTarget> Replay<T> {
 impl<T> fmt::Debug for Replay<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Replay").field("id", &self.id).finish_non_exhaustive()
-    }
-}
-
-/// A handle for stopping a replay, returned by [`Replay::stop_handle`]. Dropping it has no effect.
-#[derive(Clone, Debug)]
-pub struct StopHandle(CancellationToken);
-
-impl StopHandle {
-    /// Requests that the replay stop after the current event, without waiting for it. The replay can be resumed.
-    pub fn stop(&self) {
-        self.0.cancel();
     }
 }

@@ -43,7 +43,7 @@ mod sender;
 mod start;
 mod target;
 
-pub use builder::{Replay, StopHandle};
+pub use builder::Replay;
 pub use config::{Gaps, OnBadEvent};
 pub use error::ReplayError;
 pub use outcome::{Outcome, ReplayProgress, ReportedEvent};
