@@ -1,4 +1,4 @@
-//! Support for generated code. Not part of the public API.
+//! Support for generated code and for this repository's tests. Not part of the public API.
 #![allow(missing_docs)]
 
 use std::sync::Arc;
@@ -19,6 +19,29 @@ use crate::{
     event,
     event::{BoxError, DecodeError, Envelope, Payload, UpcastFrom},
 };
+
+/// Lets tests observe and stop a consumer during startup, before it has a handle.
+#[cfg(all(feature = "_database", feature = "testing"))]
+pub mod test_hooks {
+    use tokio::sync::watch;
+
+    use crate::{
+        consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
+        transport::Source,
+    };
+
+    pub fn consumer_status(consumer: &ConsumerBuilder) -> watch::Receiver<ConsumerStatus> {
+        consumer.subscribe()
+    }
+
+    pub async fn run_consumer_until<S: Source>(
+        consumer: ConsumerBuilder,
+        source: S,
+        shutdown: impl Future,
+    ) -> Result<(), ConsumerError> {
+        Box::pin(consumer.process(source, shutdown)).await
+    }
+}
 
 /// The payload of an old event version that no longer has a struct.
 pub type Json = serde_json::Value;

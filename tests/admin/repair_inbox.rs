@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use crate::{
     consumer::fixture::*,
-    support::{Kind, TestDb, database_server::DatabaseServer, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer, each_database},
 };
 
 /// Has the same event type as the ledger fixture's events.

@@ -33,7 +33,7 @@ use crate::{
         tally::Tally,
     },
     notify::cdc::eventually,
-    support::{Kind, TestDb, database::server_address, database_server::DatabaseServer},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, database::server_address, database_server::DatabaseServer},
 };
 
 struct Connector {

@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::fixture::{until, within},
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

@@ -12,7 +12,7 @@ use outbox_runtime::{
 use super::adapters::Nats;
 use crate::{
     consumer::fixture::{Added, event},
-    support::{TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb, each_database},
 };
 
 each_database! {

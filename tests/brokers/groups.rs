@@ -10,7 +10,7 @@ use outbox_runtime::{
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::fixture::{Added, event, until, within},
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 async fn accept(_: Added, _: Delivery, _: &Tx) -> Result<(), outbox_runtime::HandlerError> {

@@ -17,7 +17,7 @@ use crate::{
         fixture::{Added, add, event, make_ledger, within},
         shop::Gate,
     },
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// When the stopping instance acknowledges its last message, the server sends it the next one. The successor must

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use uuid::Uuid;
 
 use crate::support::{
+    ConsumerBuilderExt as _,
     broker_server::{Server, Software, tansu},
     signal::Signal,
 };

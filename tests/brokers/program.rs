@@ -10,7 +10,7 @@ use outbox_runtime::{
 use sea_orm::{ConnectOptions, ConnectionTrait as _, Database, DatabaseConnection};
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
-use crate::{drill::notify_parent, fixtures::order::OrderEvent};
+use crate::{drill::notify_parent, fixtures::order::OrderEvent, support::ConsumerBuilderExt as _};
 
 fn setting(name: &str) -> String {
     env::var(format!("OUTBOX_CHILD_{name}")).unwrap()

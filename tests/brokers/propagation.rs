@@ -15,7 +15,7 @@ use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Requires a single-threaded runtime, because the subscriber is thread-local.

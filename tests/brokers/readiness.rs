@@ -14,7 +14,7 @@ use crate::{
     consumer::fixture::{until, within},
     fixtures::order::{self, Order},
     support::{
-        Kind, TestDb,
+        ConsumerBuilderExt as _, Kind, TestDb,
         broker_server::{Server, Software},
     },
 };

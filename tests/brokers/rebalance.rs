@@ -17,7 +17,7 @@ use tokio::{
 use super::adapters::Kafka;
 use crate::{
     consumer::fixture::{Added, add, effects, event, make_ledger},
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 const AGGREGATES: i64 = 12;

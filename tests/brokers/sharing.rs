@@ -14,7 +14,7 @@ use tokio::{sync::watch, task::JoinSet, time::sleep};
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
 use crate::{
     consumer::fixture::{add, effects, event, make_ledger, within},
-    support::{Kind, TestDb, broker_server::Server},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, broker_server::Server},
 };
 
 /// Enough to use nearly every partition.

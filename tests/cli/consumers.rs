@@ -22,7 +22,7 @@ use crate::{
     fixtures::order::OrderEvent,
     relay::{age, fast_relay, save_orders},
     support::{
-        TestDb, each_database,
+        ConsumerBuilderExt as _, TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };

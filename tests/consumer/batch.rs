@@ -15,7 +15,7 @@ use sea_orm::{ConnectionTrait as _, Statement, TransactionTrait as _};
 use tokio::sync::{mpsc, oneshot};
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 type Log = Arc<Mutex<Vec<String>>>;
 

@@ -8,7 +8,7 @@ use sea_orm::{ConnectionTrait, TransactionTrait as _};
 use uuid::Uuid;
 
 use super::{fixture::*, shop::Gate};
-use crate::support::{Kind, TestDb, each_database, proxy::Wiretap};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database, proxy::Wiretap};
 
 each_database! {
     /// The parked event stays locked while its handler runs.

@@ -6,7 +6,7 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
 
 each_database! {
     async fn duplicate_is_applied_once(db: TestDb) {

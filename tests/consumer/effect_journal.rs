@@ -19,7 +19,7 @@ use super::{
 use crate::{
     relay::age,
     support::{
-        Kind, TestDb, each_database,
+        ConsumerBuilderExt as _, Kind, TestDb, each_database,
         gateway::{Gateway, Receipt},
     },
 };

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::fixture::*;
 use crate::support::{
-    TestDb, each_database,
+    ConsumerBuilderExt as _, TestDb, each_database,
     gateway::{Client, Fault, Gateway, Receipt},
 };
 

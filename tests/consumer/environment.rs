@@ -13,7 +13,7 @@ use tokio::{sync::watch, time::sleep};
 use super::fixture::*;
 use crate::{
     saga::fixture::{envelope, placed, saga},
-    support::{Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
 const SERVERS: [Kind; 2] = [Kind::Postgres, Kind::MariaDb];

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     cli::outbox::{outbox, outbox_ok},
-    support::{Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
 const BILLING: Target<'static> = Target::Consumer("billing");

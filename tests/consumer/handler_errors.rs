@@ -9,7 +9,7 @@ use outbox_runtime::{Consumer, Delivery, Envelope, EventSet, Tx, consumer::Unkno
 use sea_orm::{ConnectionTrait, TransactionSession, TransactionTrait};
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 /// An event type that only the upgraded consumer handles.
 #[derive(Debug)]

@@ -14,7 +14,7 @@ use sea_orm::TransactionTrait as _;
 use serde_json::json;
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 /// Belongs to no aggregate and no enum.
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]

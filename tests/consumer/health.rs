@@ -6,7 +6,7 @@ use outbox_runtime::{Consumer, Delivery, Health, Tx};
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, proxy::Wiretap};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
 fn has_reason(health: &Health, expected: &str) -> bool {
     health.reason.as_deref() == Some(expected)

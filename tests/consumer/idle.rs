@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use outbox_runtime::Consumer;
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, proxy::Wiretap};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, proxy::Wiretap};
 
 /// Each poll for due retries takes one statement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

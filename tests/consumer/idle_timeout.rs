@@ -13,7 +13,7 @@ use super::{
     fixture::*,
     shop::{book, booked, bookings, shop, unbook},
 };
-use crate::support::{Kind, TestDb};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb};
 
 /// Leaves `tx` idle until the server closes its connection. The next statement on `tx` fails.
 async fn idle_until_disconnected(db: &TestDb, tx: &Tx) -> Result<(), HandlerError> {

@@ -16,7 +16,7 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait as _;
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
 
 /// Deletes the position of an aggregate with a parked event, like a rebuild that finds none of its events in the log.
 async fn assert_resumes_from_parked_event(db: TestDb, batch: usize) {

@@ -11,7 +11,7 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
 
 #[test]
 fn bus_validates_consumer_names() {

@@ -10,7 +10,7 @@ use outbox_runtime::{
 use super::fixture::*;
 use crate::{
     relay::metrics::metric_counts,
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Uses a single-threaded runtime so that the thread-local recorder captures every metric.

@@ -16,7 +16,7 @@ use outbox_runtime::{
 use sea_orm::{ConnectionTrait as _, DatabaseConnection};
 
 use super::fixture::*;
-use crate::support::{TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, TestDb, each_database};
 
 fn ledger(db: DatabaseConnection, order: OrderPolicy) -> ConsumerBuilder {
     Consumer::builder(db, "billing").retries(fast_retries()).order(order).on(add::<1>)

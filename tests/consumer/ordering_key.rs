@@ -14,7 +14,7 @@ use super::{
     fixture::*,
     shop::{book, booked, publish, raise, shop, unbook},
 };
-use crate::support::{TestDb, each_database, publisher::Recorder};
+use crate::support::{ConsumerBuilderExt as _, TestDb, each_database, publisher::Recorder};
 
 const BILLING: Target<'static> = Target::Consumer("billing");
 const AUDIT: Audit<'static> = Audit::new("ada", "invalid");

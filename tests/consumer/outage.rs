@@ -15,7 +15,7 @@ use outbox_runtime::{
 use sea_orm::ConnectionTrait;
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 const TERMINATE_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
     WHERE datname = current_database() AND pid <> pg_backend_pid()";

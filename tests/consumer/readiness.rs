@@ -7,7 +7,7 @@ use sea_orm::ConnectionTrait as _;
 use tokio::time::timeout;
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 /// Spans two polls for parked events, which succeed and must not restore readiness.
 const TWO_POLLS: Duration = Duration::from_millis(2_500);

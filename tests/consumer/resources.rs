@@ -10,7 +10,7 @@ use sea_orm::{ConnectOptions, ConnectionTrait as _, Database};
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::{fixture::*, shop::Gate};
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 each_database! {
     /// First attempts fail, so that retries compete for connections too.

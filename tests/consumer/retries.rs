@@ -14,7 +14,7 @@ use sea_orm::DatabaseConnection;
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::{fixture::*, shop::Gate};
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 /// Spawns a consumer whose handler passes `gate` and then fails for every event of aggregate `a`.
 fn spawn_failing_consumer(

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 each_database! {
     async fn competing_instances_apply_each_event_once_in_order(db: TestDb) {

@@ -16,7 +16,7 @@ use super::{
     fixture::*,
     shop::{Change, Gate, shop, unbook},
 };
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 const LIMIT: Duration = Duration::from_millis(100);
 

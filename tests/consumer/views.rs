@@ -14,7 +14,7 @@ use super::fixture::*;
 use crate::{
     relay::long_lease_relay,
     support::{
-        TestDb, each_database,
+        ConsumerBuilderExt as _, TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };

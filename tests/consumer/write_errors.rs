@@ -7,7 +7,7 @@ use outbox_runtime::{
 };
 
 use super::fixture::*;
-use crate::support::{Kind, TestDb, each_database};
+use crate::support::{ConsumerBuilderExt as _, Kind, TestDb, each_database};
 
 each_database! {
     async fn nul_characters_survive_parking(db: TestDb) {

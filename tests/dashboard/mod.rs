@@ -18,7 +18,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     consumer::fixture::{Broker, event_of, until},
-    support::TestDb,
+    support::{ConsumerBuilderExt as _, TestDb},
 };
 
 const PAGES: [&str; 6] = ["overview", "events", "quarantine", "sagas", "catalogue", "audit"];

@@ -9,7 +9,7 @@ use crate::{
         order::{Order, OrderEvent},
     },
     relay::fast_relay,
-    support::{TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb, each_database},
 };
 
 each_database! {

@@ -17,7 +17,7 @@ use crate::{
         self,
         order::{Order, OrderEvent},
     },
-    support::{Kind, TestDb, database_server::DatabaseServer, network::Link},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, database_server::DatabaseServer, network::Link},
 };
 
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);

@@ -27,7 +27,7 @@ use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
     relay::{fast_relay, pending, save_orders},
-    support::{Failed, Kind, TestDb, drop_after, each_database},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, drop_after, each_database},
 };
 
 const AGGREGATES: usize = 10;

@@ -18,7 +18,7 @@ use crate::{
         payload::{Everything, Parcel, ParcelEvent},
     },
     relay::{fast_relay, insert_without_notification, long_lease_relay, pending},
-    support::{Failed, Kind, TestDb, pooler::Pooler, publisher::Recorder},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, pooler::Pooler, publisher::Recorder},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);

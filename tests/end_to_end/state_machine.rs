@@ -38,7 +38,7 @@ use crate::{
         order::{Order, OrderEvent},
     },
     relay::long_lease_relay,
-    support::{Failed, Kind, TestDb, publisher::Recorder},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, publisher::Recorder},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(30);

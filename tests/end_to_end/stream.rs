@@ -28,7 +28,7 @@ use crate::{
     },
     relay::fast_relay,
     support::{
-        Kind, TestDb, each_database,
+        ConsumerBuilderExt as _, Kind, TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };

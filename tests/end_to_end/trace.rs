@@ -19,7 +19,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    support::{Kind, TestDb},
+    support::{ConsumerBuilderExt as _, Kind, TestDb},
 };
 
 /// Rejects the first publish.

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use self::shapes::PassportShown;
 use crate::{
     consumer::fixture::{Broker, event_of, last_errors, until, within},
-    support::{Kind, TestDb, log::Logged},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, log::Logged},
 };
 
 #[path = "../ui/pass/redact.rs"]

@@ -9,7 +9,7 @@ use super::{fast_relay, long_lease_relay, pending};
 use crate::{
     fixtures,
     fixtures::order::{Order, OrderEvent},
-    support::{Failed, Kind, TestDb, each_database, publisher::Recorder},
+    support::{ConsumerBuilderExt as _, Failed, Kind, TestDb, each_database, publisher::Recorder},
 };
 
 const TIMEOUT: Duration = Duration::from_mins(1);

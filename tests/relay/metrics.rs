@@ -16,7 +16,7 @@ use crate::{
         policy::{HOUR, age, fast_cleanup, published_long_ago, relay_with_retention},
     },
     support::{
-        Kind, TestDb,
+        ConsumerBuilderExt as _, Kind, TestDb,
         publisher::{Failing, Recorder},
     },
 };

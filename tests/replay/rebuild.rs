@@ -21,7 +21,7 @@ use crate::{
         shop::{Change, Gate, book, booked, bookings, publish, raise, shop, unbook},
     },
     relay::{fast_relay, pending},
-    support::{Kind, TestDb, each_database, publisher::Recorder},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database, publisher::Recorder},
 };
 
 /// Starts the `billing` consumer and returns its broker and status receiver.

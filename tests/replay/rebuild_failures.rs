@@ -21,7 +21,7 @@ use crate::{
         fixture::{Broker, fast_retries, inbox_rows, parked, until, within},
         shop::{Change, Gate, book, booked, bookings, end_leases, publish, raise, shop, unbook},
     },
-    support::{Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
 macro_rules! billing {

@@ -14,7 +14,7 @@ use crate::{
         shop::{book, booked, bookings, publish, raise, shop, unbook},
     },
     relay::save_orders,
-    support::{Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
 macro_rules! billing {

@@ -11,7 +11,7 @@ use crate::{
         shop,
         shop::{Change, book, booked, bookings, shop},
     },
-    support::{TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb, each_database},
 };
 
 each_database! {

@@ -11,7 +11,7 @@ use outbox_runtime::{
 use crate::{
     consumer::fixture::*,
     relay::age,
-    support::{TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb, each_database},
 };
 
 const HOUR: Duration = Duration::from_hours(1);

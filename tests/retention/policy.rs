@@ -15,7 +15,7 @@ use crate::{
     fixtures::order::OrderEvent,
     relay::{fast_relay, pending, save_orders},
     support::{
-        TestDb, each_database,
+        ConsumerBuilderExt as _, TestDb, each_database,
         publisher::{Failing, Recorder},
     },
 };

@@ -18,7 +18,7 @@ use uuid::Uuid;
 
 use crate::{
     consumer::fixture::{Broker, fast_retries, until, within},
-    support::TestDb,
+    support::{ConsumerBuilderExt as _, TestDb},
 };
 
 pub const HOUR: Duration = Duration::from_hours(1);

@@ -26,7 +26,7 @@ use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, place
 use crate::{
     consumer::fixture::{Broker, until, within},
     relay::fast_relay,
-    support::{Kind, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
 const INSTANCES: &str = "SELECT count(*) FROM consumer_sagas WHERE saga_key <> ''";

@@ -3,6 +3,7 @@
 #[cfg(feature = "brokers")]
 pub mod broker_server;
 pub mod cancellation;
+pub mod consumer;
 pub mod database;
 pub mod database_server;
 pub mod error;
@@ -16,6 +17,7 @@ pub mod publisher;
 pub mod signal;
 
 pub use cancellation::drop_after;
+pub use consumer::ConsumerBuilderExt;
 pub(crate) use database::each_database;
 pub use database::{Kind, TestDb, adapt_casts, mysql_series};
 pub use error::Failed;

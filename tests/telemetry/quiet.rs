@@ -15,7 +15,7 @@ use sea_orm::{ConnectionTrait as _, Database, DatabaseConnection, DbBackend, Sch
 use crate::{
     consumer::fixture::{until, within},
     fixtures::order::{self, Order, OrderEvent},
-    support::{TestDb, each_database},
+    support::{ConsumerBuilderExt as _, TestDb, each_database},
 };
 
 async fn handle(_: OrderEvent, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {

@@ -582,35 +582,19 @@ impl ConsumerBuilder {
         Box::pin(self.process(source, pending::<()>()))
     }
 
-    /// Like [`run`](Self::run), but stops gracefully when `shutdown` completes, even during startup. Requires the
-    /// `testing` feature.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`run`](Self::run).
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub async fn run_until<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
-        Box::pin(self.process(source, shutdown)).await
-    }
-
-    /// Subscribes to the status of a consumer that has no handle yet, for tests of its startup and of
-    /// [`run`](Self::run). Requires the `testing` feature.
-    #[cfg(feature = "testing")]
-    #[doc(hidden)]
-    pub fn status(&self) -> watch::Receiver<ConsumerStatus> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<ConsumerStatus> {
         self.status.subscribe()
     }
 
     /// Returns the future to spawn, and the handle that observes and stops it.
     pub(crate) fn into_task<S: Source + 'static>(self, source: S) -> (ConsumerControl, ConsumerTask) {
         let shutdown = CancellationToken::new();
-        let control = ConsumerControl::new(Arc::clone(&self.name), self.status.subscribe(), shutdown.clone());
+        let control = ConsumerControl::new(Arc::clone(&self.name), self.subscribe(), shutdown.clone());
         let task: ConsumerTask = Box::pin(self.process(source, shutdown.cancelled_owned()));
         (control, task)
     }
 
-    async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
+    pub(crate) async fn process<S: Source>(self, source: S, shutdown: impl Future) -> Result<(), ConsumerError> {
         let _ended = self.status.end_guard();
         let name = Arc::clone(&self.name);
         let result = match self.into_processor(CancellationToken::new()) {

@@ -19,6 +19,7 @@ use crate::{
     consumer::fixture::{Added, Broker, add, event, fast_retries, parked, until, within},
     relay::age,
     saga::fixture::{self as saga, Orchestrator},
+    support::ConsumerBuilderExt as _,
 };
 
 const HOUR: Duration = Duration::from_hours(1);

@@ -21,7 +21,10 @@ use crate::{
     fixtures::order::{OrderEvent, OrderRaised},
     relay::{age, fast_relay, save_orders},
     saga::fixture::{self as saga, Orchestrator},
-    support::publisher::{Failing, Recorder},
+    support::{
+        ConsumerBuilderExt as _,
+        publisher::{Failing, Recorder},
+    },
 };
 
 const HOUR: Duration = Duration::from_hours(1);
