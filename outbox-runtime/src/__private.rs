@@ -12,6 +12,8 @@ pub use serde;
 use serde::de::DeserializeOwned;
 pub use uuid::Uuid;
 
+#[cfg(feature = "schema-lock")]
+pub use crate::schema::generate::random_payload;
 pub use crate::{__describe_event as describe_event, event::generated::*};
 #[cfg(feature = "_database")]
 pub use crate::{aggregate::generated::*, db::ConnectionRef};
@@ -20,11 +22,12 @@ use crate::{
     event::{BoxError, DecodeError, Envelope, Payload, UpcastFrom},
 };
 
-/// Lets tests observe and stop a consumer during startup, before it has a handle.
+/// Lets tests enable deliberate bugs, and observe and stop a consumer that has no handle yet.
 #[cfg(all(feature = "_database", feature = "testing"))]
 pub mod test_hooks {
     use tokio::sync::watch;
 
+    pub use crate::fault::{Mutation, enable_mutation};
     use crate::{
         consumer::{ConsumerBuilder, ConsumerError, ConsumerStatus},
         transport::Source,

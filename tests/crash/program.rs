@@ -3,6 +3,7 @@
 use std::{collections::HashSet, env, fs::File, io::Write as _, sync::Mutex, time::Duration};
 
 use outbox_runtime::{
+    __private::test_hooks::{Mutation, enable_mutation},
     Consumer, Delivery, Envelope, HandlerError, Relay, RetryPolicy, Tx,
     aggregate::TxPolicy,
     consumer::OrderPolicy,
@@ -11,7 +12,7 @@ use outbox_runtime::{
     retention::{CleanupConfig, Retention},
     testing::{
         conformance::Broker as _,
-        fault::{Fault, FaultGuard, Mutation, arm, enable_mutation},
+        fault::{Fault, FaultGuard, arm},
     },
     transact,
     transport::{BoxPublisher, LocalBus, PublishError, Publisher, Source},

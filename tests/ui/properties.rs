@@ -5,9 +5,7 @@
 use std::{fs, path::Path};
 
 use outbox_runtime::{
-    DomainEvent, Envelope, Payload,
-    event::EventDescriptor,
-    schema::{SchemaLock, random_payload},
+    __private::random_payload, DomainEvent, Envelope, Payload, event::EventDescriptor, schema::SchemaLock,
 };
 use outbox_ui_tests::{
     changelog::{CrateSent, CrateWeight, Currency, FlatBase, FlatLaid, Money, PurchasePlaced, Shape, Tree, WireFormed},

@@ -46,11 +46,11 @@ pub(super) async fn show(
 fn subject(subject: &AuditSubject) -> Markup {
     let side = |consumer: &Option<String>| html! { @match consumer { Some(name) => { " in consumer " (name) }, None => " in the relay" } };
     match subject {
-        AuditSubject::Event { consumer, event_id } => {
+        AuditSubject::Event { consumer, event_id, .. } => {
             html! { a href=(event_url(*event_id)) { (short_id(*event_id)) } (side(consumer)) }
         }
-        AuditSubject::Quarantined { consumer } => html! { "Quarantined events" (side(consumer)) },
-        AuditSubject::Saga { name, key } => {
+        AuditSubject::Quarantined { consumer, .. } => html! { "Quarantined events" (side(consumer)) },
+        AuditSubject::Saga { name, key, .. } => {
             html! { "Saga " a href=(url("saga", &[("name", name), ("key", key)])) { (name) " " (key) } }
         }
         _ => html! {},

@@ -120,6 +120,7 @@ pub enum HistoryChange {
     /// The instance became stuck for this reason.
     Stuck(String),
     /// An operator requested a repair.
+    #[non_exhaustive]
     RepairRequested {
         /// The repair.
         repair: Repair,

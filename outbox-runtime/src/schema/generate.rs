@@ -21,7 +21,7 @@ pub(super) fn example_payload(schema: &Value) -> Option<Value> {
 /// may not satisfy a `pattern` constraint.
 ///
 /// ```
-/// use outbox_runtime::schema::random_payload;
+/// use outbox_runtime::__private::random_payload;
 ///
 /// let schema = serde_json::json!({
 ///     "type": "object",

@@ -36,7 +36,7 @@
 
 mod compatibility;
 mod descriptions;
-mod generate;
+pub(crate) mod generate;
 mod lock;
 mod normalize;
 mod samples;
@@ -44,9 +44,6 @@ mod suggest;
 mod value;
 
 pub use compatibility::Compatibility;
-// Only for the tests that check the generator against a JSON Schema validator.
-#[doc(hidden)]
-pub use generate::random_payload;
 pub use lock::{LockError, LockProblem, LockReport, LockedVersion, SchemaLock};
 
 pub use crate::event::diff::diff;

@@ -38,6 +38,4 @@ pub mod fault {
     //! each test in its own process.
 
     pub use crate::fault::{Fault, FaultGuard, FaultPoint, ParseFaultPointError, arm};
-    #[doc(hidden)]
-    pub use crate::fault::{Mutation, enable_mutation};
 }

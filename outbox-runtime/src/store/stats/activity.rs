@@ -68,6 +68,7 @@ pub struct AuditEntry {
 #[non_exhaustive]
 pub enum AuditSubject {
     /// One event.
+    #[non_exhaustive]
     Event {
         /// The consumer that had parked the event, or `None` for the outbox.
         consumer: Option<String>,
@@ -75,11 +76,13 @@ pub enum AuditSubject {
         event_id: Uuid,
     },
     /// All quarantined events that matched a filter.
+    #[non_exhaustive]
     Quarantined {
         /// The consumer that had parked the events, or `None` for the outbox.
         consumer: Option<String>,
     },
     /// A saga instance.
+    #[non_exhaustive]
     Saga {
         /// The name of the saga.
         name: String,
