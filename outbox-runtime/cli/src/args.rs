@@ -4,14 +4,13 @@ use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
 use chrono::{DateTime, Utc};
 use clap::{Args, Parser, Subcommand, ValueEnum, builder::NonEmptyStringValueParser};
-use uuid::Uuid;
-
 use outbox_runtime::{
     admin::repair::{Audit, Target},
     relay::DEFAULT_LANES,
     retention::Retention,
     transport::{BoxPublisher, Publisher},
 };
+use uuid::Uuid;
 
 const EXIT_CODES: &str = "\
 Exit codes:

@@ -1,6 +1,5 @@
 //! Creates the publisher of `outbox relay` and `outbox replay`.
 
-use super::args::BrokerArgs;
 use outbox_brokers::TlsConfig;
 #[cfg(any(feature = "http", feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "redis"))]
 use outbox_runtime::transport::Publisher as _;
@@ -9,6 +8,8 @@ use outbox_runtime::{
     event::{CloudEvents, OrderingKey},
     transport::BoxPublisher,
 };
+
+use super::args::BrokerArgs;
 
 /// How to connect to NATS. The other clients always connect in the background.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

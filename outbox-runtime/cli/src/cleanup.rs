@@ -1,6 +1,7 @@
 //! `outbox cleanup`.
 
 use indicatif::ProgressBar;
+use outbox_runtime::admin::Cleanup;
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
@@ -10,7 +11,6 @@ use super::{
     output::{Output, plural},
     prompt::confirm,
 };
-use outbox_runtime::admin::Cleanup;
 
 pub(super) async fn run(db: &DatabaseConnection, args: &CleanupArgs) -> Result<Output, CliError> {
     let CleanupArgs { older_than, yes, .. } = *args;

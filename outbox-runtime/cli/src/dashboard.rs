@@ -2,10 +2,10 @@
 
 use std::io::Write;
 
+use outbox_dashboard::{Access, Dashboard};
 use sea_orm::DatabaseConnection;
 
 use super::{args::DashboardArgs, error::CliError, monitoring};
-use outbox_dashboard::{Access, Dashboard};
 
 pub(super) async fn run(
     db: &DatabaseConnection,

@@ -1,5 +1,6 @@
 //! `outbox debezium`.
 
+use outbox_runtime::admin::{AdminError, debezium};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
@@ -9,7 +10,6 @@ use super::{
     output::{Output, plural},
     prompt::confirm,
 };
-use outbox_runtime::admin::{AdminError, debezium};
 
 pub(super) async fn run(db: &DatabaseConnection, command: &DebeziumCommand) -> Result<Output, CliError> {
     match command {

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use outbox_runtime::admin::{self, Severity};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
@@ -9,7 +10,6 @@ use super::{
     error::{CliError, EXIT_PROBLEMS_FOUND},
     output::{Output, plural, table},
 };
-use outbox_runtime::admin::{self, Severity};
 
 pub(super) async fn run(db: &DatabaseConnection) -> Result<Output, CliError> {
     let findings = admin::examine(db).await?;

@@ -2,6 +2,14 @@
 
 use std::fmt::Write as _;
 
+use outbox_runtime::{
+    admin::{
+        events::{self, EventFilter, EventState, LoggedEvent},
+        repair::Target,
+    },
+    event::OrderingKey,
+    retention::ArchivedEvent,
+};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
@@ -11,14 +19,6 @@ use super::{
     locked_schema::visible_payload,
     names,
     output::{Output, format_elapsed, format_time, table, truncate, with_fields},
-};
-use outbox_runtime::{
-    admin::{
-        events::{self, EventFilter, EventState, LoggedEvent},
-        repair::Target,
-    },
-    event::OrderingKey,
-    retention::ArchivedEvent,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {

@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
+use outbox_runtime::event::{EventDescriptor, redacted};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::{Map, Number, Value};
 
 use super::{args::DisplayArgs, error::CliError};
-use outbox_runtime::event::{EventDescriptor, redacted};
 
 const REDACTED: &str = "[redacted]";
 

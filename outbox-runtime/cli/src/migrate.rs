@@ -1,5 +1,6 @@
 //! `outbox migrate`.
 
+use outbox_runtime::{MigrateOptions, admin::Schema, relay::MAX_LANES};
 use sea_orm::{DatabaseConnection, DbBackend};
 use serde_json::json;
 
@@ -8,7 +9,6 @@ use super::{
     error::CliError,
     output::{Output, plural},
 };
-use outbox_runtime::{MigrateOptions, admin::Schema, relay::MAX_LANES};
 
 pub(super) async fn run(db: &DatabaseConnection, part: Part, lanes: u16, dry_run: bool) -> Result<Output, CliError> {
     let options = options(part, lanes)?;

@@ -4,12 +4,12 @@ use std::{io, net::SocketAddr, pin::pin, time::Duration};
 
 use axum::{Json, Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use outbox_runtime::{Health, ServiceStatus, admin::Sampler, metrics};
 use tokio::net::TcpListener;
 use tracing::Level;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt as _};
 
 use super::error::{CliError, error_chain};
-use outbox_runtime::{Health, ServiceStatus, admin::Sampler, metrics};
 
 /// Without upkeep, histogram samples accumulate in memory until the next scrape.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

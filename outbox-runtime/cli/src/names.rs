@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use outbox_runtime::admin::{self, Schema, events::EventFilter, repair::Target};
 use sea_orm::DatabaseConnection;
 
 use super::error::CliError;
-use outbox_runtime::admin::{self, Schema, events::EventFilter, repair::Target};
 
 pub(super) async fn check_consumer(db: &DatabaseConnection, name: &str) -> Result<(), CliError> {
     check("consumer", name, &admin::consumers(db).await?)

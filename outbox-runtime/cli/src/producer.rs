@@ -1,10 +1,10 @@
 //! `outbox producer-id`.
 
+use outbox_runtime::admin::{self, AdminError};
 use sea_orm::DatabaseConnection;
 use serde_json::json;
 
 use super::{error::CliError, output::Output};
-use outbox_runtime::admin::{self, AdminError};
 
 pub(super) async fn run(db: &DatabaseConnection, new_id: Option<&str>) -> Result<Output, CliError> {
     if let Some(id) = new_id {

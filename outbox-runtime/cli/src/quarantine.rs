@@ -2,6 +2,13 @@
 
 use std::{fmt::Write as _, io, path::Path};
 
+use outbox_runtime::{
+    admin::{
+        self, AdminError,
+        repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
+    },
+    event::EventDescriptor,
+};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -12,13 +19,6 @@ use super::{
     locked_schema, names,
     output::{Output, format_elapsed, format_time, plural, table, truncate, with_fields},
     prompt::confirm,
-};
-use outbox_runtime::{
-    admin::{
-        self, AdminError,
-        repair::{self, Audit, Change, QuarantinedEvent, Reason, RepairFilter, Replacement, Target},
-    },
-    event::EventDescriptor,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) -> Result<Output, CliError> {

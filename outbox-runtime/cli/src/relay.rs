@@ -2,6 +2,12 @@
 
 use std::{io, pin::pin, time::Duration};
 
+use outbox_runtime::{
+    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
+    admin::Sampler,
+    relay::{QuarantinePolicy, RelayError},
+    transport::BoxPublisher,
+};
 use sea_orm::DatabaseConnection;
 
 use super::{
@@ -9,12 +15,6 @@ use super::{
     broker::{self, Connect},
     error::{CliError, error_chain},
     monitoring::{self, Endpoints},
-};
-use outbox_runtime::{
-    Relay, RetryPolicy, Service, ServiceBuilder, ServiceError,
-    admin::Sampler,
-    relay::{QuarantinePolicy, RelayError},
-    transport::BoxPublisher,
 };
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);

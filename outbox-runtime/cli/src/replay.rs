@@ -4,6 +4,11 @@ use std::{fmt::Write as _, io::Write, time::Duration};
 
 use chrono::{TimeDelta, Utc};
 use indicatif::ProgressBar;
+use outbox_runtime::{
+    admin::repair::Target,
+    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
+    transport::BoxPublisher,
+};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -15,11 +20,6 @@ use super::{
     names,
     output::{Output, plural},
     prompt::confirm,
-};
-use outbox_runtime::{
-    admin::repair::Target,
-    replay::{Gaps, OnBadEvent, Outcome, Replay, ReplayError, ReportedEvent, Selection},
-    transport::BoxPublisher,
 };
 
 /// The delay after which a replay that has sent nothing prints a warning.

@@ -7,6 +7,10 @@ use std::{
 };
 
 use clap::CommandFactory as _;
+use outbox_runtime::{
+    StoreError,
+    admin::{self, Schema, repair::Target},
+};
 use sea_orm::{ConnectOptions, Database, DatabaseConnection};
 
 use super::{
@@ -16,10 +20,6 @@ use super::{
     events, migrate, names,
     output::{Output, sanitize},
     producer, quarantine, relay, replay, saga, status, top,
-};
-use outbox_runtime::{
-    StoreError,
-    admin::{self, Schema, repair::Target},
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

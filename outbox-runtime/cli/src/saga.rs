@@ -2,6 +2,10 @@
 
 use std::fmt::Write as _;
 
+use outbox_runtime::{
+    admin::sagas::{self, SagaFilter, SagaInstance},
+    saga::{Phase, Repair},
+};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
@@ -11,10 +15,6 @@ use super::{
     locked_schema,
     output::{Output, format_elapsed, format_time, table, truncate, with_fields},
     prompt::confirm,
-};
-use outbox_runtime::{
-    admin::sagas::{self, SagaFilter, SagaInstance},
-    saga::{Phase, Repair},
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Result<Output, CliError> {

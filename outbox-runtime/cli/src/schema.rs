@@ -1,5 +1,6 @@
 //! The `outbox schema` commands that require the `schema-lock` feature.
 
+use outbox_runtime::schema::{SchemaLock, diff};
 use serde_json::{Value, json};
 
 use super::{
@@ -7,7 +8,6 @@ use super::{
     error::{CliError, EXIT_PROBLEMS_FOUND},
     output::{Output, plural, table},
 };
-use outbox_runtime::schema::{SchemaLock, diff};
 
 pub(super) fn run(command: &LockCommand) -> Result<Output, CliError> {
     match command {

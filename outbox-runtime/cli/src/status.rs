@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use outbox_runtime::admin::{self, Status};
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
 
@@ -9,7 +10,6 @@ use super::{
     error::CliError,
     output::{Output, format_age, plural, table},
 };
-use outbox_runtime::admin::{self, Status};
 
 /// The number of lanes listed with their backlog, largest first.
 const MAX_LISTED_LANES: usize = 5;

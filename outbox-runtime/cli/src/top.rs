@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use outbox_runtime::admin;
 use sea_orm::DatabaseConnection;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -13,7 +14,6 @@ use super::{
     output::{sanitize, with_fields},
     status,
 };
-use outbox_runtime::admin;
 
 /// Prints the status `count` times, or until Ctrl-C.
 pub(super) async fn run(

@@ -2,6 +2,7 @@
 
 use axum::{Extension, extract::Query};
 use maud::{Markup, html};
+use outbox_runtime::admin::{self, AuditSubject};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -10,7 +11,6 @@ use super::{
     page::{Context, PageResult},
     payload::library_message,
 };
-use outbox_runtime::admin::{self, AuditSubject};
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Cursor {

@@ -2,12 +2,12 @@
 
 use axum::{Extension, response::Response};
 use maud::html;
+use outbox_runtime::admin::catalogue::{self, EventType};
 
 use super::{
     html::{badge, empty, message, url},
     page::Context,
 };
-use outbox_runtime::admin::catalogue::{self, EventType};
 
 pub(super) async fn show(Extension(context): Extension<Context>) -> Response {
     let types = catalogue::event_types();

@@ -9,14 +9,6 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::{Markup, html};
-use serde::Deserialize;
-use uuid::Uuid;
-
-use super::{
-    html::{badge, empty, event_url, message, quarantined_event_url, short_id, submit, table, target, time, url},
-    page::{Context, PageError, PageResult},
-    payload::{self, Visibility},
-};
 use outbox_runtime::{
     Envelope,
     admin::{
@@ -24,6 +16,14 @@ use outbox_runtime::{
         repair::{self, Change, QuarantinedEvent, Reason, Replacement},
     },
     event::EventDescriptor,
+};
+use serde::Deserialize;
+use uuid::Uuid;
+
+use super::{
+    html::{badge, empty, event_url, message, quarantined_event_url, short_id, submit, table, target, time, url},
+    page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
 };
 
 const SECTION: &str = "quarantine";

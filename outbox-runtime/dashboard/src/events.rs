@@ -7,14 +7,6 @@ use axum::{
 };
 use chrono::{DateTime, NaiveDateTime, Utc};
 use maud::{Markup, html};
-use serde::Deserialize;
-use uuid::Uuid;
-
-use super::{
-    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, table, time, url},
-    page::{Context, PageError, PageResult},
-    payload::{self, Visibility},
-};
 use outbox_runtime::{
     Envelope,
     admin::{
@@ -23,6 +15,14 @@ use outbox_runtime::{
         repair::{self, Target},
     },
     retention::ArchivedEvent,
+};
+use serde::Deserialize;
+use uuid::Uuid;
+
+use super::{
+    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, table, time, url},
+    page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
 };
 
 /// The number of events that a timeline shows on each side of the current one.

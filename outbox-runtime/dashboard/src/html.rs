@@ -4,10 +4,9 @@ use std::{fmt::Display, time::Duration};
 
 use chrono::{DateTime, SecondsFormat, Utc};
 use maud::{Markup, html};
+use outbox_runtime::admin::{events::EventState, repair::Target};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use uuid::Uuid;
-
-use outbox_runtime::admin::{events::EventState, repair::Target};
 
 /// The number of rows on a page.
 pub(super) const PAGE_SIZE: u32 = 50;

@@ -7,6 +7,10 @@ use axum::{
     extract::{Query, State},
 };
 use maud::{Markup, html};
+use outbox_runtime::{
+    StoreError,
+    admin::{self, Finding, Schema, Severity, SlotState, Status, Throughput, repair::Target},
+};
 use serde::Deserialize;
 use tokio::{sync::Mutex, time::Instant};
 
@@ -14,10 +18,6 @@ use super::{
     html::{badge, duration, empty, message, number, table, url},
     page::{Context, PageResult},
     payload::library_message,
-};
-use outbox_runtime::{
-    StoreError,
-    admin::{self, Finding, Schema, Severity, SlotState, Status, Throughput, repair::Target},
 };
 
 const REFRESH_SECONDS: u8 = 5;

@@ -7,13 +7,13 @@ use axum::{
     response::{Html, IntoResponse, Response},
 };
 use maud::{DOCTYPE, Markup, html};
-use sea_orm::DatabaseConnection;
-
-use super::access::Access;
 use outbox_runtime::{
     StoreError,
     admin::{self, AdminError, Schema, repair::Audit},
 };
+use sea_orm::DatabaseConnection;
+
+use super::access::Access;
 
 const SECTIONS: [(&str, &str); 6] = [
     ("overview", "Overview"),

@@ -1,16 +1,16 @@
 //! Shows payloads without disclosing redacted fields.
 
 use maud::{Markup, html};
+use outbox_runtime::{
+    Envelope,
+    admin::catalogue,
+    event::{DecodeError, EventDescriptor, redacted},
+};
 use serde_json::Value;
 
 use super::{
     html::message,
     page::{Context, PageError, chain},
-};
-use outbox_runtime::{
-    Envelope,
-    admin::catalogue,
-    event::{DecodeError, EventDescriptor, redacted},
 };
 
 /// Longer payloads are cut off, except in the editor.

@@ -6,19 +6,19 @@ use axum::{
     response::{IntoResponse as _, Redirect},
 };
 use maud::{Markup, html};
-use serde::Deserialize;
-
-use super::{
-    html::{PAGE_SIZE, badge, empty, submit, table, time, url},
-    page::{Context, PageError, PageResult},
-    payload::{self, Visibility},
-};
 use outbox_runtime::{
     admin::{
         Schema,
         sagas::{self, SagaFilter, SagaInstance},
     },
     saga::{Phase, Progress, Repair},
+};
+use serde::Deserialize;
+
+use super::{
+    html::{PAGE_SIZE, badge, empty, submit, table, time, url},
+    page::{Context, PageError, PageResult},
+    payload::{self, Visibility},
 };
 
 const STUCK: &str = "stuck";
