@@ -33,12 +33,12 @@ mod access;
 mod audit;
 mod catalogue;
 mod database;
-mod dead_letters;
 mod events;
 mod html;
 mod overview;
 mod page;
 mod payload;
+mod quarantine;
 mod sagas;
 mod server;
 

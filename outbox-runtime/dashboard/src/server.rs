@@ -20,9 +20,9 @@ use super::{
     access::Access,
     audit, catalogue,
     database::{Database, MAX_CONCURRENT_REQUESTS, TIMEOUT},
-    dead_letters, events, overview,
+    events, overview,
     page::{Context, PageError},
-    sagas,
+    quarantine, sagas,
 };
 
 /// The default limit of axum's extractors.
@@ -67,9 +67,9 @@ impl Dashboard {
             .route("/overview", get(overview::show).with_state(Arc::default()))
             .route("/events", get(events::search))
             .route("/event", get(events::show))
-            .route("/quarantine", get(dead_letters::list).post(dead_letters::retry_group))
-            .route("/quarantined-event", get(dead_letters::show))
-            .route("/repair", post(dead_letters::repair))
+            .route("/quarantine", get(quarantine::list).post(quarantine::retry_group))
+            .route("/quarantined-event", get(quarantine::show))
+            .route("/repair", post(quarantine::repair))
             .route("/sagas", get(sagas::list))
             .route("/saga", get(sagas::show).post(sagas::repair))
             .route("/catalogue", get(catalogue::show))
