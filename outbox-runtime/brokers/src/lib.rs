@@ -6,8 +6,7 @@
 //!
 //! | Feature | Enables |
 //! | --- | --- |
-//! | `kafka`, `nats`, `rabbitmq`, `redis` | A transport, a publisher and a source for that broker, and a re-export of
-//! its client |
+//! | `kafka`, `nats`, `rabbitmq`, `redis` | That broker's transport, publisher, source and re-exported client |
 //! | `http` | A webhook publisher |
 //! | `kafka-tls`, `redis-tls` | That broker with [TLS](TlsConfig), which `nats`, `rabbitmq` and `http` include |
 

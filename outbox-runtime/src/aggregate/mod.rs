@@ -1,4 +1,8 @@
 //! Aggregate roots, which buffer emitted events and save them in the same transaction as their row.
+//!
+//! [`#[aggregate]`](macro@crate::aggregate) generates a root for an entity. Load, change and save it inside
+//! [`transact()`], or inside [`transact_once`] if a client may repeat the request. [`Append`] stores events without a
+//! root.
 
 mod append;
 mod children;

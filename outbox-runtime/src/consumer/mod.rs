@@ -3,6 +3,8 @@
 //! A delivery runs in one transaction that locks the aggregate's position, records the event as processed and calls
 //! the handlers. An event that cannot be applied yet is *parked*: its envelope is stored for a later retry. In both
 //! cases the delivery is acknowledged only after the commit.
+//!
+//! Start with [`Consumer::builder`]. Make calls to other systems through [`effects`].
 
 // Each module imports only modules that are listed before it:
 //

@@ -1,4 +1,7 @@
 //! Event payloads and envelopes, with their validation, encoding and redaction.
+//!
+//! An [`Envelope`] holds an event's JSON payload and its metadata. [`CloudEvents`] encodes it as a broker message.
+//! This module needs no database feature.
 
 // This module is also compiled without a database feature. Its code and links must not refer to other modules.
 

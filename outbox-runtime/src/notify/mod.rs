@@ -1,4 +1,7 @@
-//! Wakes relays and consumers after a commit or repair. Notifications may be lost; polling is the fallback.
+//! Wakes relays in other processes after a commit, on PostgreSQL.
+//!
+//! Start a [`Notifier`] in each producer and enable [`listen`](crate::relay::RelayBuilder::listen) on the relays.
+//! Notifications only reduce latency: if one is lost, a relay finds the event by polling.
 
 #[cfg(feature = "cdc")]
 pub(crate) mod cdc;

@@ -1,4 +1,7 @@
-//! Archives and deletes rows whose retention has expired.
+//! Expiry and archiving of published events.
+//!
+//! Nothing expires by default. Pass a [`Retention`] to the [relay](crate::relay::RelayBuilder::retention)
+//! to delete old events, and add an [`ArchiveSink`] to store them elsewhere first. Unpublished events are never deleted.
 
 mod archive;
 mod config;
