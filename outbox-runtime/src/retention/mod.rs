@@ -1,7 +1,7 @@
 //! Expiry and archiving of published events.
 //!
-//! Nothing expires by default. Pass a [`Retention`] to the [relay](crate::relay::RelayBuilder::retention)
-//! to delete old events, and add an [`ArchiveSink`] to store them elsewhere first. Unpublished events are never deleted.
+//! Nothing expires by default. Pass a [`Retention`] to the [relay](crate::relay::RelayBuilder::retention) to
+//! delete old events, and add an [`ArchiveSink`] to store them elsewhere first. Unpublished events are never deleted.
 
 mod archive;
 mod config;
