@@ -105,8 +105,10 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
             );
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        for sequence in [1, 2, 3, 2, 1] {
-            broker.settle(&event("a", sequence)).await;
+        let events = [1, 2, 3].map(|sequence| event("a", sequence));
+        // Each event is delivered twice.
+        for event in events.iter().chain(&events) {
+            broker.settle(event).await;
         }
         let quarantined = format!("2 quarantined {}", failing_attempts + 1);
         soon(async {

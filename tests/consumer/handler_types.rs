@@ -138,7 +138,8 @@ each_database! {
             .on(only_for("b", reject));
         let (mut broker, source) = Broker::new();
         tokio::spawn(consumer.run(source));
-        for event in [event("a", 1), event("a", 1), event_of("ledger.unknown", 1, "a", 2), event("b", 1)] {
+        let first = event("a", 1);
+        for event in [first.clone(), first, event_of("ledger.unknown", 1, "a", 2), event("b", 1)] {
             broker.settle(&event).await;
         }
         let expected = "outer a, inner a, inner true, outer true, outer b, inner b, inner false, outer false";

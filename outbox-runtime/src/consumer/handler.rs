@@ -12,12 +12,12 @@ use super::{
     config::{Config, OlderVersions},
     delivery::Delivery,
     effects::{EffectContext, Effects},
-    error::HandlerError,
+    error::{HandlerError, permanent},
     instance::Instance,
     types::{Failure, Handling},
 };
 use crate::{
-    db::{StoreError, Tx},
+    db::{Scope, StoreError, Tx},
     event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
@@ -89,16 +89,21 @@ type Middleware = Arc<dyn for<'t> Fn(Next, Delivery, &'t Tx) -> Output<'t, Handl
 pub struct Next {
     middleware: std::vec::IntoIter<Middleware>,
     delivery: Delivery,
+    scope: Scope,
     calls: Vec<(i32, HandlerCall)>,
 }
 
 impl Next {
-    /// Runs the remaining middleware and the handlers. Pass the transaction that the middleware received.
+    /// Runs the remaining middleware and the handlers.
     ///
     /// # Errors
     ///
-    /// Returns the first error of a handler or middleware.
+    /// Returns the first error of a handler or middleware, or a permanent error if `tx` is not the transaction that
+    /// the middleware received. The event would count as applied even if another transaction were rolled back.
     pub async fn run(mut self, tx: &Tx) -> Result<Handled, HandlerError> {
+        if !tx.scope().is_same(&self.scope) {
+            return Err(permanent("middleware must pass the transaction that it received to `next.run`"));
+        }
         if let Some(middleware) = self.middleware.next() {
             let delivery = self.delivery.clone();
             return middleware(self, delivery, tx).await;
@@ -283,7 +288,8 @@ impl Handlers {
             }
         }
         if !calls.is_empty() {
-            let next = Next { middleware: self.middleware.clone().into_iter(), delivery: delivery.clone(), calls };
+            let middleware = self.middleware.clone().into_iter();
+            let next = Next { middleware, delivery: delivery.clone(), scope: tx.scope().clone(), calls };
             next.run(tx).await.map_err(Failure::from_handler)?;
         }
         Ok(handling)
