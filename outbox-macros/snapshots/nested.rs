@@ -51,27 +51,14 @@ impl ::core::ops::DerefMut for Cart {
     }
 }
 #[automatically_derived]
-impl ::core::convert::From<Model> for Cart {
-    fn from(model: Model) -> Self {
-        Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(
-                ::core::convert::Into::into(
-                    <ActiveModel as ::core::convert::From<Model>>::from(model),
-                ),
-            ),
-            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
-    }
-}
-#[automatically_derived]
 impl ::core::convert::From<ModelEx> for Cart {
     fn from(model: ModelEx) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -114,6 +101,16 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
             )
         })
     }
+    #[allow(clippy::all, clippy::pedantic)]
+    fn __relations(row: &Self::Row) -> ::outbox_runtime::__private::Relations {
+        let mut __relations = ::std::vec::Vec::new();
+        __relations
+            .push((
+                "lines",
+                ::outbox_runtime::__private::Children::contents(&row.lines, row),
+            ));
+        __relations
+    }
     fn __advance_version(
         row: &mut Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -145,12 +142,80 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
         let mut row = row;
         let version_check = Self::__advance_version(&mut row, write)?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
-        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks);
+        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks, false);
         let saved: Self::SavedModel = match write {
-            ::outbox_runtime::__private::Write::Insert => row.insert(conn).await?,
+            ::outbox_runtime::__private::Write::Insert => {
+                let __before = Self::__relations(&row);
+                let __written = ::std::boxed::Box::pin(
+                        row
+                            .action(
+                                ::outbox_runtime::__private::ActiveModelAction::Insert,
+                                conn,
+                            ),
+                    )
+                    .await?;
+                ::outbox_runtime::__private::check_saved(
+                    __before,
+                    Self::__relations(&__written),
+                )?;
+                <Self::SavedModel as ::core::convert::TryFrom<
+                    Self::Row,
+                >>::try_from(__written)?
+            }
             ::outbox_runtime::__private::Write::Update => {
                 ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
-                ::core::convert::TryFrom::try_from(row.save(conn).await?)?
+                let mut __has_new = false;
+                let __new_0 = ::outbox_runtime::__private::Children::take_new(
+                    &mut row.lines,
+                );
+                __has_new |= !__new_0.is_empty();
+                let __stored = {
+                    let __before = Self::__relations(&row);
+                    let __written = ::std::boxed::Box::pin(
+                            row
+                                .action(
+                                    ::outbox_runtime::__private::ActiveModelAction::Save,
+                                    conn,
+                                ),
+                        )
+                        .await?;
+                    ::outbox_runtime::__private::check_saved(
+                        __before,
+                        Self::__relations(&__written),
+                    )?;
+                    <Self::SavedModel as ::core::convert::TryFrom<
+                        Self::Row,
+                    >>::try_from(__written)?
+                };
+                if __has_new {
+                    let mut row = <Self::Row as ::core::convert::From<
+                        Self::SavedModel,
+                    >>::from(__stored);
+                    ::outbox_runtime::__private::Children::restore(
+                        &mut row.lines,
+                        __new_0,
+                    );
+                    {
+                        let __before = Self::__relations(&row);
+                        let __written = ::std::boxed::Box::pin(
+                                row
+                                    .action(
+                                        ::outbox_runtime::__private::ActiveModelAction::Insert,
+                                        conn,
+                                    ),
+                            )
+                            .await?;
+                        ::outbox_runtime::__private::check_saved(
+                            __before,
+                            Self::__relations(&__written),
+                        )?;
+                        <Self::SavedModel as ::core::convert::TryFrom<
+                            Self::Row,
+                        >>::try_from(__written)?
+                    }
+                } else {
+                    __stored
+                }
             }
         };
         hooks.check_usable().await?;
@@ -172,11 +237,22 @@ impl ::outbox_runtime::aggregate::Aggregate for Cart {
                 ),
             )
         };
-        ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
+        let __locked = ::outbox_runtime::__private::lock_row(&row, version_check, tx)
+            .await?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
-        let deleted = row
-            .delete(&::outbox_runtime::__private::NoSavepoints::new(&hooks))
-            .await?
+        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks, false);
+        let deleted = {
+            let stored = <Self::SavedModel as ::core::convert::From<
+                Self::Model,
+            >>::from(__locked);
+            let mut stored = <Self::Row as ::core::convert::From<
+                Self::SavedModel,
+            >>::from(stored);
+            ::outbox_runtime::__private::Children::remove_all(&mut stored.lines);
+            stored.save(conn).await?;
+            let row = <ActiveModel as ::core::convert::From<Self::Row>>::from(row);
+            ::outbox_runtime::__private::ActiveModelTrait::delete(row, conn).await?
+        }
             .rows_affected;
         hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
@@ -193,10 +269,10 @@ impl Cart {
     ///
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModelEx>) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(

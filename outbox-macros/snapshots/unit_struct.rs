@@ -23,12 +23,12 @@ impl ::core::ops::DerefMut for CartLine {
 #[automatically_derived]
 impl ::core::convert::From<crate::nested::line::Model> for CartLine {
     fn from(model: crate::nested::line::Model) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -86,10 +86,10 @@ impl CartLine {
     pub fn new(
         row: impl ::core::convert::Into<crate::nested::line::ActiveModel>,
     ) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
@@ -283,29 +283,14 @@ impl ::core::ops::DerefMut for Trolley {
     }
 }
 #[automatically_derived]
-impl ::core::convert::From<crate::nested::Model> for Trolley {
-    fn from(model: crate::nested::Model) -> Self {
-        Self {
-            __outbox_row: ::outbox_runtime::__private::RootRow::new(
-                ::core::convert::Into::into(
-                    <crate::nested::ActiveModel as ::core::convert::From<
-                        crate::nested::Model,
-                    >>::from(model),
-                ),
-            ),
-            __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
-    }
-}
-#[automatically_derived]
 impl ::core::convert::From<crate::nested::ModelEx> for Trolley {
     fn from(model: crate::nested::ModelEx) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -352,6 +337,26 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
             )
         })
     }
+    #[allow(clippy::all, clippy::pedantic)]
+    fn __relations(row: &Self::Row) -> ::outbox_runtime::__private::Relations {
+        let mut __relations = ::std::vec::Vec::new();
+        __relations
+            .push((
+                "lines",
+                ::outbox_runtime::__private::Children::contents(&row.lines, row),
+            ));
+        for __child in ::outbox_runtime::__private::Children::rows(&row.lines) {
+            __relations
+                .push((
+                    "lines.cart",
+                    ::outbox_runtime::__private::Children::contents(
+                        &__child.cart,
+                        __child,
+                    ),
+                ));
+        }
+        __relations
+    }
     async fn __write(
         row: Self::Row,
         write: ::outbox_runtime::__private::Write,
@@ -363,12 +368,102 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
         let mut row = row;
         let version_check = Self::__advance_version(&mut row, write)?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
-        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks);
+        let conn = &::outbox_runtime::__private::NoSavepoints::new(
+            &hooks,
+            write == ::outbox_runtime::__private::Write::Update,
+        );
         let saved: Self::SavedModel = match write {
-            ::outbox_runtime::__private::Write::Insert => row.insert(conn).await?,
+            ::outbox_runtime::__private::Write::Insert => {
+                let __before = Self::__relations(&row);
+                let __written = ::std::boxed::Box::pin(
+                        row
+                            .action(
+                                ::outbox_runtime::__private::ActiveModelAction::Insert,
+                                conn,
+                            ),
+                    )
+                    .await?;
+                ::outbox_runtime::__private::check_saved(
+                    __before,
+                    Self::__relations(&__written),
+                )?;
+                <Self::SavedModel as ::core::convert::TryFrom<
+                    Self::Row,
+                >>::try_from(__written)?
+            }
             ::outbox_runtime::__private::Write::Update => {
                 ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
-                ::core::convert::TryFrom::try_from(row.save(conn).await?)?
+                let mut __has_new = false;
+                let __new_0 = ::outbox_runtime::__private::Children::take_new(
+                    &mut row.lines,
+                );
+                __has_new |= !__new_0.is_empty();
+                let mut __below_0 = ::std::vec::Vec::new();
+                for __child in ::outbox_runtime::__private::Children::rows_mut(
+                    &mut row.lines,
+                ) {
+                    let __new = ::outbox_runtime::__private::Children::take_new(
+                        &mut __child.cart,
+                    );
+                    __has_new |= !__new.is_empty();
+                    __below_0.push(__new);
+                }
+                let __stored = {
+                    let __before = Self::__relations(&row);
+                    let __written = ::std::boxed::Box::pin(
+                            row
+                                .action(
+                                    ::outbox_runtime::__private::ActiveModelAction::Save,
+                                    conn,
+                                ),
+                        )
+                        .await?;
+                    ::outbox_runtime::__private::check_saved(
+                        __before,
+                        Self::__relations(&__written),
+                    )?;
+                    <Self::SavedModel as ::core::convert::TryFrom<
+                        Self::Row,
+                    >>::try_from(__written)?
+                };
+                if __has_new {
+                    let mut row = <Self::Row as ::core::convert::From<
+                        Self::SavedModel,
+                    >>::from(__stored);
+                    for (__child, __new) in ::core::iter::zip(
+                        ::outbox_runtime::__private::Children::rows_mut(&mut row.lines),
+                        __below_0,
+                    ) {
+                        ::outbox_runtime::__private::Children::restore(
+                            &mut __child.cart,
+                            __new,
+                        );
+                    }
+                    ::outbox_runtime::__private::Children::restore(
+                        &mut row.lines,
+                        __new_0,
+                    );
+                    {
+                        let __before = Self::__relations(&row);
+                        let __written = ::std::boxed::Box::pin(
+                                row
+                                    .action(
+                                        ::outbox_runtime::__private::ActiveModelAction::Insert,
+                                        conn,
+                                    ),
+                            )
+                            .await?;
+                        ::outbox_runtime::__private::check_saved(
+                            __before,
+                            Self::__relations(&__written),
+                        )?;
+                        <Self::SavedModel as ::core::convert::TryFrom<
+                            Self::Row,
+                        >>::try_from(__written)?
+                    }
+                } else {
+                    __stored
+                }
             }
         };
         hooks.check_usable().await?;
@@ -382,11 +477,24 @@ impl ::outbox_runtime::aggregate::Aggregate for Trolley {
         tx: ::outbox_runtime::__private::ConnectionRef<'_>,
     ) -> ::core::result::Result<u64, ::outbox_runtime::__private::WriteError> {
         let version_check = ::core::option::Option::None;
-        ::outbox_runtime::__private::lock_row(&row, version_check, tx).await?;
+        let __locked = ::outbox_runtime::__private::lock_row(&row, version_check, tx)
+            .await?;
         let hooks = ::outbox_runtime::__private::HookConnection::new(tx);
-        let deleted = row
-            .delete(&::outbox_runtime::__private::NoSavepoints::new(&hooks))
-            .await?
+        let conn = &::outbox_runtime::__private::NoSavepoints::new(&hooks, true);
+        let deleted = {
+            let stored = <Self::SavedModel as ::core::convert::From<
+                Self::Model,
+            >>::from(__locked);
+            let mut stored = <Self::Row as ::core::convert::From<
+                Self::SavedModel,
+            >>::from(stored);
+            ::outbox_runtime::__private::Children::remove_all(&mut stored.lines);
+            stored.save(conn).await?;
+            let row = <crate::nested::ActiveModel as ::core::convert::From<
+                Self::Row,
+            >>::from(row);
+            ::outbox_runtime::__private::ActiveModelTrait::delete(row, conn).await?
+        }
             .rows_affected;
         hooks.check_usable().await?;
         ::core::result::Result::Ok(deleted)
@@ -403,10 +511,10 @@ impl Trolley {
     ///
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<crate::nested::ActiveModelEx>) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
@@ -559,12 +667,12 @@ impl ::core::ops::DerefMut for Purse {
 #[automatically_derived]
 impl ::core::convert::From<super::version::Model> for Purse {
     fn from(model: super::version::Model) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -650,10 +758,10 @@ impl Purse {
     ///
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<super::version::ActiveModel>) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(

@@ -54,12 +54,12 @@ impl ::core::ops::DerefMut for Account {
 #[automatically_derived]
 impl ::core::convert::From<Model> for Account {
     fn from(model: Model) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -145,10 +145,10 @@ impl Account {
     ///
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
@@ -343,12 +343,12 @@ impl ::core::ops::DerefMut for Lock {
 #[automatically_derived]
 impl ::core::convert::From<Model> for Lock {
     fn from(model: Model) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(
                 ::core::convert::Into::into(model),
             ),
             __outbox_state: ::outbox_runtime::__private::RootState::loaded(),
-        }
+        })
     }
 }
 #[automatically_derived]
@@ -429,10 +429,10 @@ impl Lock {
     ///
     /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
     pub fn new(row: impl ::core::convert::Into<ActiveModel>) -> Self {
-        Self {
+        ::outbox_runtime::__private::record_unloaded(Self {
             __outbox_row: ::outbox_runtime::__private::RootRow::new(row.into()),
             __outbox_state: ::outbox_runtime::__private::RootState::fresh(),
-        }
+        })
     }
     /// Queues an event. The next `save` or `delete` writes it in the same transaction as the row.
     pub fn emit<__E: ::outbox_runtime::event::EventOf<Self>>(
