@@ -20,5 +20,5 @@ pub use local::{LocalBus, LocalBusError, LocalSource};
 pub use publisher::{BoxPublisher, Publisher};
 pub use router::Router;
 pub use routes::Routes;
-pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source};
+pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;

@@ -85,13 +85,26 @@ pub struct ConsumerInfo {
     /// A consumer allows this if it parks every early event, which it does with
     /// [`OrderPolicy::Ordered`](crate::consumer::OrderPolicy::Ordered) unless it joins mid-stream.
     pub allows_reordering: bool,
+    /// The starting point if the source creates the consumer's subscription. An existing subscription continues.
+    pub start_from: StartFrom,
+}
+
+/// The starting point of a new subscription.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StartFrom {
+    /// The oldest event that the transport retains.
+    #[default]
+    Beginning,
+    /// The first event that is published after the subscription is created.
+    Now,
 }
 
 impl ConsumerInfo {
     /// Describes a consumer that does not allow reordering. Use this to read a source without a
     /// [`Consumer`](crate::Consumer).
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), inbox_id: String::new(), allows_reordering: false }
+        Self { name: name.into(), inbox_id: String::new(), allows_reordering: false, start_from: StartFrom::default() }
     }
 }
 
