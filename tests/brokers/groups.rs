@@ -4,7 +4,7 @@ use outbox_brokers::{KafkaSource, NatsSource, RabbitConnector, RabbitSource, Red
 use outbox_runtime::{
     Consumer, Delivery, Tx,
     testing::conformance::Broker,
-    transport::{Publisher as _, Source},
+    transport::{ConsumerInfo, Publisher as _, Source, StartFrom},
 };
 
 use super::adapters::{Kafka, Nats, Rabbit, Redis};
@@ -117,4 +117,52 @@ async fn assert_simultaneous_start_is_refused(broker: &impl Broker) {
 async fn consumers_that_start_together_do_not_share_a_group() {
     assert_simultaneous_start_is_refused(&Nats::start().await).await;
     assert_simultaneous_start_is_refused(&Kafka::mock().await).await;
+}
+
+/// The first instance stops before it has received anything, so only subscribing can have stored its position.
+async fn assert_start_from_now_skips_only_older_events(broker: &impl Broker) {
+    let (db, publisher) = (TestDb::new(Kind::Sqlite).await, broker.publisher().await.unwrap());
+    for id in 0..8 {
+        // RabbitMQ refuses an event that no queue receives.
+        let _ = publisher.publish(&event(&id.to_string(), 1)).await;
+    }
+    let (mut first, mut info) = (broker.source("mail").await.unwrap(), ConsumerInfo::new("mail"));
+    info.start_from = StartFrom::Now;
+    within(async { while first.connect(&info).await.is_err() {} }).await;
+    drop(first);
+    for id in 0..8 {
+        publisher.publish(&event(&id.to_string(), 2)).await.unwrap();
+    }
+    let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
+    let mut status = mail.status();
+    tokio::spawn(mail.run(broker.source("mail").await.unwrap()));
+    until(&mut status, |status| status.applied >= 8).await;
+    let status = status.borrow();
+    assert_eq!((status.applied, status.joined_mid_stream, status.conflicts), (8, 8, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn start_from_now_skips_only_older_events_on_nats() {
+    assert_start_from_now_skips_only_older_events(&Nats::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn start_from_now_skips_only_older_events_on_redis() {
+    assert_start_from_now_skips_only_older_events(&Redis::start().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn start_from_now_skips_only_older_events_on_kafka() {
+    assert_start_from_now_skips_only_older_events(&Kafka::mock().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn start_from_now_skips_only_older_events_on_rabbitmq() {
+    let rabbit = Rabbit::start().await;
+    assert_start_from_now_skips_only_older_events(&rabbit).await;
+    rabbit.clean().await;
 }

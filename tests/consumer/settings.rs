@@ -6,6 +6,7 @@ use outbox_runtime::{
     Consumer, RetryPolicy,
     consumer::{ConsumerBuilder, ConsumerSettings, OlderVersions, OrderPolicy, UnknownTypes},
     retention::CleanupConfig,
+    transport::StartFrom,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, from_value, json};
@@ -33,6 +34,7 @@ fn every_key_has_the_effect_of_its_method() {
         .shutdown_timeout(seconds(7))
         .max_buffer_bytes(8)
         .batch_size(9)
+        .start_from(StartFrom::Now)
         .join_mid_stream(true)
         .accept_foreign_events(true)
         .redelivery_window(seconds(10))
@@ -50,6 +52,7 @@ fn every_key_has_the_effect_of_its_method() {
         "shutdown_timeout": "7s",
         "max_buffer_bytes": 8,
         "batch_size": 9,
+        "start_from": "now",
         "join_mid_stream": true,
         "accept_foreign_events": true,
         "redelivery_window": "10s",

@@ -32,7 +32,7 @@ use crate::{
     settings::apply_settings,
     store::inbox::{Inbox, RetryOrder},
     telemetry::chain,
-    transport::Source,
+    transport::{Source, StartFrom},
 };
 
 /// A handle to a background task that applies events to a database, exactly once and in order per aggregate.
@@ -191,6 +191,7 @@ impl ConsumerBuilder {
                 shutdown_timeout,
                 max_buffer_bytes,
                 batch_size,
+                start_from,
                 join_mid_stream,
                 accept_foreign_events,
                 redelivery_window,
@@ -348,6 +349,21 @@ impl ConsumerBuilder {
     /// Sets the policy for events that arrive out of order. Defaults to [`OrderPolicy::Ordered`].
     pub fn order(mut self, order: OrderPolicy) -> Self {
         self.config.order = order;
+        self
+    }
+
+    /// Sets where a new consumer starts to read. Defaults to [`StartFrom::Beginning`], which runs the handlers **and
+    /// their effects** for every event that the transport retains.
+    ///
+    /// [`StartFrom::Now`] skips those events, and enables [`join_mid_stream`](Self::join_mid_stream) so that they are
+    /// not reported as gaps. It applies only to the first subscription: a restart continues where the consumer stopped.
+    /// If a consumer that has processed events has no subscription, for example because it expired, the consumer starts
+    /// at the beginning.
+    pub fn start_from(mut self, start: StartFrom) -> Self {
+        if start != self.config.start_from {
+            self.config.join_mid_stream = start == StartFrom::Now;
+        }
+        self.config.start_from = start;
         self
     }
 

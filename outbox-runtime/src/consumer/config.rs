@@ -10,6 +10,7 @@ use crate::{
     db::Tx,
     event::{EventContext, FOREIGN_PRODUCER, LocalUpcasters},
     saga::Saga,
+    transport::StartFrom,
 };
 
 pub(super) const DEFAULT_CONCURRENCY: usize = 16;
@@ -26,6 +27,7 @@ pub(super) struct Config {
     pub(super) unknown_types: UnknownTypes,
     pub(super) older_versions: OlderVersions,
     pub(super) order: OrderPolicy,
+    pub(super) start_from: StartFrom,
     pub(super) join_mid_stream: bool,
     pub(super) accept_foreign_events: bool,
     /// `None` for [`DEFAULT_CONCURRENCY`].
@@ -61,6 +63,7 @@ impl Default for Config {
             unknown_types: UnknownTypes::default(),
             older_versions: OlderVersions::default(),
             order: OrderPolicy::default(),
+            start_from: StartFrom::default(),
             join_mid_stream: false,
             accept_foreign_events: false,
             concurrency: None,

@@ -83,7 +83,8 @@ pub(super) async fn run<S: Source>(
     };
     warn_if_pool_is_small(instance, processor.has_effects());
     let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
-    let consumer = ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering };
+    let consumer =
+        ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering, start_from: config.start_from };
     let reader = Reader::new(source, consumer, status.clone());
     let _running = status.running_guard();
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::config::{OlderVersions, OrderPolicy, UnknownTypes};
-use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_duration};
+use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_duration, transport::StartFrom};
 
 /// A consumer's options from a configuration file, for
 /// [`ConsumerBuilder::settings`](crate::consumer::ConsumerBuilder::settings).
@@ -40,6 +40,7 @@ pub struct ConsumerSettings {
     pub(super) shutdown_timeout: Option<Duration>,
     pub(super) max_buffer_bytes: Option<usize>,
     pub(super) batch_size: Option<usize>,
+    pub(super) start_from: Option<StartFrom>,
     pub(super) join_mid_stream: Option<bool>,
     pub(super) accept_foreign_events: Option<bool>,
     #[serde(deserialize_with = "optional_duration")]

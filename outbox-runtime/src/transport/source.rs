@@ -90,7 +90,8 @@ pub struct ConsumerInfo {
 }
 
 /// The starting point of a new subscription.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum StartFrom {
     /// The oldest event that the transport retains.

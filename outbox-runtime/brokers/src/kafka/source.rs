@@ -4,8 +4,8 @@ use std::{borrow::Cow, collections::BTreeMap, fmt, sync::Arc, thread, time::Dura
 
 use futures_util::FutureExt as _;
 use outbox_runtime::{
-    Envelope,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+    BoxError, Envelope,
+    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
 };
 use rdkafka::{
     ClientConfig, ClientContext, Message as _, Offset, TopicPartitionList,
@@ -50,6 +50,7 @@ pub struct KafkaSource {
     config: ClientConfig,
     selection: Selection,
     group: Group,
+    start_from: StartFrom,
     client: Option<Arc<Client>>,
     is_subscribed: bool,
     /// Reads the group's offsets: before subscribing, and then periodically.
@@ -63,7 +64,10 @@ enum Selection {
 }
 
 impl KafkaSource {
-    /// Creates a source that subscribes to `topics`. A new group starts at the oldest event.
+    /// Creates a source that subscribes to `topics`. A new group starts at the consumer's [`StartFrom`].
+    ///
+    /// With [`StartFrom::Now`], the source is unavailable until a topic exists, because it must commit its starting
+    /// offsets. Partitions that are added later are read from their oldest event.
     ///
     /// # Errors
     /// Returns [`BrokerError::InvalidConfig`] if `group.id` is set or `auto.offset.reset` is not `earliest`, and
@@ -102,7 +106,8 @@ impl KafkaSource {
         let reset =
             config.get("auto.offset.reset").filter(|reset| !["earliest", "smallest", "beginning"].contains(reset));
         if let Some(value) = reset.map(str::to_owned) {
-            let reason = "events would be skipped on partitions without a committed offset; use `earliest`";
+            let reason = "events would be skipped on partitions without a committed offset; use `earliest`, and \
+                          `ConsumerBuilder::start_from` to skip old events";
             return Err(BrokerError::InvalidConfig { name: "auto.offset.reset", value, reason });
         }
         // librdkafka requires the poll interval to be at least the session timeout.
@@ -126,7 +131,15 @@ impl KafkaSource {
         super::init_openssl();
         config.create_native_config()?;
         let (group, checking) = (Group::default(), ResumableFuture::default());
-        Ok(Self { config, selection, group, client: None, is_subscribed: false, checking })
+        Ok(Self {
+            config,
+            selection,
+            group,
+            start_from: StartFrom::Beginning,
+            client: None,
+            is_subscribed: false,
+            checking,
+        })
     }
 
     fn client(&mut self) -> Result<Arc<Client>, SourceError> {
@@ -145,7 +158,15 @@ impl KafkaSource {
     /// Waits for a delivery, or returns `None` after a check of the group. Subscribes after the first check.
     async fn poll(&mut self) -> Result<Option<Incoming>, SourceError> {
         let client = self.client()?;
-        let check = || check_group(Arc::clone(&client), self.selection.clone(), self.group.clone(), self.is_subscribed);
+        let check = || {
+            check_group(
+                Arc::clone(&client),
+                self.selection.clone(),
+                self.group.clone(),
+                self.start_from,
+                self.is_subscribed,
+            )
+        };
         let checked = tokio::select! {
             biased;
             checked = self.checking.resume_or_start(check) => checked,
@@ -169,12 +190,16 @@ async fn check_group(
     client: Arc<Client>,
     selection: Selection,
     group: Group,
+    start_from: StartFrom,
     is_repeated: bool,
 ) -> Result<TopicPartitionList, SourceError> {
     if is_repeated {
         sleep(OWNER_CHECK_INTERVAL).await;
     }
     let check = move || {
+        if start_from == StartFrom::Now && !is_repeated {
+            client.start_at_end(&selection).map_err(SourceError::unavailable)?;
+        }
         let offsets = client.committed_offsets(&selection).map_err(SourceError::unavailable)?;
         let Some(ours) = &client.owner else { return Ok(offsets) };
         let mut owners: Vec<_> = offsets.elements().iter().map(|element| element.metadata().to_owned()).collect();
@@ -239,6 +264,43 @@ impl Client {
         let error =
             offsets.elements().iter().filter_map(|element| element.error().err()).find(|error| !is_missing(error));
         error.map_or(Ok(offsets), Err)
+    }
+
+    /// Commits the end of every partition, unless the group has an offset. Blocks.
+    ///
+    /// `auto.offset.reset=latest` would instead skip events at each restart, on partitions that have no commit yet.
+    fn start_at_end(&self, selection: &Selection) -> Result<(), BoxError> {
+        // Include the partitions that are assigned to other instances, so that the whole group starts at once.
+        let topics = match selection {
+            Selection::Topics(topics) => topics.clone(),
+            Selection::Partitions(topic, _) => vec![topic.clone()],
+        };
+        let (consumer, selection) = (self.consumer()?, Selection::Topics(topics.clone()));
+        let is_new = |offsets: &TopicPartitionList| {
+            !offsets.elements().iter().any(|element| matches!(element.offset(), Offset::Offset(_)))
+        };
+        let offsets = self.committed_offsets(&selection)?;
+        if offsets.count() == 0 {
+            return Err(format!("cannot start from now: none of the topics {topics:?} exists; create them").into());
+        }
+        if !is_new(&offsets) {
+            return Ok(());
+        }
+        let mut ends = TopicPartitionList::new();
+        for element in offsets.elements() {
+            let (_, end) = consumer.fetch_watermarks(element.topic(), element.partition(), REQUEST_TIMEOUT)?;
+            let mut position = ends.add_partition(element.topic(), element.partition());
+            position.set_offset(Offset::Offset(end))?;
+            if let Some(owner) = &self.owner {
+                position.set_metadata(owner);
+            }
+        }
+        // Another instance may have started meanwhile. If it commits after this check, `ends` predates its start, so
+        // overwriting its offsets skips nothing that was published since.
+        if is_new(&self.committed_offsets(&selection)?) {
+            consumer.commit(&ends, CommitMode::Sync)?;
+        }
+        Ok(())
     }
 
     /// Commits one of `offsets` again, with the owner's name. Blocks.
@@ -342,6 +404,7 @@ impl Source for KafkaSource {
     /// creates.
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.group.set_consumer(consumer);
+        self.start_from = consumer.start_from;
         while !self.is_subscribed {
             self.poll().await?;
         }

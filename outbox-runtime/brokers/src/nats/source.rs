@@ -13,7 +13,7 @@ use async_nats::{
     Client,
     jetstream::{
         self, AckKind, Message,
-        consumer::{AckPolicy, PullConsumer, pull},
+        consumer::{AckPolicy, DeliverPolicy, PullConsumer, pull},
         message::Acker,
     },
 };
@@ -23,7 +23,7 @@ use futures_util::{
 };
 use outbox_runtime::{
     BoxError, Envelope,
-    transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError, decode_message},
+    transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
 };
 use tokio::{runtime::Handle, sync::watch, time::Instant};
 
@@ -49,7 +49,7 @@ use crate::{
 /// that awaits redelivery, and is parked until then. For all other consumers, each partition has one unacknowledged
 /// message, so events never overtake each other.
 ///
-/// A new group starts at the oldest event in the stream. Limits on the stream's age, length or size can delete unread
+/// A new group starts at the consumer's [`StartFrom`]. Limits on the stream's age, length or size can delete unread
 /// events; interest and work-queue retention wait for acknowledgement.
 ///
 /// Reading fails with [`SourceError::Fatal`] if the group already exists with a different subject.
@@ -137,6 +137,7 @@ struct SubscriptionConfig {
     subject: String,
     is_partitioned: bool,
     allows_reordering: bool,
+    start_from: StartFrom,
     ack_wait: Duration,
     idle: IdleTicks,
     lazy_stream: Option<Arc<LazyStream>>,
@@ -154,6 +155,7 @@ impl NatsSource {
             subject,
             is_partitioned: true,
             allows_reordering: false,
+            start_from: StartFrom::Beginning,
             ack_wait,
             idle: IdleTicks::default(),
             lazy_stream: None,
@@ -212,6 +214,8 @@ impl NatsSource {
         if self.subscription.is_none() {
             let subscription = self.subscribing.resume_or_start(|| self.config.clone().subscribe()).await;
             self.subscription = Some(subscription?);
+            // If the server loses the group, its replacement must not skip the events published in the meantime.
+            self.config.start_from = StartFrom::Beginning;
         }
         Ok(())
     }
@@ -234,6 +238,7 @@ impl SubscriptionConfig {
             durable_name: Some(name),
             description: self.group.owner().map(|owner| format!("{OWNER_PREFIX}{owner}")),
             filter_subject,
+            deliver_policy: if self.start_from == StartFrom::Now { DeliverPolicy::New } else { DeliverPolicy::All },
             ack_policy: AckPolicy::Explicit,
             ack_wait: self.ack_wait,
             max_ack_pending,
@@ -284,6 +289,8 @@ async fn open_consumer(
     let existing = stream.consumer_info(name.clone()).await.map_err(SourceError::unavailable)?.config;
     check_owner(group, config.description.as_deref(), existing.description.as_deref())?;
     config.description = config.description.or(existing.description);
+    // The server refuses to change the starting point of an existing consumer.
+    config.deliver_policy = existing.deliver_policy;
     let existing = existing.filter_subject;
     if existing != config.filter_subject {
         return Err(SourceError::fatal(format!(
@@ -309,6 +316,7 @@ impl Source for NatsSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.config.group.set_consumer(consumer);
         self.config.allows_reordering = consumer.allows_reordering;
+        self.config.start_from = consumer.start_from;
         self.ensure_subscribed().await
     }
 

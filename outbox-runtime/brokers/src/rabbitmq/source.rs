@@ -41,9 +41,9 @@ use crate::{
 /// to the next instance, within a few seconds. After a handover or a crash, unacknowledged events are redelivered in
 /// order.
 ///
-/// A group receives only events published after its queues were declared. Delete the queues of a group that is no
-/// longer used, or they grow without limit. The exchange `GROUP.consumer` routes nothing; its argument names the
-/// group's consumer.
+/// A group receives only events published after its queues were declared, regardless of
+/// [`ConsumerInfo::start_from`]. Delete the queues of a group that is no longer used, or they grow without limit. The
+/// exchange `GROUP.consumer` routes nothing; its argument names the group's consumer.
 ///
 /// ```
 /// use outbox_brokers::{RabbitConnector, RabbitSource};

@@ -118,6 +118,26 @@ impl Reader {
         pipeline.query_async(&mut self.connection).await.map(|(owner,)| owner)
     }
 
+    /// Creates the group at the end of every stream that lacks it, including the streams of other members. A stream
+    /// that waited for its first owner would skip the events published until then.
+    pub(super) async fn create_groups_at_end(&mut self) -> RedisResult<()> {
+        for partition in 0..self.keys.partitions() {
+            let stream = self.keys.stream_key(partition);
+            self.create_group(&stream, "$").await?;
+        }
+        Ok(())
+    }
+
+    /// Creates the group on `stream`, positioned after the entry `id`, unless the group exists.
+    async fn create_group(&mut self, stream: &str, id: &str) -> RedisResult<()> {
+        let mut create = redis::cmd("XGROUP");
+        create.arg("CREATE").arg(stream).arg(self.keys.group.name()).arg(id).arg("MKSTREAM");
+        match create.query_async::<()>(&mut self.connection).await {
+            Err(error) if error.code() != Some("BUSYGROUP") => Err(error),
+            _ => Ok(()),
+        }
+    }
+
     /// Waits for at least one entry, rebalancing when due. Takes `self` by value so that the future is `'static`.
     pub(super) async fn read(mut self) -> RedisResult<(Self, Vec<Entry>)> {
         loop {
@@ -149,12 +169,7 @@ impl Reader {
         let tracked: Vec<u16> = self.streams.values().map(|stream| stream.partition).collect();
         for partition in acquired.into_iter().chain(kept.into_iter().filter(|partition| !tracked.contains(partition))) {
             let name = self.keys.stream_key(partition);
-            let mut create = redis::cmd("XGROUP");
-            create.arg("CREATE").arg(&name).arg(self.keys.group.name()).arg("0").arg("MKSTREAM");
-            match create.query_async::<()>(&mut self.connection).await {
-                Err(error) if error.code() != Some("BUSYGROUP") => return Err(error),
-                _ => {}
-            }
+            self.create_group(&name, "0").await?;
             let stream = OwnedStream { partition, pending_cursor: Some("0".into()), last_delivered: "0".into() };
             self.streams.insert(name, stream);
         }

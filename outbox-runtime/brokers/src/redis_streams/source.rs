@@ -8,7 +8,7 @@ use std::{
 
 use outbox_runtime::{
     Envelope,
-    transport::{ConsumerInfo, Incoming, Source, SourceError, decode_message},
+    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
 };
 use redis::{Client, aio::MultiplexedConnection};
 use tokio::runtime::Handle;
@@ -27,7 +27,7 @@ use crate::{attribute::attribute_name, destination::DEFAULT_DESTINATION, group::
 /// is based on a [lease](Self::lease) that uses the server's clock, and every read checks it atomically. When a stream
 /// moves to another instance, its unacknowledged events are redelivered first, in order.
 ///
-/// A new group starts at the oldest event.
+/// A new group starts at the consumer's [`StartFrom`].
 ///
 /// ```
 /// use outbox_brokers::{RedisSource, redis::Client};
@@ -40,6 +40,7 @@ pub struct RedisSource {
     keys: GroupKeys,
     member: String,
     lease: Duration,
+    start_from: StartFrom,
     buffered: VecDeque<Entry>,
     reader: Option<Reader>,
     /// The latest reader's connection, used to acknowledge entries and to leave the group.
@@ -58,6 +59,7 @@ impl RedisSource {
             keys: GroupKeys { stream: DEFAULT_DESTINATION.into(), group: Group::default(), is_partitioned: true },
             member: Uuid::now_v7().to_string(),
             lease: Duration::from_secs(15),
+            start_from: StartFrom::Beginning,
             buffered: VecDeque::new(),
             reader: None,
             connection: None,
@@ -104,6 +106,7 @@ impl RedisSource {
             self.keys.group.check_named()?;
             let (client, keys, member, lease) =
                 (self.client.clone(), self.keys.clone(), self.member.clone(), self.lease);
+            let start_from = self.start_from;
             let joined = self.reading.resume_or_start(|| async move {
                 let connecting = Reader::connect(&client, keys.clone(), member, lease);
                 let mut reader = connecting.await.map_err(SourceError::unavailable)?;
@@ -113,6 +116,9 @@ impl RedisSource {
                 {
                     let release = format!("delete the key `{}`", keys.consumer());
                     return Err(keys.group.conflict(&format!("consumer {owner}"), &release));
+                }
+                if start_from == StartFrom::Now {
+                    reader.create_groups_at_end().await.map_err(SourceError::unavailable)?;
                 }
                 reader.rebalance().await.map_err(SourceError::unavailable)?;
                 Ok((reader, Vec::new()))
@@ -128,6 +134,7 @@ impl RedisSource {
 impl Source for RedisSource {
     async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
         self.keys.group.set_consumer(consumer);
+        self.start_from = consumer.start_from;
         self.ensure_joined().await
     }
 
