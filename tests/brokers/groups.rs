@@ -67,6 +67,26 @@ async fn second_consumer_is_refused_on_kafka() {
     assert_second_consumer_is_refused(&Kafka::mock().await).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires a broker"]
+async fn start_from_now_skips_nothing_after_the_group_is_lost() {
+    let (nats, db) = (Nats::start().await, TestDb::new(Kind::Sqlite).await);
+    let publisher = nats.publisher().await.unwrap();
+    for group in ["lost", "replacement"] {
+        let mail = Consumer::builder(db.conn.clone(), "mail").start_from(StartFrom::Now).on(accept);
+        let mut status = mail.status();
+        let run = tokio::spawn(mail.run(nats.source(group).await.unwrap()));
+        until(&mut status, |status| status.health().ready).await;
+        if group == "lost" {
+            publisher.publish(&event("a", 1)).await.unwrap();
+        }
+        until(&mut status, |status| status.applied == 1).await;
+        run.abort();
+        assert!(run.await.unwrap_err().is_cancelled());
+        publisher.publish(&event("b", 1)).await.unwrap();
+    }
+}
+
 async fn assert_each_consumer_has_its_own_group<S: Source + 'static>(broker: &impl Broker, source: impl Fn() -> S) {
     let (db, publisher) = (TestDb::new(Kind::Sqlite).await, broker.publisher().await.unwrap());
     let mut statuses = ["mail", "search"].map(|name| {

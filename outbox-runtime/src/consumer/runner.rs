@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use futures_util::{
-    FutureExt as _,
+    FutureExt as _, TryFutureExt as _,
     future::{BoxFuture, OptionFuture, join, join_all},
     stream::{FuturesUnordered, StreamExt as _},
 };
@@ -20,14 +20,15 @@ use super::{
     poller::Poller,
     processor::Processor,
     reader::Reader,
-    retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff},
+    retry::{ProcessError, Retry, UNRESPONSIVE_AFTER, rejection_backoff, with_retry},
     scheduler::{AggregateBatch, Job, Scheduler, Task, UnackedDelivery},
     types::{AggregateKey, DeliveryOrigin, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
+    db::StoreError,
     fault::{FaultPoint, reach},
     store::inbox::ParkReason,
-    transport::{ConsumerInfo, Incoming, Source, SourceError},
+    transport::{ConsumerInfo, Incoming, Source, SourceError, StartFrom},
 };
 
 /// The number of queued tasks and suspended jobs at which reading pauses. Reading ahead keeps a busy aggregate from
@@ -54,6 +55,20 @@ struct JobResult {
     deferred_retry: Result<Option<AggregateKey>, Halt>,
 }
 
+/// Runs the startup checks, and describes the consumer to its source.
+fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<ConsumerInfo, Halt>> {
+    Box::pin(async move {
+        let Instance { config, db, store, .. } = instance;
+        let inbox_id = inbox::initialize(instance, has_effects).await?;
+        let has_started = || store.processed.has_received_events(db).map_err(StoreError::from);
+        // If the transport has lost the subscription, starting from now again would skip events.
+        let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;
+        let start_from = if is_resuming { StartFrom::Beginning } else { config.start_from };
+        let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
+        Ok(ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering, start_from })
+    })
+}
+
 /// Runs until the source closes, `shutdown` completes or a fatal error occurs, and then waits for running jobs.
 ///
 /// Jobs are not spawned, so reaching the shutdown timeout or dropping this future rolls back their transactions and
@@ -66,7 +81,7 @@ pub(super) async fn run<S: Source>(
     let instance = processor.instance();
     let Instance { config, status, .. } = instance;
     let mut shutdown = pin!(shutdown);
-    let mut startup = inbox::initialize(instance, processor.has_effects());
+    let mut startup = initialize(instance, processor.has_effects());
     let initialized = tokio::select! {
         result = &mut startup => result,
         _ = &mut shutdown => {
@@ -76,15 +91,12 @@ pub(super) async fn run<S: Source>(
             return Ok(());
         }
     };
-    let inbox_id = match initialized {
-        Ok(inbox_id) => inbox_id,
+    let consumer = match initialized {
+        Ok(consumer) => consumer,
         Err(Halt::Fatal(error)) => return Err(error),
         Err(_) => return Ok(()),
     };
     warn_if_pool_is_small(instance, processor.has_effects());
-    let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
-    let consumer =
-        ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering, start_from: config.start_from };
     let reader = Reader::new(source, consumer, status.clone());
     let _running = status.running_guard();
 
