@@ -9,7 +9,12 @@ use outbox_runtime::{
     testing::conformance::Broker as _,
     transport::{Publisher as _, Source as _},
 };
-use tokio::{sync::oneshot, time::timeout};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    sync::{oneshot, watch},
+    time::timeout,
+};
 
 use super::adapters::Nats;
 use crate::{
@@ -51,6 +56,43 @@ async fn stopped_nats_consumer_does_not_block_its_partition() {
     assert!(status.borrow_and_update().applied < 3);
     tokio::spawn(Consumer::builder(db.conn.clone(), "ledger").on(add::<1>).run(source()));
     db.until("SELECT count(*) FROM ledger", 3).await;
+}
+
+/// Forwards one connection to `port`, and holds back the server's data while `paused` is `true`. Returns its own port.
+async fn pausable_proxy(port: u16, mut paused: watch::Receiver<bool>) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+        let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", port)).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
+        let mut buffer = vec![0; 65_536];
+        while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
+            let is_open = paused.wait_for(|paused| !*paused).await.is_ok();
+            if !is_open || to_client.write_all(&buffer[..length]).await.is_err() {
+                break;
+            }
+        }
+    });
+    address.port()
+}
+
+/// Under load, a message that the server has sent can arrive long after its source was dropped.
+#[tokio::test]
+#[ignore = "requires a broker"]
+async fn dropped_nats_source_returns_a_message_that_arrives_late() {
+    let (nats, (pause, paused)) = (Nats::start().await, watch::channel(false));
+    let publisher = nats.publisher().await.unwrap();
+    let source = |client| NatsSource::new(client).group("ledger").ack_wait(Duration::from_mins(5));
+    let mut first = source(Nats::at(pausable_proxy(nats.port(), paused).await).client().await);
+    publisher.publish(&event("a", 1)).await.unwrap();
+    within(first.next()).await.unwrap().unwrap().acknowledge().await.unwrap();
+    pause.send_replace(true);
+    publisher.publish(&event("a", 2)).await.unwrap();
+    drop(first);
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    pause.send_replace(false);
+    assert!(within(source(nats.client().await).next()).await.unwrap().is_some());
 }
 
 /// Resubscribing could drop a message that the leaving instance has just returned.

@@ -319,6 +319,19 @@ impl outbox_runtime::transport::Transport for SharedGroups {
     }
 }
 
+/// Even with separate sources, the shared inbox would make each consumer discard the events that the other applied.
+#[tokio::test]
+async fn repeated_name_of_an_added_consumer_is_rejected() {
+    let (db, bus) = (TestDb::new(Kind::Sqlite).await, LocalBus::default());
+    let billing = || Consumer::builder(db.conn.clone(), "billing").on(accept);
+    let builder = ServiceBuilder::default()
+        .add_consumer(billing(), bus.source("first").unwrap())
+        .add_consumer(billing(), bus.source("second").unwrap());
+    let result = within(builder.start()).await;
+    let is_rejected = matches!(result, Err(ServiceError::Consumer { source: ConsumerError::InvalidConfig(_), .. }));
+    assert!(is_rejected, "{result:?}");
+}
+
 /// Both would share a group and an inbox, so each event would reach the handlers of only one.
 #[tokio::test]
 async fn repeated_consumer_name_is_rejected() {

@@ -126,3 +126,22 @@ async fn start_validates_settings() {
     let error = Relay::builder(db.conn.clone(), Recorder::new()).settings(settings).start().await.unwrap_err();
     assert!(error.to_string().contains("at least 100 ms"), "{error}");
 }
+
+#[test]
+fn omitted_nested_keys_keep_the_values_set_in_code() {
+    let hour = Duration::from_hours(1);
+    let (retries, cleanup) = (RetryPolicy::default().backoff(hour, hour), CleanupConfig::default().interval(hour));
+    let coded = || builder().retention(Retention::Forever).retries(retries).cleanup_config(cleanup);
+    let settings = json!({ "retries": { "max_attempts": 3 }, "cleanup_config": { "pause_factor": 0 } });
+    let expected = coded().retries(retries.max_attempts(3)).cleanup_config(cleanup.pause_factor(0));
+    assert_eq!(format!("{:?}", coded().settings(from_value(settings).unwrap())), format!("{expected:?}"));
+}
+
+#[tokio::test]
+async fn listen_keeps_the_connection_of_listen_on() {
+    let direct = TestDb::new(Kind::Sqlite).await;
+    let coded = || builder().listen_on(direct.conn.clone());
+    let expected = format!("{:?}", coded());
+    assert_ne!(expected, format!("{:?}", builder().listen(true)));
+    assert_eq!(format!("{:?}", coded().settings(from_value(json!({ "listen": true })).unwrap())), expected);
+}
