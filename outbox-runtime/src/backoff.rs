@@ -131,19 +131,25 @@ impl RetryPolicy {
     }
 }
 
-#[derive(Default, Deserialize)]
+/// The keys of a [`RetryPolicy`] that are present in a configuration file.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a retry policy")]
-struct RetrySettings {
+pub(crate) struct RetrySettings {
     max_attempts: Option<u32>,
     backoff: Bounds,
 }
 
+impl RetrySettings {
+    pub(crate) fn apply_to(self, mut policy: RetryPolicy) -> RetryPolicy {
+        apply_settings!(policy, self, [max_attempts]);
+        let (min, max) = self.backoff.or(policy.min_delay, policy.max_delay);
+        policy.backoff(min, max)
+    }
+}
+
 impl<'de> Deserialize<'de> for RetryPolicy {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (settings, mut policy) = (RetrySettings::deserialize(deserializer)?, Self::default());
-        apply_settings!(policy, settings, [max_attempts]);
-        let (min, max) = settings.backoff.or(policy.min_delay, policy.max_delay);
-        Ok(policy.backoff(min, max))
+        Ok(RetrySettings::deserialize(deserializer)?.apply_to(Self::default()))
     }
 }
 

@@ -180,7 +180,6 @@ impl ConsumerBuilder {
             self,
             settings,
             [
-                retries,
                 order,
                 gap_alert_after,
                 unknown_types,
@@ -195,10 +194,15 @@ impl ConsumerBuilder {
                 join_mid_stream,
                 accept_foreign_events,
                 redelivery_window,
-                inbox_retention,
-                cleanup_config
+                inbox_retention
             ]
         );
+        if let Some(retries) = settings.retries {
+            self.config.retries = retries.apply_to(self.config.retries);
+        }
+        if let Some(cleanup) = settings.cleanup_config {
+            self.config.retention.cleanup = cleanup.apply_to(self.config.retention.cleanup);
+        }
         self
     }
 

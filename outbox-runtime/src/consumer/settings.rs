@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use super::config::{OlderVersions, OrderPolicy, UnknownTypes};
-use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_duration, transport::StartFrom};
+use crate::{backoff::RetrySettings, retention::CleanupSettings, settings::optional_duration, transport::StartFrom};
 
 /// A consumer's options from a configuration file, for
 /// [`ConsumerBuilder::settings`](crate::consumer::ConsumerBuilder::settings).
@@ -25,7 +25,7 @@ use crate::{backoff::RetryPolicy, retention::CleanupConfig, settings::optional_d
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConsumerSettings {
-    pub(super) retries: Option<RetryPolicy>,
+    pub(super) retries: Option<RetrySettings>,
     pub(super) order: Option<OrderPolicy>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) gap_alert_after: Option<Duration>,
@@ -47,5 +47,5 @@ pub struct ConsumerSettings {
     pub(super) redelivery_window: Option<Duration>,
     #[serde(deserialize_with = "optional_duration")]
     pub(super) inbox_retention: Option<Duration>,
-    pub(super) cleanup_config: Option<CleanupConfig>,
+    pub(super) cleanup_config: Option<CleanupSettings>,
 }

@@ -200,13 +200,17 @@ impl<P: Publisher> RelayBuilder<P> {
                 max_buffer_bytes,
                 max_in_flight,
                 rejection_threshold,
-                retries,
                 quarantine_policy,
                 retention,
-                audit_publications,
-                cleanup_config
+                audit_publications
             ]
         );
+        if let Some(retries) = settings.retries {
+            self.config.retries = retries.apply_to(self.config.retries);
+        }
+        if let Some(cleanup) = settings.cleanup_config {
+            self.config.cleanup = cleanup.apply_to(self.config.cleanup);
+        }
         #[cfg(feature = "postgres")]
         apply_settings!(self, settings, [listen]);
         #[cfg(feature = "cdc")]
@@ -393,13 +397,13 @@ impl<P: Publisher> RelayBuilder<P> {
     }
 
     /// Sets whether to listen for commits in processes that run a [`Notifier`](crate::notify::Notifier). Requires
-    /// PostgreSQL. Defaults to `false`.
+    /// PostgreSQL. Defaults to `false`. Passing `true` keeps the options set by [`listen_on`](Self::listen_on).
     ///
     /// Listening uses one additional connection with the pool's options, and reconnects automatically. Polling
     /// continues as a fallback. [`RelayStatus::notifications`] reports whether notifications arrive.
     #[cfg(feature = "postgres")]
     pub fn listen(mut self, listen: bool) -> Self {
-        self.listen = listen.then(|| self.db.clone());
+        self.listen = listen.then(|| self.listen.take().unwrap_or_else(|| self.db.clone()));
         self
     }
 

@@ -6,8 +6,8 @@ use serde::Deserialize;
 
 use super::quarantine::QuarantinePolicy;
 use crate::{
-    backoff::RetryPolicy,
-    retention::{CleanupConfig, Retention},
+    backoff::RetrySettings,
+    retention::{CleanupSettings, Retention},
     settings::{Bounds, optional_duration},
 };
 
@@ -42,11 +42,11 @@ pub struct RelaySettings {
     pub(super) max_buffer_bytes: Option<usize>,
     pub(super) max_in_flight: Option<usize>,
     pub(super) rejection_threshold: Option<usize>,
-    pub(super) retries: Option<RetryPolicy>,
+    pub(super) retries: Option<RetrySettings>,
     pub(super) quarantine_policy: Option<QuarantinePolicy>,
     pub(super) retention: Option<Retention>,
     pub(super) audit_publications: Option<bool>,
-    pub(super) cleanup_config: Option<CleanupConfig>,
+    pub(super) cleanup_config: Option<CleanupSettings>,
     pub(super) poll: Bounds,
     pub(super) backoff: Bounds,
     #[cfg(feature = "postgres")]

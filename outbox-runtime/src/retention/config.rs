@@ -62,19 +62,25 @@ impl CleanupConfig {
     }
 }
 
-#[derive(Default, Deserialize)]
+/// The keys of a [`CleanupConfig`] that are present in a configuration file.
+#[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a cleanup configuration")]
-struct CleanupSettings {
+pub(crate) struct CleanupSettings {
     #[serde(deserialize_with = "optional_duration")]
     interval: Option<Duration>,
     delete_batch_size: Option<u32>,
     pause_factor: Option<u32>,
 }
 
+impl CleanupSettings {
+    pub(crate) fn apply_to(self, mut config: CleanupConfig) -> CleanupConfig {
+        apply_settings!(config, self, [interval, delete_batch_size, pause_factor]);
+        config
+    }
+}
+
 impl<'de> Deserialize<'de> for CleanupConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (settings, mut config) = (CleanupSettings::deserialize(deserializer)?, Self::default());
-        apply_settings!(config, settings, [interval, delete_batch_size, pause_factor]);
-        Ok(config)
+        Ok(CleanupSettings::deserialize(deserializer)?.apply_to(Self::default()))
     }
 }

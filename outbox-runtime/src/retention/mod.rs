@@ -14,6 +14,7 @@ pub(crate) mod status;
 pub use archive::ArchiveSink;
 pub(crate) use archive::SharedSink;
 pub use config::CleanupConfig;
+pub(crate) use config::CleanupSettings;
 pub(crate) use error::CleanupError;
 pub use policy::Retention;
 pub(crate) use runner::{CleanupRunner, DEFAULT_LEASE};
