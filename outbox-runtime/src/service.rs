@@ -1,6 +1,6 @@
 //! Starts, supervises and stops relays, consumers and notifiers as a group.
 
-use std::{collections::HashSet, sync::Arc};
+use std::sync::Arc;
 
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use sea_orm::DatabaseConnection;
@@ -179,15 +179,7 @@ impl<T: Transport> ServiceBuilder<T> {
     /// requirements on `name`. [`start`](Self::start) fails if the name is repeated.
     pub fn consumer(mut self, name: &str, configure: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> Self {
         let consumer = configure(Consumer::builder(self.db.clone(), name));
-        let source = if self.components.names.insert(name.to_owned()) {
-            self.transport.source(name).map_err(ServiceError::Transport)
-        } else {
-            Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) })
-        };
-        match source {
-            Ok(source) => self.components.consumers.push(consumer.into_task(source)),
-            Err(error) => self.components.error = self.components.error.take().or(Some(error)),
-        }
+        self.components.add_consumer(consumer, |name| self.transport.source(name));
         self
     }
 }
@@ -200,8 +192,11 @@ impl<T> ServiceBuilder<T> {
     }
 
     /// Adds a consumer with its own database and source.
+    ///
+    /// [`start`](Self::start) fails if its name is repeated, because consumers with one name and one database would
+    /// discard each other's events as duplicates. Use separate services to run one consumer on several databases.
     pub fn add_consumer<S: Source + 'static>(mut self, consumer: ConsumerBuilder, source: S) -> Self {
-        self.components.consumers.push(consumer.into_task(source));
+        self.components.add_consumer(consumer, |_| Ok(source));
         self
     }
 
@@ -248,8 +243,6 @@ struct Components {
     relays: Vec<BoxFuture<'static, Result<Relay, RelayError>>>,
     consumers: Vec<(ConsumerControl, ConsumerTask)>,
     notifiers: Vec<BoxFuture<'static, Result<Stop, ServiceError>>>,
-    /// The consumers on the service's own database and transport. Only these must have different names.
-    names: HashSet<String>,
     /// The first error from adding a consumer.
     error: Option<ServiceError>,
     /// Cancelled once every source has connected, which lets the relays publish.
@@ -259,6 +252,23 @@ struct Components {
 impl Components {
     fn add_relay<P: Publisher>(&mut self, relay: RelayBuilder<P>) {
         self.relays.push(relay.start_after(Some(self.connected.clone())).boxed());
+    }
+
+    fn add_consumer<S: Source + 'static>(
+        &mut self,
+        consumer: ConsumerBuilder,
+        source: impl FnOnce(&str) -> Result<S, BoxError>,
+    ) {
+        let name = consumer.name();
+        let source = if self.consumers.iter().any(|(control, _)| control.name() == name) {
+            Err(ServiceError::Consumer { name: name.to_owned(), source: ConsumerError::repeated_name(name) })
+        } else {
+            source(name).map_err(ServiceError::Transport)
+        };
+        match source {
+            Ok(source) => self.consumers.push(consumer.into_task(source)),
+            Err(error) => self.error = self.error.take().or(Some(error)),
+        }
     }
 
     async fn start(self) -> Result<Service, ServiceError> {
@@ -319,7 +329,7 @@ impl ServiceStatus {
         self.relays.first().cloned()
     }
 
-    /// Subscribes to the status of the first consumer named `name`. Returns `None` if there is none.
+    /// Subscribes to the status of the consumer named `name`. Returns `None` if there is none.
     pub fn consumer(&self, name: &str) -> Option<watch::Receiver<ConsumerStatus>> {
         self.consumers.iter().find(|control| control.name() == name).map(ConsumerControl::status)
     }
