@@ -25,7 +25,12 @@ use outbox_runtime::{
     BoxError, Envelope,
     transport::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, SourceError, StartFrom, decode_message},
 };
-use tokio::{runtime::Handle, sync::watch, time::Instant};
+use tokio::{
+    runtime::Handle,
+    sync::watch,
+    task::unconstrained,
+    time::{Instant, timeout, timeout_at},
+};
 
 use super::{
     history::{History, MessageId, Progress},
@@ -73,11 +78,13 @@ pub struct NatsSource {
 /// Starts the description of a JetStream consumer, which names the owner of its group.
 const OWNER_PREFIX: &str = "outbox consumer ";
 
-/// How long a dropped source keeps receiving messages that the server has already dispatched to it.
+/// How long a released partition is still read. The server sends the next message shortly after an acknowledgement.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long releasing partitions waits for an unresponsive server.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Dropped deliveries to negatively acknowledge (NAK) after unsubscribing. An earlier NAK would let the server
-/// redeliver them to this source. `None` once the source is dropped.
+/// redeliver them to this source. `None` once the dropped source has unsubscribed.
 type DeferredNaks = Arc<Mutex<Option<Vec<Acker>>>>;
 
 /// The maximum number of unacknowledged messages per partition, if the consumer allows reordering.
@@ -87,18 +94,23 @@ type Messages = SelectAll<PartitionMessages>;
 
 struct PartitionMessages {
     partition: usize,
+    consumer: PullConsumer,
     messages: pull::Stream,
+    /// Whether `messages` has been polled, which sends its first request.
+    is_pulling: bool,
 }
 
 impl Stream for PartitionMessages {
     type Item = <pull::Stream as Stream>::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.is_pulling = true;
         self.messages.poll_next_unpin(context)
     }
 }
 
 struct Subscription {
+    client: Client,
     consumers: Vec<PullConsumer>,
     messages: Messages,
     /// Closed if this instance reads all consumers.
@@ -116,13 +128,19 @@ impl Subscription {
         let share = *self.share.borrow_and_update();
         let (kept, revoked) = self.messages.into_iter().partition(|open| share.contains(open.partition));
         self.messages = kept;
-        release(revoked, Vec::new()).await;
+        let prefetched = unsubscribe(revoked).await;
+        nak_all(&self.client, prefetched).await;
         for (partition, consumer) in self.consumers.iter().enumerate() {
             if share.contains(partition) && !self.messages.iter().any(|open| open.partition == partition) {
                 let pull = consumer.stream().max_messages_per_batch(200).max_bytes_per_batch(self.max_bytes);
                 let messages = pull.heartbeat(Duration::from_secs(15)).messages().await;
                 let messages = messages.map_err(SourceError::unavailable)?;
-                self.messages.push(PartitionMessages { partition, messages });
+                self.messages.push(PartitionMessages {
+                    partition,
+                    consumer: consumer.clone(),
+                    messages,
+                    is_pulling: false,
+                });
             }
         }
         Ok(self)
@@ -270,9 +288,16 @@ impl SubscriptionConfig {
         // Limits the prefetch buffer of each partition. The client asks for more once half of it is used, and the other
         // half must fit any message.
         let max_bytes = client.server_info().max_payload.saturating_add(64 << 10).saturating_mul(2);
-        Subscription { consumers, messages: SelectAll::new(), share, max_bytes, history: Arc::default() }
-            .rebalance()
-            .await
+        Subscription {
+            client: client.clone(),
+            consumers,
+            messages: SelectAll::new(),
+            share,
+            max_bytes,
+            history: Arc::default(),
+        }
+        .rebalance()
+        .await
     }
 }
 
@@ -389,32 +414,49 @@ fn to_envelope(message: &Message) -> Envelope {
 
 impl Drop for NatsSource {
     fn drop(&mut self) {
-        let deferred_naks = self.deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let (client, deferred_naks) = (self.config.client.clone(), Arc::clone(&self.deferred_naks));
         let subscription = self.subscription.take();
         let Ok(runtime) = Handle::try_current() else { return };
         runtime.spawn(async move {
             let (messages, _membership) = subscription.map(|open| (open.messages, open.share)).unzip();
-            release(messages.unwrap_or_default(), deferred_naks.unwrap_or_default()).await;
+            let prefetched = unsubscribe(messages.unwrap_or_default()).await;
+            let dropped = deferred_naks.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let mut unprocessed = dropped.unwrap_or_default();
+            unprocessed.extend(prefetched);
+            nak_all(&client, unprocessed).await;
         });
     }
 }
 
-/// Stops reading, and then requests the redelivery of `unprocessed` and of all prefetched messages.
-async fn release(mut messages: Messages, mut unprocessed: Vec<Acker>) {
-    // Each acknowledgement makes the server send the partition's next message. NAK those too, so that another instance
-    // does not have to wait for `ack_wait`.
-    let deadline = Instant::now() + DRAIN_TIMEOUT;
-    while let Ok(Some(message)) = tokio::time::timeout_at(deadline, messages.next()).await {
-        unprocessed.extend(message.map(|message| message.split().1));
+/// Stops reading, and returns the messages that the server has already sent.
+///
+/// The client discards a message that arrives after unsubscribing, which then waits for `ack_wait`.
+async fn unsubscribe(messages: Messages) -> Vec<Acker> {
+    // Polling an unused subscription would request messages.
+    let mut messages: Messages = messages.into_iter().filter(|open| open.is_pulling).collect();
+    // The response follows the messages that are in transit, however slow the server or this process is.
+    let consumer = messages.iter().next().map(|open| open.consumer.clone());
+    if let Some(consumer) = consumer {
+        let _ = timeout(RELEASE_TIMEOUT, consumer.get_info()).await;
     }
-    drop(messages);
-    // The client unsubscribes in the background. Until then, the server could redeliver to the dropped subscription.
-    if !unprocessed.is_empty() {
-        tokio::time::sleep(DRAIN_TIMEOUT).await;
+    let (mut prefetched, deadline) = (Vec::new(), Instant::now() + DRAIN_TIMEOUT);
+    // Tokio's cooperative budget could otherwise hide buffered messages after the deadline.
+    while let Ok(Some(message)) = timeout_at(deadline, unconstrained(messages.next())).await {
+        prefetched.extend(message.map(|message| message.split().1));
+    }
+    prefetched
+}
+
+/// Requests the redelivery of `unprocessed`. The requests follow earlier unsubscriptions on the same connection.
+async fn nak_all(client: &Client, unprocessed: Vec<Acker>) {
+    if unprocessed.is_empty() {
+        return;
     }
     for acker in unprocessed {
         let _ = acker.ack_with(AckKind::Nak(None)).await;
     }
+    // Dropping the last handle of a client discards its unsent requests.
+    let _ = timeout(RELEASE_TIMEOUT, client.flush()).await;
 }
 
 /// Requests immediate redelivery. If the request fails, the server redelivers after `ack_wait`.
