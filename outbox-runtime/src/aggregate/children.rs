@@ -5,7 +5,7 @@ use sea_orm::{ActiveBelongsTo, ActiveHasMany, ActiveHasOne, ActiveModelTrait, Be
 
 use super::row::{WriteError, has_unchanged_key};
 
-/// What a relation field holds.
+/// The state of a relation field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contents {
     /// Nothing, and saving cannot delete rows that look absent.

@@ -23,7 +23,7 @@ pub struct RootRow<R>(R);
     note = "`save` inserts or updates the row, and stores the events in the same transaction"
 )]
 pub trait WithoutEvents {
-    /// Stands in for the result of a method that cannot be called.
+    /// Provides a return value for the methods that require this bound. It is never called.
     fn impossible<T>() -> T;
 }
 

@@ -268,7 +268,7 @@ struct FieldKey {
     is_entry: bool,
 }
 
-/// What a value contains, but its JSON does not show.
+/// Details that are recorded while serializing a value, because its JSON does not preserve them.
 #[derive(Default)]
 struct Trace {
     keys: RefCell<Vec<FieldKey>>,
