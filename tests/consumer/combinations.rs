@@ -20,11 +20,14 @@ use tokio::{
 
 use super::{
     fixture::{Added, Broker, add, effects, event, fast_retries, last_errors, make_ledger, parked, until},
-    shop::{book, shop, unbook},
+    shop::{book, publish, shop, unbook},
 };
 use crate::{
     fixtures,
-    fixtures::tally::Tally,
+    fixtures::{
+        order::{Order, OrderRaised},
+        tally::Tally,
+    },
     relay::save_orders,
     retention::{
         archive::{RecordingSink, SinkMode},
@@ -87,11 +90,7 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
         [(1, 0, true), (64, 0, true), (1, 1, true), (1, 0, false), (1, 1, false)]
     {
         let db = TestDb::new(Kind::MariaDb).await;
-        db.run("CREATE TABLE scratch (id integer)").await;
-        db.run(
-            "CREATE PROCEDURE note(n integer) BEGIN INSERT INTO scratch VALUES (n); IF n = 2 THEN COMMIT; END IF; END",
-        )
-        .await;
+        create_note(&db).await;
         make_ledger(&db.conn).await;
         let order = if is_ordered { OrderPolicy::Ordered } else { OrderPolicy::Ignore };
         let consumer =
@@ -135,6 +134,67 @@ async fn procedure_that_commits_quarantines_its_event_until_a_retry() {
         .await;
         assert_eq!((db.rows("ledger").await, db.rows("scratch").await, db.rows("processed_events").await), (3, 3, 3));
     }
+}
+
+/// Creates the procedure `note`, which inserts its argument into `scratch` and commits if the argument is 2.
+async fn create_note(db: &TestDb) {
+    db.run("CREATE TABLE scratch (id integer)").await;
+    db.run("CREATE PROCEDURE note(n integer) BEGIN INSERT INTO scratch VALUES (n); IF n = 2 THEN COMMIT; END IF; END")
+        .await;
+}
+
+async fn call_note(next: Next, delivery: Delivery, tx: &Tx) -> Result<Handled, HandlerError> {
+    tx.execute_unprepared(&format!("CALL note({})", delivery.aggregate_sequence())).await?;
+    next.run(tx).await
+}
+
+/// Waits until event 2 is quarantined and event 3 is parked, and checks that each call so far ran once.
+async fn assert_only_first_event_is_applied(db: &TestDb) {
+    let quarantined = "SELECT count(*) FROM consumer_parked WHERE aggregate_sequence = 2 AND reason = 'quarantined'";
+    db.until(quarantined, 1).await;
+    db.until("SELECT count(*) FROM consumer_parked", 2).await;
+    assert_eq!(db.count("SELECT count(*) FROM scratch WHERE id = 2").await, 1);
+    assert_eq!((db.rows("scratch").await, db.rows("ledger").await), (2, 1));
+}
+
+/// The procedure's commit releases the aggregate's lock while the other instance is waiting with the same event.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_runs_once_with_two_instances() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    create_note(&db).await;
+    make_ledger(&db.conn).await;
+    let [mut first, mut second] = [(); 2].map(|()| {
+        let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries());
+        let (broker, source) = Broker::new();
+        tokio::spawn(consumer.on(add::<1>).middleware(call_note).run(source));
+        broker
+    });
+    for event in [1, 2, 3].map(|sequence| event("a", sequence)) {
+        tokio::join!(first.settle(&event), second.settle(&event));
+    }
+    assert_only_first_event_is_applied(&db).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires MariaDB"]
+async fn procedure_that_commits_runs_once_for_a_scheduled_event() {
+    let db = TestDb::new(Kind::MariaDb).await;
+    create_note(&db).await;
+    fixtures::create_tables(&db).await;
+    make_ledger(&db.conn).await;
+    let mut order = Order::place(0);
+    order.emit_at(chrono::Utc::now() + Duration::from_millis(300), OrderRaised { by_cents: 2 });
+    order.raise(3);
+    order.save(&db.conn).await.unwrap();
+    let events = publish(&db).await;
+    let consumer = Consumer::builder(db.conn.clone(), "billing").retries(fast_retries()).on(book).middleware(call_note);
+    let (mut broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    for event in events.iter().chain(&events) {
+        broker.settle(event).await;
+    }
+    assert_only_first_event_is_applied(&db).await;
 }
 
 async fn commit_early(next: Next, _: Delivery, tx: &Tx) -> Result<Handled, HandlerError> {
