@@ -28,7 +28,7 @@ use outbox_runtime::{
 use tokio::{
     runtime::Handle,
     sync::watch,
-    task::unconstrained,
+    task::coop::unconstrained,
     time::{Instant, timeout, timeout_at},
 };
 
