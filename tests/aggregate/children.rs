@@ -333,6 +333,22 @@ each_database! {
 }
 
 each_database! {
+    async fn unlisted_relation_that_sea_orm_skips_fails_the_save(db: TestDb) {
+        db.create_table(depot::Entity).await;
+        db.create_table(trip::Entity).await;
+        let mut depot = depot::Depot::new(depot::ActiveModel::builder().set_id(1));
+        depot.arrivals.push(trip::ActiveModel::builder().set_origin_id(1));
+        let outcome = depot.save(&db.conn).await;
+        assert!(matches!(outcome, Err(SaveError::UnsupportedRelation { .. })), "{outcome:?}");
+        assert_eq!(db.rows("depots").await, 0);
+
+        depot.arrivals.replace_all(Vec::<trip::ActiveModelEx>::new());
+        let outcome = depot.save(&db.conn).await;
+        assert!(matches!(outcome, Err(SaveError::UnsupportedRelation { .. })), "{outcome:?}");
+    }
+}
+
+each_database! {
     async fn children_that_were_not_loaded_cannot_be_replaced(db: TestDb) {
         let id = prepare(&db).await;
         let model = quote::Entity::find_by_id(id).one(&db.conn).await.unwrap().unwrap();
