@@ -1,6 +1,8 @@
 //! Inspects and rearranges the relations that are listed in `nested(…)`.
 #![allow(clippy::missing_errors_doc, reason = "documented on the generated methods")]
 
+use std::fmt::Debug;
+
 use sea_orm::{ActiveBelongsTo, ActiveHasMany, ActiveHasOne, ActiveModelTrait, BelongsToCardinality, EntityTrait};
 
 use super::row::{WriteError, has_unchanged_key};
@@ -152,4 +154,28 @@ pub fn check_saved(before: Relations, after: Relations) -> Result<(), WriteError
         }
     }
     Ok(())
+}
+
+/// The numbers of rows and of replaced lists in an `ActiveModelEx`, across all of its relations.
+#[derive(Clone, Copy, Debug)]
+pub struct RelatedCounts {
+    rows: usize,
+    replacements: usize,
+}
+
+impl RelatedCounts {
+    /// Counts in the derived `Debug` output, because SeaORM has no other way to visit a relation without naming it.
+    pub fn of(row: &impl Debug) -> Self {
+        let text = format!("{row:?}");
+        Self { rows: text.matches("ActiveModelEx {").count(), replacements: text.matches(": Replace([").count() }
+    }
+
+    /// Extends [`check_saved`] to the relations that are not listed in `nested(…)`.
+    pub fn check_saved(self, written: &impl Debug) -> Result<(), WriteError> {
+        let after = Self::of(written);
+        if after.rows < self.rows || after.replacements < self.replacements {
+            return Err(WriteError::UnsupportedRelation("<unlisted relation>"));
+        }
+        Ok(())
+    }
 }

@@ -112,7 +112,7 @@ pub enum SaveError {
         /// The relation, as listed in `nested(…)`.
         relation: &'static str,
     },
-    /// SeaORM ignored a relation that is listed in `nested(…)`, so the save was rolled back.
+    /// SeaORM ignored a relation of a `nested` root, so the save was rolled back.
     #[error(
         "SeaORM does not save `{relation}` of aggregate `{aggregate}`; a child relation must be the only one to its \
          entity and have no `relation_enum`"
@@ -121,7 +121,7 @@ pub enum SaveError {
     UnsupportedRelation {
         /// The aggregate's name.
         aggregate: &'static str,
-        /// The relation, as listed in `nested(…)`.
+        /// The relation, as listed in `nested(…)`, or `<unlisted relation>`.
         relation: &'static str,
     },
     /// The root's last save was rolled back or is not known to have committed. Load the root again.

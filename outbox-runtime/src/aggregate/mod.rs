@@ -36,7 +36,7 @@ pub(crate) mod generated {
     pub use sea_orm::ActiveModelAction;
 
     pub use super::{
-        children::{Children, Contents, Relations, check_saved},
+        children::{Children, Contents, RelatedCounts, Relations, check_saved},
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
         root::{LoadFuture, RootState, record_unloaded},

@@ -93,8 +93,10 @@ fn apply(aggregate: &Aggregate, action: &TokenStream) -> TokenStream {
     let krate = &aggregate.krate;
     quote!({
         let __before = Self::__relations(&row);
+        let __counts = #krate::__private::RelatedCounts::of(&row);
         let __written = ::std::boxed::Box::pin(row.action(#krate::__private::ActiveModelAction::#action, conn)).await?;
         #krate::__private::check_saved(__before, Self::__relations(&__written))?;
+        __counts.check_saved(&__written)?;
         <Self::SavedModel as ::core::convert::TryFrom<Self::Row>>::try_from(__written)?
     })
 }
