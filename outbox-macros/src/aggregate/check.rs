@@ -8,7 +8,7 @@ use syn::{
 };
 
 use super::{
-    entity::Target,
+    entity::{FieldKind, Target},
     parse::{self, Args, Nested, ReadEntry},
 };
 use crate::{
@@ -43,6 +43,8 @@ pub(super) struct Aggregate {
     pub(super) set: Option<EventSet>,
     pub(super) version: Option<Version>,
     pub(super) nested: Option<Nested>,
+    /// The model's fields, if the attribute is on the model.
+    pub(super) fields: Vec<(Ident, FieldKind)>,
     pub(super) skips_hooks: bool,
     pub(super) krate: TokenStream,
 }
@@ -66,7 +68,7 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
             let module = if is_rootless { check_rootless(&args, errors) } else { entity_module(&mut args, errors) };
             (&item.vis, attributes, module, Some(item.ident.clone()))
         }
-        Target::Model { vis, is_dense } => {
+        Target::Model { vis, is_dense, .. } => {
             if let Some(nested) = args.nested.take_if(|_| !*is_dense) {
                 errors.push_at(nested.span, NESTED_ON_COMPACT);
             }
@@ -111,6 +113,7 @@ pub(super) fn check(target: &Target, mut args: Args, errors: &Diagnostics) -> Op
         set: builder.build(&krate),
         version,
         nested: args.nested,
+        fields: if let Target::Model { fields, .. } = target { fields.clone() } else { Vec::new() },
         krate,
     })
 }

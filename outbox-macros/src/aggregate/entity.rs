@@ -24,7 +24,35 @@ pub(super) enum Target {
     /// A unit struct, which is replaced by the root.
     Root(Box<ItemStruct>),
     /// An entity's model, next to which the root is generated.
-    Model { vis: Visibility, is_dense: bool },
+    Model { vis: Visibility, is_dense: bool, fields: Vec<(Ident, FieldKind)> },
+}
+
+/// The kind of a model's field, which determines the builder methods that SeaORM generates for it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum FieldKind {
+    /// A column or a required relation.
+    Value,
+    OptionalRelation,
+    List,
+}
+
+/// Returns the named fields of `item`, except for those that SeaORM ignores.
+fn fields(item: TokenStream) -> Vec<(Ident, FieldKind)> {
+    let Ok(item) = syn::parse2::<ItemStruct>(item) else { return Vec::new() };
+    let fields = item.fields.into_iter().filter(|field| !has_attribute(&field.attrs, &["ignore"]));
+    fields
+        .filter_map(|field| {
+            let mentions = |name: &str| has_ident(field.ty.to_token_stream(), &[name]);
+            let kind = if mentions("HasMany") {
+                FieldKind::List
+            } else if mentions("HasOne") || (mentions("BelongsTo") && mentions("Option")) {
+                FieldKind::OptionalRelation
+            } else {
+                FieldKind::Value
+            };
+            Some((field.ident?, kind))
+        })
+        .collect()
 }
 
 /// Returns `None` for [`MODEL_EX`], to which an enclosing `#[sea_orm::model]` copies the attribute.
@@ -36,6 +64,7 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
         return Ok(Some(Target::Root(Box::new(item))));
     }
     let may_be_entity = may_be_entity(item.clone());
+    let fields = fields(item.clone());
     let parser = |input: ParseStream<'_>| {
         let attributes = input.call(Attribute::parse_outer)?;
         let vis = input.parse()?;
@@ -55,7 +84,7 @@ pub(super) fn parse(item: TokenStream) -> syn::Result<Option<Target>> {
         }
         // An enclosing `#[sea_orm::model]` has already replaced itself with `#[sea_orm(model_ex)]`.
         let is_dense = has_attribute(&attributes, &["model", "sea_orm_model", "model_ex"]);
-        Ok((ident == MODEL).then_some(Target::Model { vis, is_dense }))
+        Ok((ident == MODEL).then_some(Target::Model { vis, is_dense, fields }))
     };
     parser.parse2(item)
 }

@@ -40,7 +40,7 @@ pub(crate) mod generated {
         hook_connection::{HookConnection, NoSavepoints},
         load::{find, find_locked, load, load_locked},
         root::{LoadFuture, RootState, record_unloaded},
-        root_row::{RootRow, WithoutEvents},
+        root_row::{BuilderWithoutEvents, RootRow, WithoutEvents},
         row::{
             DenseEntity, VersionCheck, VersionNumber, Write, WriteError, current_version, delete_row, lock_row,
             next_version, require_dense_entity, write_row,

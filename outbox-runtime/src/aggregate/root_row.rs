@@ -27,6 +27,17 @@ pub trait WithoutEvents {
     fn impossible<T>() -> T;
 }
 
+/// Like [`WithoutEvents`], for the builder methods of an `ActiveModelEx`.
+#[diagnostic::on_unimplemented(
+    message = "this SeaORM method would take the aggregate root's row without its events",
+    label = "change the root's field instead",
+    note = "write `root.name = Set(value)` or `root.lines.push(line)`, and then call `save(db)` on the root"
+)]
+pub trait BuilderWithoutEvents {
+    /// Provides a return value for the methods that require this bound. It is never called.
+    fn impossible<T>() -> T;
+}
+
 impl<R> RootRow<R> {
     /// Wraps the row of a root.
     pub fn new(row: R) -> Self {

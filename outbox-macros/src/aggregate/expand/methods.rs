@@ -3,12 +3,13 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::{super::check::Aggregate, root};
+use super::{super::check::Aggregate, builders, root};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { vis, root, krate, .. } = aggregate;
     let (row, saved) = (root::row_type(aggregate), root::saved_type(aggregate));
     let load = load_methods(aggregate);
+    let stored = builders::store(aggregate, &quote!(row.into()));
     quote! {
         #[automatically_derived]
         #[allow(dead_code, unreachable_pub, clippy::all, clippy::pedantic)]
@@ -18,7 +19,7 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             /// `save` updates the row if its whole primary key is `Unchanged`, and inserts it otherwise.
             #vis fn new(row: impl ::core::convert::Into<#row>) -> Self {
                 #krate::__private::record_unloaded(Self {
-                    __outbox_row: #krate::__private::RootRow::new(row.into()),
+                    __outbox_row: #stored,
                     __outbox_state: #krate::__private::RootState::fresh(),
                 })
             }

@@ -1,5 +1,6 @@
 //! Code generation for `#[aggregate]`.
 
+mod builders;
 mod events;
 mod methods;
 mod nested;
@@ -21,5 +22,6 @@ pub(super) fn aggregate(aggregate: &Aggregate) -> TokenStream {
     let root = root::expand(aggregate);
     let methods = methods::expand(aggregate);
     let format_check = nested::format_check(aggregate);
-    quote!(#root #methods #events #format_check)
+    let builders = builders::expand(aggregate);
+    quote!(#root #builders #methods #events #format_check)
 }

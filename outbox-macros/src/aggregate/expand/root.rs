@@ -3,7 +3,7 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 
-use super::{super::check::Aggregate, nested, write};
+use super::{super::check::Aggregate, builders, nested, write};
 
 pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, attributes, vis, root, name, sequence_name, krate, .. } = aggregate;
@@ -16,6 +16,8 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
     let load = nested::load(aggregate);
     let relations = nested::relations(aggregate);
     let descriptor = descriptor(aggregate);
+    let stored = builders::stored_type(aggregate);
+    let deref = if aggregate.nested.is_some() { quote!(**) } else { quote!(*) };
     quote! {
         #(#attributes)*
         #summary
@@ -24,13 +26,13 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
         #[derive(::core::clone::Clone, ::core::fmt::Debug)]
         #[must_use = "an aggregate root does nothing until it is saved: call `.save(&db).await?`"]
         #vis struct #root {
-            __outbox_row: #krate::__private::RootRow<#row>,
+            __outbox_row: #stored,
             __outbox_state: #krate::__private::RootState<#saved>,
         }
 
         #[automatically_derived]
         impl ::core::ops::Deref for #root {
-            type Target = #krate::__private::RootRow<#row>;
+            type Target = #stored;
             fn deref(&self) -> &Self::Target {
                 &self.__outbox_row
             }
@@ -55,10 +57,10 @@ pub(super) fn expand(aggregate: &Aggregate) -> TokenStream {
             type Row = #row;
             type SavedModel = #saved;
             fn __parts(&self) -> (&Self::Row, &#krate::__private::RootState<Self::SavedModel>) {
-                (&*self.__outbox_row, &self.__outbox_state)
+                (&#deref self.__outbox_row, &self.__outbox_state)
             }
             fn __parts_mut(&mut self) -> (&mut Self::Row, &mut #krate::__private::RootState<Self::SavedModel>) {
-                (&mut *self.__outbox_row, &mut self.__outbox_state)
+                (&mut #deref self.__outbox_row, &mut self.__outbox_state)
             }
             #load
             #relations
@@ -95,12 +97,13 @@ pub(super) fn saved_type(aggregate: &Aggregate) -> TokenStream {
 fn from_impls(aggregate: &Aggregate) -> TokenStream {
     let Aggregate { module, root, krate, .. } = aggregate;
     let impl_from = |source: TokenStream, row: TokenStream| {
+        let stored = builders::store(aggregate, &row);
         quote! {
             #[automatically_derived]
             impl ::core::convert::From<#source> for #root {
                 fn from(model: #source) -> Self {
                     #krate::__private::record_unloaded(Self {
-                        __outbox_row: #krate::__private::RootRow::new(#row),
+                        __outbox_row: #stored,
                         __outbox_state: #krate::__private::RootState::loaded(),
                     })
                 }
