@@ -11,7 +11,7 @@ pub use crate::{BoxError, DomainEvent, Envelope, EventContext, EventSet, Payload
 #[cfg(feature = "_database")]
 pub use crate::{
     Consumer, Delivery, HandlerError, Relay, Service, Tx,
-    aggregate::{Append, TxPolicy, save_all},
+    aggregate::{Append, Schedule, TxPolicy, save_all},
     consumer::{ConsumerBuilder, effects::Effects},
     transact,
     transport::{LocalBus, PublishError, Publisher, Source, Transport},

@@ -159,7 +159,7 @@ pub(super) enum DatabaseCommand {
         #[arg(long)]
         count: Option<u32>,
     },
-    /// Inspect the event log
+    /// Inspect the event log, and cancel or release scheduled events
     #[command(subcommand)]
     Events(EventsCommand),
     /// Inspect and repair events that could not be published or consumed
@@ -289,6 +289,20 @@ pub(super) enum EventsCommand {
         event_id: Uuid,
         #[command(flatten)]
         display: DisplayArgs,
+    },
+    /// Cancel a scheduled event; consumers get a marker in its place
+    Cancel {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
+    /// Publish a scheduled event now
+    Release {
+        /// ID of the event
+        event_id: Uuid,
+        #[command(flatten)]
+        args: RepairArgs,
     },
 }
 
@@ -432,6 +446,16 @@ pub(super) enum QuarantineCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
+    /// Remove a parked event whose sequence is wrong, without moving the consumer's position
+    Discard {
+        /// ID of the event
+        event_id: Uuid,
+        /// Consumer that parked the event
+        #[arg(long, value_name = "NAME")]
+        consumer: String,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
 }
 
 impl QuarantineCommand {
@@ -442,7 +466,7 @@ impl QuarantineCommand {
             | Self::Retry { target, .. }
             | Self::Replace { target, .. }
             | Self::Skip { target, .. } => target.consumer.as_deref().map_or(Target::Outbox, Target::Consumer),
-            Self::AcceptGap { consumer, .. } => Target::Consumer(consumer),
+            Self::AcceptGap { consumer, .. } | Self::Discard { consumer, .. } => Target::Consumer(consumer),
         }
     }
 }

@@ -2,23 +2,27 @@
 
 use std::fmt::Write as _;
 
+use chrono::{DateTime, Utc};
 use outbox_runtime::{
     admin::{
+        AdminError,
         events::{self, EventFilter, EventState, LoggedEvent},
-        repair::Target,
+        repair::{self, Change, Target},
     },
     event::OrderingKey,
     retention::ArchivedEvent,
 };
 use sea_orm::DatabaseConnection;
 use serde_json::{Value, json};
+use uuid::Uuid;
 
 use super::{
-    args::{DisplayArgs, EventsCommand, UnpublishedState},
+    args::{DisplayArgs, EventsCommand, RepairArgs, UnpublishedState},
     error::CliError,
     locked_schema::visible_payload,
     names,
     output::{Output, format_elapsed, format_time, table, truncate, with_fields},
+    prompt::confirm,
 };
 
 pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Result<Output, CliError> {
@@ -45,13 +49,40 @@ pub(super) async fn run(db: &DatabaseConnection, command: &EventsCommand) -> Res
             Ok(list(&found, page.limit))
         }
         EventsCommand::Show { event_id, display } => match events::find(db, *event_id).await? {
-            Some((event, stored)) => show(&event, &stored, display),
+            Some((event, stored)) => show(&event, &stored, events::scheduled_for(db, *event_id).await?, display),
             None => Err(format!(
                 "event {event_id} is not in the log; it was never committed, or was deleted after publication"
             )
             .into()),
         },
+        EventsCommand::Cancel { event_id, args } => {
+            end_schedule(db, *event_id, Change::Cancel, ["cancel", "cancelled"], args).await
+        }
+        EventsCommand::Release { event_id, args } => {
+            end_schedule(db, *event_id, Change::Release, ["release", "released"], args).await
+        }
     }
+}
+
+async fn end_schedule(
+    db: &DatabaseConnection,
+    event_id: Uuid,
+    change: Change,
+    [action, outcome]: [&str; 2],
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let at = events::scheduled_for(db, event_id).await?.ok_or(AdminError::NotScheduled(event_id))?;
+    let dry_run = args.mode.dry_run;
+    if !dry_run {
+        confirm(
+            &format!("Event {event_id} is scheduled for {}. Do you want to {action} it?", format_time(at)),
+            args.yes,
+        )?;
+        repair::apply(db, Target::Outbox, event_id, None, change, args.audit()).await?;
+    }
+    let text = format!("Event {event_id} {} {outcome}.", if dry_run { "would be" } else { "was" });
+    Ok(Output::new(text, json!({ "event_id": event_id, "action": action, "dry_run": dry_run })))
 }
 
 fn list(events: &[LoggedEvent], limit: u32) -> Output {
@@ -93,7 +124,12 @@ fn to_json(event: &LoggedEvent) -> Value {
     })
 }
 
-fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> Result<Output, CliError> {
+fn show(
+    event: &LoggedEvent,
+    stored: &ArchivedEvent,
+    scheduled_for: Option<DateTime<Utc>>,
+    display: &DisplayArgs,
+) -> Result<Output, CliError> {
     let payload = visible_payload(&event.event_type, event.schema_version, &stored.payload, display)?;
     let mut text = String::new();
     let mut line = |name: &str, value: &dyn std::fmt::Display| {
@@ -110,6 +146,9 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
     line("emitted", &format_time(stored.occurred_at));
     line("recorded", &format_args!("{} ({} ago)", format_time(event.recorded_at), format_elapsed(event.recorded_at)));
     line("state", &event.state);
+    if let Some(at) = scheduled_for {
+        line("scheduled", &format_time(at));
+    }
     if event.state == EventState::Published {
         if let Some(at) = stored.published_at {
             line("published", &format_time(at));
@@ -144,6 +183,7 @@ fn show(event: &LoggedEvent, stored: &ArchivedEvent, display: &DisplayArgs) -> R
         ("headers", stored.headers.clone()),
         ("payload", payload),
         ("repair", repair.into()),
+        ("scheduled_for", json!(scheduled_for.map(format_time))),
     ];
     Ok(Output::new(text, with_fields(to_json(event), details)))
 }

@@ -44,6 +44,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &QuarantineCommand) ->
         }
         QuarantineCommand::Skip { event_id, args, .. } => skip(db, target, *event_id, args).await,
         QuarantineCommand::AcceptGap { event_id, consumer, args } => accept_gap(db, consumer, *event_id, args).await,
+        QuarantineCommand::Discard { event_id, args, .. } => discard(db, target, *event_id, args).await,
     }
 }
 
@@ -222,14 +223,29 @@ async fn accept_gap(
     args.audit().validate()?;
     let target = Target::Consumer(consumer);
     let event = find(db, target, event_id).await?;
-    if args.mode.dry_run {
-        repair::check(db, target, event_id, &Change::AcceptGap).await?;
-    } else {
-        let cause = explain(&event).unwrap_or_else(|| "no event is missing".to_owned());
-        confirm(&format!("Accept the gap before {} ({cause})?", describe(&event)), args.yes)?;
+    repair::check(db, target, event_id, &Change::AcceptGap).await?;
+    let missing = plural(event.missing_events(), "missing event", "missing events");
+    if !args.mode.dry_run {
+        confirm(&format!("Accept the gap before {} and give up {missing}?", describe(&event)), args.yes)?;
         repair::apply(db, target, event_id, Some(event.revision), Change::AcceptGap, args.audit()).await?;
     }
-    Ok(report(&event, "accept_gap", "unblocked by accepting the gap", args.mode.dry_run))
+    Ok(report(&event, "accept_gap", &format!("unblocked by accepting the gap of {missing}"), args.mode.dry_run))
+}
+
+async fn discard(
+    db: &DatabaseConnection,
+    target: Target<'_>,
+    event_id: Uuid,
+    args: &RepairArgs,
+) -> Result<Output, CliError> {
+    args.audit().validate()?;
+    let event = find(db, target, event_id).await?;
+    repair::check(db, target, event_id, &Change::Discard).await?;
+    if !args.mode.dry_run {
+        confirm(&format!("Discard {}? Its payload will not be processed.", describe(&event)), args.yes)?;
+        repair::apply(db, target, event_id, Some(event.revision), Change::Discard, args.audit()).await?;
+    }
+    Ok(report(&event, "discard", "discarded", args.mode.dry_run))
 }
 
 async fn find(db: &DatabaseConnection, target: Target<'_>, event_id: Uuid) -> Result<QuarantinedEvent, CliError> {
@@ -290,12 +306,12 @@ fn explain(event: &QuarantinedEvent) -> Option<String> {
 }
 
 fn describe_gap(event: &QuarantinedEvent) -> String {
-    let (first, last) = (event.last_applied_sequence.unwrap_or(0).saturating_add(1), event.aggregate_sequence - 1);
-    match last - first {
-        0 => format!("sequence {first} of its aggregate is missing"),
-        1.. => format!("sequences {first} to {last} of its aggregate are missing"),
+    let first = event.last_applied_sequence.unwrap_or(0).saturating_add(1);
+    match event.missing_events() {
         // The gap has closed, but the consumer has not retried the event yet.
-        _ => "the gap has closed and the event will be applied shortly".to_owned(),
+        0 => "the gap has closed and the event will be applied shortly".to_owned(),
+        1 => format!("sequence {first} of its aggregate is missing"),
+        _ => format!("sequences {first} to {} of its aggregate are missing", event.aggregate_sequence - 1),
     }
 }
 
@@ -308,6 +324,7 @@ fn to_json(event: &QuarantinedEvent) -> Value {
         "aggregate_id": event.aggregate_id,
         "aggregate_sequence": event.aggregate_sequence,
         "reason": event.reason.to_string(),
+        "missing_events": event.missing_events(),
         "attempts": event.attempts,
         "error": explain(event),
         "since": format_time(event.since),

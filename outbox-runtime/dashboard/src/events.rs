@@ -1,7 +1,7 @@
 //! Searching the log, and the page of one event.
 
 use axum::{
-    Extension,
+    Extension, Form,
     extract::Query,
     response::{IntoResponse as _, Redirect},
 };
@@ -12,7 +12,7 @@ use outbox_runtime::{
     admin::{
         self, Schema,
         events::{self, EventFilter, EventState, LoggedEvent},
-        repair::{self, Target},
+        repair::{self, Change, Target},
     },
     retention::ArchivedEvent,
 };
@@ -20,7 +20,7 @@ use serde::Deserialize;
 use uuid::Uuid;
 
 use super::{
-    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, table, time, url},
+    html::{PAGE_SIZE, empty, event_url, quarantined_event_url, short_id, state_badge, submit, table, time, url},
     page::{Context, PageError, PageResult},
     payload::{self, Visibility},
 };
@@ -183,6 +183,7 @@ pub(super) async fn show(
         return Ok(Redirect::to(&quarantined_event_url(consumer, id)).into_response());
     };
     let timeline = events::timeline(db, &stored, TIMELINE_CONTEXT).await?;
+    let scheduled_for = events::scheduled_for(db, id).await?;
     let body = html! {
         @if matches!(event.state, EventState::Quarantined | EventState::Retrying) {
             p.notice.problem { "The relay could not publish this event. " a href=(quarantined_event_url("", id)) { "Repair it" } }
@@ -198,6 +199,7 @@ pub(super) async fn show(
             dt { "State" } dd { (state_badge(&event.state)) }
             dt { "Aggregate" } dd { (event.aggregate_type) " " code { (event.aggregate_id) } ", sequence " (event.aggregate_sequence) }
             dt { "Recorded" } dd { (time(event.recorded_at)) }
+            @if let Some(at) = scheduled_for { dt { "Scheduled for" } dd { (at.format("%Y-%m-%d %H:%M:%S UTC").to_string()) } }
             @if let Some(error) = &event.error { dt { "Last error" } dd { (payload::stored_error(&context, error)) } }
             @if let Some(repair) = &stored.repair {
                 dt { "Repair" } dd { (repair.kind) " by " (repair.actor) ", " (time(repair.repaired_at)) ": " (payload::library_message(&context, &repair.reason)) }
@@ -212,10 +214,59 @@ pub(super) async fn show(
             @let replacement = repair.payload.clone().unwrap_or_default();
             (payload::panels("Replacement", &raw_event(&stored, repair.schema_version.unwrap_or(0), &replacement), visibility))
         }
+        @if scheduled_for.is_some() && context.access.may_repair() { (schedule_forms(id)) }
         h2 { "Timeline" }
         (timeline_list(&timeline, id, &quarantined))
     };
     Ok(context.page("events", &event.event_type, &body))
+}
+
+fn schedule_forms(id: Uuid) -> Markup {
+    let form = |action: &str, title: &str, confirmation: &str| {
+        html! {
+            form.card id=(action) method="post" action="event" {
+                h3 { (title) }
+                input type="hidden" name="id" value=(id);
+                input type="hidden" name="action" value=(action);
+                (submit(title, "", Some(confirmation)))
+            }
+        }
+    };
+    html! {
+        h2 { "Schedule" }
+        div.columns {
+            (form("release", "Release", "Publish this event before its scheduled time"))
+            (form("cancel", "Cancel event", "This event will never be published"))
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Action {
+    Cancel,
+    Release,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ScheduleForm {
+    id: Uuid,
+    action: Action,
+    #[serde(default)]
+    reason: String,
+    #[serde(default)]
+    confirm: bool,
+}
+
+pub(super) async fn end_schedule(Extension(context): Extension<Context>, Form(form): Form<ScheduleForm>) -> PageResult {
+    let audit = context.audit(&form.reason, form.confirm).map_err(PageError::Invalid)?;
+    let change = match form.action {
+        Action::Cancel => Change::Cancel,
+        Action::Release => Change::Release,
+    };
+    repair::apply(&context.db, Target::Outbox, form.id, None, change, audit).await?;
+    // With `Retention::None`, the event's own page is about to disappear.
+    Ok(Redirect::to("audit").into_response())
 }
 
 fn raw_event(stored: &ArchivedEvent, version: i32, payload: &serde_json::Value) -> Envelope {

@@ -147,6 +147,7 @@ impl From<AdminError> for PageError {
             AdminError::Changed(_)
             | AdminError::SagaChanged { .. }
             | AdminError::NotHeld(_)
+            | AdminError::NotScheduled(_)
             | AdminError::NotParked { .. }
             | AdminError::BeingRebuilt { .. } => Self::Conflict(error.to_string()),
             error => Self::Invalid(error.to_string()),

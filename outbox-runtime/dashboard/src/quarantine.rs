@@ -235,6 +235,7 @@ enum Action {
     Replace,
     Skip,
     AcceptGap,
+    Discard,
 }
 
 #[derive(Deserialize)]
@@ -262,6 +263,7 @@ pub(super) async fn repair(Extension(context): Extension<Context>, Form(form): F
             Action::Replace => Change::Replace(replacement(&event, &form.payload)?),
             Action::Skip => Change::Skip,
             Action::AcceptGap => Change::AcceptGap,
+            Action::Discard => Change::Discard,
         };
         Ok((change, audit))
     });
@@ -357,8 +359,7 @@ fn forms(
         }
     };
     let help = |text: &str| html! { p.muted { (text) } };
-    let follows_gap =
-        !consumer.is_empty() && event.aggregate_sequence > event.last_applied_sequence.unwrap_or(0).saturating_add(1);
+    let missing = event.missing_events();
     let editor = editable_version(event).filter(|_| visibility == Visibility::Revealed).map(|version| {
         let text = input(Action::Replace).map_or_else(|| format!("{:#}", event.payload), |form| form.payload.clone());
         html! { label { "Payload, version " (version) textarea name="payload" rows="10" spellcheck="false" required { (text) } } }
@@ -383,9 +384,11 @@ fn forms(
                     }
                 }
             }
-            @if follows_gap {
-                @let text = help("Applies this event without the missing ones before it.");
+            @if missing > 0 {
+                @let text = help(&format!("Applies this event without the missing ones before it. Events given up: {missing}."));
                 (form(Action::AcceptGap, "accept_gap", "Accept gap", text, Some("The missing events will never be applied")))
+                @let text = help("Removes a message whose sequence is wrong. The consumer's position does not change.");
+                (form(Action::Discard, "discard", "Discard", text, Some("This event will never be processed")))
             }
             @if event.reason != Reason::Gap {
                 @let text = help("Replaces the event with a marker, so that later events can proceed.");

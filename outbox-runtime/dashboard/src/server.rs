@@ -66,7 +66,7 @@ impl Dashboard {
         Router::new()
             .route("/overview", get(overview::show).with_state(Arc::default()))
             .route("/events", get(events::search))
-            .route("/event", get(events::show))
+            .route("/event", get(events::show).post(events::end_schedule))
             .route("/quarantine", get(quarantine::list).post(quarantine::retry_group))
             .route("/quarantined-event", get(quarantine::show))
             .route("/repair", post(quarantine::repair))

@@ -14,8 +14,16 @@ use crate::{
 #[non_exhaustive]
 pub enum AdminError {
     /// The outbox event is neither quarantined nor being retried. It may be published, or blocked by an earlier event.
-    #[error("cannot repair event {0}: it is not quarantined or being retried; it may already be published")]
+    #[error(
+        "cannot repair event {0}: it is not quarantined or being retried; it may already be published, or be scheduled"
+    )]
     NotHeld(Uuid),
+    /// The event cannot be cancelled or released, because it is no longer scheduled or the target is a consumer.
+    #[error("event {0} is not scheduled: its publication has started, it was cancelled, or it never had a schedule")]
+    NotScheduled(Uuid),
+    /// Only a consumer's event can be discarded.
+    #[error("cannot discard event {0} from the outbox, because that would leave a gap; skip or cancel it instead")]
+    NotDiscardable(Uuid),
     /// The consumer has not parked the event, or an earlier parked event blocks it.
     #[error("cannot repair event {event_id}: consumer `{consumer}` has not parked it, or an earlier event blocks it")]
     #[non_exhaustive]
@@ -73,8 +81,8 @@ pub enum AdminError {
     SequenceConflict(Uuid),
     /// An earlier event is missing, so skipping this event would not unblock the aggregate.
     #[error(
-        "cannot skip event {event_id}: sequence {missing} of its aggregate is missing; replay that event or accept \
-         the gap"
+        "cannot skip event {event_id}: sequence {missing} of its aggregate is missing; replay that event, accept \
+         the gap, or discard this event if its sequence is wrong"
     )]
     #[non_exhaustive]
     BlockedByGap {

@@ -13,6 +13,7 @@
 //! }
 //! ```
 
+use chrono::{DateTime, Utc};
 use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
@@ -21,7 +22,7 @@ use crate::{
     db::StoreError,
     store::{
         cleanup::archive::{self, ArchivedEvent},
-        outbox::log,
+        outbox::{log, schedule},
         stats::overview,
     },
 };
@@ -100,6 +101,16 @@ pub async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<(Log
     };
     clear_expired_relays(db, std::slice::from_mut(&mut event)).await?;
     Ok(Some((event, stored)))
+}
+
+/// Returns the earliest publication time of an event that can still be [cancelled](super::repair::Change::Cancel).
+///
+/// Such an event is not [`EventState::Scheduled`] until a relay has published the earlier events of its aggregate.
+///
+/// # Errors
+/// Returns [`StoreError`] if the query fails.
+pub async fn scheduled_for(db: &DatabaseConnection, event_id: Uuid) -> Result<Option<DateTime<Utc>>, StoreError> {
+    schedule::find(db, event_id).await
 }
 
 /// Clears `relay` if its heartbeat has expired. A lane refers to a crashed relay until another relay claims it.

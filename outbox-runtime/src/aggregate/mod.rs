@@ -20,6 +20,7 @@ mod root_row;
 mod row;
 mod save;
 mod save_transaction;
+mod schedule;
 mod transact;
 
 pub use append::Append;
@@ -29,7 +30,10 @@ pub use idempotency::{IdempotencyError, IdempotencyKey, MAX_IDEMPOTENCY_KEY, MAX
 pub use pending::PendingEvent;
 pub use root::Aggregate;
 pub use save::{Deleted, Saved, StoredEvent, save_all};
+pub use schedule::{Schedule, ScheduleOutcome};
 pub use transact::{FromTxError, TxPolicy, transact};
+
+pub use crate::store::outbox::schedule::ScheduledEvent;
 
 /// Items used by the code that `#[aggregate]` generates.
 pub(crate) mod generated {

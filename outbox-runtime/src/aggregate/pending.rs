@@ -76,9 +76,7 @@ impl<M> PendingEvent<M> {
 
     /// Delays publication of this event, and later events of its aggregate, until `instant`.
     pub(super) fn not_before(self, instant: DateTime<Utc>) -> Self {
-        let instant = instant.min(MAX_TIMESTAMP);
-        let available_at = DateTime::from_timestamp_micros(instant.timestamp_micros()).or(Some(MAX_TIMESTAMP));
-        Self { available_at, ..self }
+        Self { available_at: Some(storable_time(instant)), ..self }
     }
 
     /// Returns the event's ID, which is the same in every delivery.
@@ -178,4 +176,9 @@ impl<M> fmt::Debug for PendingEvent<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} v{} {}", self.event_type, self.schema_version, self.event_id)
     }
+}
+
+/// Truncates `instant` to microseconds and caps it at the latest time that every database can store.
+pub(super) fn storable_time(instant: DateTime<Utc>) -> DateTime<Utc> {
+    DateTime::from_timestamp_micros(instant.min(MAX_TIMESTAMP).timestamp_micros()).unwrap_or(MAX_TIMESTAMP)
 }

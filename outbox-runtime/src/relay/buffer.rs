@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use hashbrown::{HashMap, HashSet};
-use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::types::BufferedEvent;
@@ -208,7 +207,6 @@ impl Buffer {
         route: usize,
         may_publish: impl Fn(i16) -> bool,
         probe_rank: Option<&impl Fn(&SequenceKey) -> (u64, u64)>,
-        now: Instant,
     ) -> Option<Next> {
         loop {
             let ready = self.ready.get_mut(route)?;
@@ -227,7 +225,8 @@ impl Buffer {
                 queue.list(key, &mut self.ready);
                 continue;
             };
-            if first.available_at > Some(now) {
+            // Even a due event goes through a hold, whose poll settles a race with its cancellation.
+            if first.available_at.is_some() {
                 return Some(Next::Scheduled(key));
             }
             let limit = if first.is_batchable() { self.max_batch_size } else { 1 };

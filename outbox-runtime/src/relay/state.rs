@@ -739,7 +739,7 @@ impl RelayState {
                 return None;
             }
             let probe_rank = breaker.is_open().then_some(|key: &SequenceKey| breaker.probe_rank(key));
-            match self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref(), now)? {
+            match self.buffer.next(route, |lane| self.leases.may_publish(lane, now), probe_rank.as_ref())? {
                 Next::Scheduled(key) => {
                     let events = Vec::from(self.buffer.take_queue(&key));
                     let delay = events.first()?.available_at? - now;

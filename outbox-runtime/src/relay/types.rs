@@ -116,6 +116,7 @@ pub(super) struct BufferedEvent {
     pub(super) envelope: Envelope,
     /// `None` if routing panicked. Publishing then panics too, which counts as a rejection.
     pub(super) route: Option<usize>,
+    /// Set if the event was read while it was scheduled. This copy is then never published.
     pub(super) available_at: Option<Instant>,
     /// Set if the event is the head of a hold.
     pub(super) hold: Option<HoldInfo>,

@@ -54,6 +54,11 @@ pub(super) async fn apply(
         Change::Replace(replacement) => replace(tx, replacement, audit).await,
         Change::Skip => skip(tx, audit).await,
         Change::AcceptGap => Ok(tx.accept_gap(audit.actor, audit.reason).await?),
+        Change::Discard => {
+            let marker = skip_marker(tx.row(), audit.reason);
+            Ok(tx.discard("discard", &marker, audit.actor, audit.reason).await?)
+        }
+        Change::Cancel | Change::Release => Err(AdminError::NotScheduled(request.event_id)),
     }
 }
 
@@ -83,7 +88,7 @@ async fn skip(tx: ParkedRepair, audit: Audit<'_>) -> Result<(), AdminError> {
         || tx.row().aggregate_sequence <= tx.position()
         || tx.has_duplicate_sequence().await?
     {
-        return Ok(tx.discard(&marker, audit.actor, audit.reason).await?);
+        return Ok(tx.discard("skip", &marker, audit.actor, audit.reason).await?);
     }
     Ok(tx.replace("skip", &marker, audit.actor, audit.reason).await?)
 }
@@ -106,6 +111,8 @@ async fn begin(
             .and_then(|()| replacement.check_type(event_id, &stored_envelope(tx.row())?.event_type)),
         Change::Skip => check_skippable(&tx).await,
         Change::AcceptGap => check_gap(&tx, consumer).await,
+        Change::Discard => Ok(()),
+        Change::Cancel | Change::Release => Err(AdminError::NotScheduled(event_id)),
     };
     if let Err(error) = request.check_revision(tx.row().revision).and(result) {
         tx.rollback().await?;

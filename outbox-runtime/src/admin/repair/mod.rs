@@ -80,7 +80,7 @@ pub async fn find(
 /// # Errors
 /// In addition to the errors listed for each [`Change`], returns:
 ///
-/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the event is not quarantined,
+/// - [`AdminError::NotHeld`] or [`AdminError::NotParked`] if the change needs a quarantined event,
 /// - [`AdminError::Changed`] if the revision differs,
 /// - [`AdminError::BeingRebuilt`] during a rebuild of the consumer,
 /// - [`AdminError::InvalidAudit`] if the [`Audit`] is invalid,
@@ -98,7 +98,7 @@ pub async fn find(
 ///     repair::apply(db, Target::Outbox, event.event_id, Some(event.revision), change, audit).await
 /// }
 /// ```
-#[doc(alias("retry", "redrive", "requeue", "replace", "skip", "discard"))]
+#[doc(alias("retry", "redrive", "requeue", "replace", "skip", "discard", "cancel", "release"))]
 pub async fn apply(
     db: &DatabaseConnection,
     target: Target<'_>,

@@ -12,6 +12,7 @@ use crate::{
     store::outbox::{
         names,
         repair::{self, QuarantinedRow, Repair, RepairTransaction, SKIP_MARKER_VERSION},
+        schedule::{self, ScheduleChange},
     },
 };
 
@@ -28,14 +29,19 @@ pub(super) async fn find(db: &DatabaseConnection, event_id: Uuid) -> Result<Opti
 }
 
 pub(super) async fn check(db: &DatabaseConnection, event_id: Uuid, change: &Change) -> Result<(), AdminError> {
-    let row = repair::find(db, event_id).await?.ok_or(AdminError::NotHeld(event_id))?;
+    let not_held = || AdminError::NotHeld(event_id);
     match change {
-        Change::Retry | Change::Skip => Ok(()),
+        Change::Retry | Change::Skip => repair::find(db, event_id).await?.map(drop).ok_or_else(not_held),
         Change::Replace(replacement) => {
+            let row = repair::find(db, event_id).await?.ok_or_else(not_held)?;
             let (stored, ..) = row.event.ok_or(AdminError::NotInLog(event_id))?;
             replacement.check_type(event_id, &stored)
         }
         Change::AcceptGap => Err(AdminError::NoGap(event_id)),
+        Change::Discard => Err(AdminError::NotDiscardable(event_id)),
+        Change::Cancel | Change::Release => {
+            schedule::find(db, event_id).await?.map(drop).ok_or(AdminError::NotScheduled(event_id))
+        }
     }
 }
 
@@ -45,7 +51,29 @@ pub(super) async fn apply(db: &DatabaseConnection, request: Request<'_>, change:
         Change::Replace(replacement) => replace(db, request, replacement).await,
         Change::Skip => skip(db, request).await,
         Change::AcceptGap => Err(AdminError::NoGap(request.event_id)),
+        Change::Discard => Err(AdminError::NotDiscardable(request.event_id)),
+        Change::Cancel => {
+            let Audit { actor, reason } = request.audit;
+            end_schedule(db, request, "cancel", ScheduleChange::Cancel { actor, reason }).await
+        }
+        Change::Release => end_schedule(db, request, "release", ScheduleChange::Release).await,
     }
+}
+
+async fn end_schedule(
+    db: &DatabaseConnection,
+    request: Request<'_>,
+    kind: &str,
+    change: ScheduleChange<'_>,
+) -> Result<(), AdminError> {
+    let Request { event_id, audit: Audit { actor, reason }, .. } = request;
+    // Every audited change ends the schedule, so a scheduled event has no audit entries.
+    request.check_revision(0)?;
+    if !schedule::apply_audited(db, event_id, change, [kind, actor, reason]).await? {
+        return Err(AdminError::NotScheduled(event_id));
+    }
+    signal::repaired();
+    Ok(())
 }
 
 async fn retry(db: &DatabaseConnection, request: Request<'_>) -> Result<(), AdminError> {

@@ -71,11 +71,26 @@ pub enum Change {
     /// Fails with [`AdminError::BlockedByGap`] if the consumer is waiting for an earlier event.
     Skip,
     /// Makes a consumer apply the event without waiting for the missing events before it. If those arrive later, they
-    /// are parked as [`Reason::SequenceConflict`].
+    /// are parked as [`Reason::SequenceConflict`]. Check [`QuarantinedEvent::missing_events`] first.
     ///
     /// Fails with [`AdminError::NoGap`] for the outbox or if no event is missing, and with [`AdminError::NotParked`]
     /// if an earlier event of the aggregate is parked.
     AcceptGap,
+    /// Removes a parked event without moving the consumer's position, for a message whose sequence is wrong.
+    ///
+    /// The event counts as processed, also after a rebuild. Later events still wait for one with its sequence.
+    ///
+    /// Fails with [`AdminError::NotDiscardable`] for the outbox.
+    Discard,
+    /// Cancels a scheduled event of the outbox. A marker takes its place without delay, as with [`Skip`](Self::Skip).
+    ///
+    /// Fails with [`AdminError::NotScheduled`] if a relay or another change came first. A scheduled event has
+    /// revision 0.
+    Cancel,
+    /// Publishes a scheduled event of the outbox as soon as the earlier events of its aggregate are published.
+    ///
+    /// Fails like [`Cancel`](Self::Cancel).
+    Release,
 }
 
 /// The arguments that all repairs of one event have.
@@ -227,6 +242,17 @@ pub struct QuarantinedEvent {
     pub revision: i64,
     /// The name that a [`RepairFilter`] selects in the outbox. `None` for a consumer.
     pub(super) sequence_name: Option<String>,
+}
+
+impl QuarantinedEvent {
+    /// Returns the number of events that [`Change::AcceptGap`] would give up. Always 0 for the outbox.
+    pub fn missing_events(&self) -> u64 {
+        if self.sequence_name.is_some() {
+            return 0;
+        }
+        let distance = self.aggregate_sequence.saturating_sub(self.last_applied_sequence.unwrap_or(0));
+        u64::try_from(distance.saturating_sub(1)).unwrap_or(0)
+    }
 }
 
 /// Why an event is quarantined. The first two variants apply to the outbox, the others to consumers.

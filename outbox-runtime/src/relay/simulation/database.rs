@@ -312,7 +312,7 @@ impl Database {
                 payload: event.revision.into(),
             }),
             is_held: self.is_blocked(event),
-            delay: (event.available_at - self.now).to_std().ok(),
+            delay: (event.available_at - self.now).to_std().ok().filter(|delay| !delay.is_zero()),
             omitted_bytes: None,
         };
         // The route can change within an aggregate, and with a repair.

@@ -252,10 +252,17 @@ impl ParkedRepair {
         self.commit().await
     }
 
-    /// Skips the event without advancing the position, for an event whose sequence is already passed or is shared with
-    /// another event. A later rebuild applies `marker` in its place.
-    pub(crate) async fn discard(self, marker: &Envelope, actor: &str, reason: &str) -> Result<(), StoreError> {
-        self.record("skip", Some(envelope::encode(marker)?), actor, reason).await?;
+    /// Records the event as processed without advancing the position. A later rebuild applies `marker` in its place.
+    ///
+    /// `kind` is `discard`, or `skip` for an event whose sequence is already passed or is shared with another event.
+    pub(crate) async fn discard(
+        self,
+        kind: &'static str,
+        marker: &Envelope,
+        actor: &str,
+        reason: &str,
+    ) -> Result<(), StoreError> {
+        self.record(kind, Some(envelope::encode(marker)?), actor, reason).await?;
         ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
         let parked = self.parked();
         parked.remove(&self.tx, self.row.event_id).await?;

@@ -18,6 +18,7 @@ use super::{
     payloads::{self, Page, PayloadColumns, PayloadRow},
     pending::{BLOCKS, PendingRow, SAME_SEQUENCE, pending_row},
     repair::{self, Repair, SKIP_MARKER_VERSION},
+    schedule::{claim, lock},
 };
 use crate::{
     db::{
@@ -61,7 +62,7 @@ impl SequenceKey {
 pub(crate) enum HoldState {
     /// Publishing the head failed and will be retried.
     Retrying,
-    /// The head has a publication time in the future.
+    /// The head was emitted with a publication time.
     Scheduled,
     /// The head needs a repair.
     Quarantined,
@@ -198,6 +199,7 @@ pub(crate) async fn write(
         }
     }
     if !scheduled.is_empty() {
+        lock(&tx, dialect, &scheduled).await?;
         tx.execute_raw(schedule(dialect, &scheduled)).await?;
     }
     if !flagged.is_empty() {
@@ -254,11 +256,13 @@ async fn write_failure(tx: &TransactionGuard, dialect: Dialect, relay: &str, hol
 }
 
 /// Holds any number of scheduled events in one statement, so that a burst of them does not delay their lanes.
+///
+/// An event whose schedule has ended since the relay read it is due immediately.
 fn schedule(dialect: Dialect, heads: &[Uuid]) -> Statement {
-    let (input, join) = (dialect.uuid_table("$1"), dialect.ordered_join());
+    let (input, join, now) = (dialect.uuid_table("$1"), dialect.ordered_join(), dialect.now());
     let select = format!(
         "SELECT e.sequence_name, e.sequence_id, p.lane, p.event_id, e.aggregate_sequence,
-                'scheduled', 0, p.available_at, NULL
+                'scheduled', 0, COALESCE(p.available_at, {now}), NULL
          FROM {input} j {join} outbox_pending p ON p.event_id = j.event_id
          {join} outbox_events e ON e.event_id = p.event_id WHERE true"
     );
@@ -327,6 +331,8 @@ pub(crate) async fn confirm(db: &DatabaseConnection, head: &Head) -> Result<bool
 
 /// Returns up to `limit` due holds in the lanes of `leases`, ordered by `(retry_at, event_id)` and following `after`.
 /// The result is truncated once its heads take `max_bytes` of memory.
+///
+/// Claims scheduled heads, and omits those that it could not claim.
 pub(crate) async fn due(
     db: &DatabaseConnection,
     leases: &[Lease],
@@ -343,34 +349,33 @@ pub(crate) async fn due(
             return Ok(Page { rows: Vec::new(), is_truncated: false });
         }
     }
-    let (holds, range, integer) = if dialect == Dialect::MySql {
+    let (holds, range) = if dialect == Dialect::MySql {
         (
             "JSON_TABLE($1, '$[*]' COLUMNS (lane smallint PATH '$')) l STRAIGHT_JOIN outbox_holds h ON h.lane = l.lane",
             "h.retry_at >= $3 AND (h.retry_at > $3 OR h.event_id > $4)".into(),
-            "SIGNED",
         )
     } else {
-        ("outbox_holds h", dialect.in_list("h.lane", "$1") + " AND (h.retry_at, h.event_id) > ($3, $4)", "bigint")
+        ("outbox_holds h", dialect.in_list("h.lane", "$1") + " AND (h.retry_at, h.event_id) > ($3, $4)")
     };
     let PayloadColumns { content, omitted } = PayloadColumns::new(dialect, "r", limit, max_bytes);
+    let (now, delay) = (dialect.now(), dialect.millis_until("p.available_at"));
     // The leading columns are those of a scan. They fall back to the hold's, so that an event that is missing from
     // the log can still be skipped.
-    let sql = format!(
+    let select = format!(
         "SELECT h.lane, COALESCE(p.position, 0), h.event_id, COALESCE(e.aggregate_type, h.sequence_name),
            COALESCE(e.aggregate_id, h.sequence_id), h.aggregate_sequence,
            CASE r.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
            COALESCE(r.schema_version, e.schema_version), {content},
            COALESCE(e.occurred_at, h.since), COALESCE(e.producer_id, (SELECT producer_id FROM outbox_meta)),
-           h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, CAST(NULL AS {integer}), {omitted},
+           h.sequence_name AS hold_name, h.sequence_id AS hold_id, false, {delay}, {omitted},
            e.schema_version AS stored_version, h.state, h.attempt_count, h.retry_at,
            p.event_id IS NOT NULL AS is_pending
          FROM {holds} LEFT JOIN outbox_pending p ON p.event_id = h.event_id
          LEFT JOIN outbox_events e ON e.event_id = h.event_id
          LEFT JOIN outbox_repairs r ON r.event_id = h.event_id
-         WHERE {range} AND h.retry_at <= {} AND h.state <> 'quarantined'
-         ORDER BY h.retry_at, h.event_id LIMIT $2",
-        dialect.now()
+         WHERE {range} AND h.retry_at <= {now} AND h.state <> 'quarantined'"
     );
+    let order = "ORDER BY h.retry_at, h.event_id LIMIT $2";
     let (time, event_id) = after.unwrap_or_default();
 
     let values =
@@ -386,8 +391,23 @@ pub(crate) async fn due(
             head: row.try_get::<bool>("", "is_pending")?.then(|| pending_row(dialect, row)).transpose()?,
         })
     };
-    let rows = autocommit::query_map(Plan::Custom(db), || dialect.statement(&sql, values.clone()), decode).await?;
-    payloads::load(db, rows, max_bytes).await
+    let all = dialect.statement(format!("{select} {order}"), values.clone());
+    let rows = autocommit::query_map(Plan::Custom(db), || all.clone(), decode).await?;
+    // A corrupt event is not claimed, so that it can still be cancelled.
+    let is_claimable = |head: &PendingRow| head.delay.is_some() && head.event.is_ok();
+    let scheduled: Vec<Uuid> =
+        rows.iter().filter(|hold| hold.head.as_ref().is_some_and(is_claimable)).map(|hold| hold.event_id).collect();
+    if scheduled.is_empty() {
+        return payloads::load(db, rows, max_bytes).await;
+    }
+    let has_more = rows.len() >= limit;
+    drop(rows);
+    Box::pin(claim(db, &scheduled)).await?;
+    // An event may have been cancelled between the read and the claim.
+    let claimed = dialect.statement(format!("{select} AND p.available_at IS NULL {order}"), values);
+    let rows = autocommit::query_map(Plan::Custom(db), || claimed.clone(), decode).await?;
+    let page = payloads::load(db, rows, max_bytes).await?;
+    Ok(Page { rows: page.rows, is_truncated: page.is_truncated || has_more })
 }
 
 /// The number of events that one call to [`release`] unflags. Bounds how long the lane stays locked.

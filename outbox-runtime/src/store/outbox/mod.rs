@@ -15,3 +15,4 @@ pub(crate) mod repair;
 pub(crate) mod replays;
 #[cfg(feature = "cdc")]
 pub(crate) mod replication;
+pub(crate) mod schedule;

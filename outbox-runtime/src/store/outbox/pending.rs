@@ -28,7 +28,8 @@ pub(crate) struct PendingRow {
     pub(crate) event: Result<Envelope, CorruptEvent>,
     /// Whether a hold blocks the event. If so, its payload and headers may be empty.
     pub(crate) is_held: bool,
-    /// The time until a scheduled event becomes available.
+    /// The time until a scheduled event is due, which may be zero. Such an event must not be published from this row,
+    /// because it can still be cancelled.
     pub(crate) delay: Option<Duration>,
     /// The stored size of an event that was too large to be selected with its row.
     pub(crate) omitted_bytes: Option<usize>,
@@ -123,8 +124,7 @@ fn columns(dialect: Dialect, repair: &str, is_held: &str, rows: usize, max_bytes
          CASE {repair}.kind WHEN 'skip' THEN 'outbox.skipped' ELSE e.event_type END,
          COALESCE({repair}.schema_version, e.schema_version), {content},
          e.occurred_at, e.producer_id, e.sequence_name, e.sequence_id,
-         {is_held}, CASE WHEN p.available_at > {} THEN {} END, {omitted}, e.schema_version AS stored_version",
-        dialect.now(),
+         {is_held}, {}, {omitted}, e.schema_version AS stored_version",
         dialect.millis_until("p.available_at")
     )
 }

@@ -167,7 +167,7 @@ pub(crate) async fn record(tx: &impl ConnectionTrait, dialect: Dialect, repair: 
     audit(tx, dialect, event_id, [kind, actor, reason]).await
 }
 
-async fn audit(
+pub(super) async fn audit(
     tx: &impl ConnectionTrait,
     dialect: Dialect,
     event_id: Uuid,
