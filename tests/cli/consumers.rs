@@ -99,9 +99,19 @@ each_database! {
         assert!(misspelt.stderr.contains("known consumers: billing"), "{misspelt:?}");
         let list = outbox_ok(&db, &["quarantine", "list"]).await;
         assert!(list.stdout.contains("--consumer with one of: billing"), "{list:?}");
-        outbox_ok(&db, &accept).await;
+        let accepted = outbox_ok(&db, &accept).await;
+        assert!(accepted.stdout.contains("gap of 1 missing event."), "{accepted:?}");
         until(&mut status, |status| status.applied == 2).await;
         assert_eq!(effects(&db.conn, "a").await, [1, 3]);
+
+        let wild = event("a", i64::MAX);
+        broker.settle(&wild).await;
+        let id = wild.context.event_id.to_string();
+        let accept = ["quarantine", "accept-gap", &id, "--consumer", "billing", "--dry-run"];
+        let preview = outbox_ok(&db, &[&accept[..], &AUDIT].concat()).await;
+        assert!(preview.stdout.contains("9223372036854775803 missing events"), "{preview:?}");
+        outbox_ok(&db, &[&["quarantine", "discard", &id, "--consumer", "billing"][..], &AUDIT].concat()).await;
+        assert_eq!((db.rows("consumer_parked").await, last_sequence(&db.conn, "a").await), (0, Some(3)));
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub mod backpressure;
 pub mod byte_budget;
+pub mod cancelled;
 pub mod concurrent_repair;
 pub mod config;
 pub mod connections;

@@ -299,3 +299,27 @@ async fn log_and_inbox_can_use_different_databases() {
         }
     }
 }
+
+each_database! {
+    async fn discarded_message_moves_no_position_and_stays_discarded(db: TestDb) {
+        let (ids, live) = shop(&db, 1, 2).await;
+        let (order, billing) = (ids[0].to_string(), Target::Consumer("billing"));
+        let (mut broker, _status) = billing!(db.conn, book);
+        let mut wild = live[1].clone();
+        (wild.context.event_id, wild.context.aggregate_sequence) = (uuid::Uuid::now_v7(), i64::MAX);
+        broker.settle(&live[0]).await;
+        broker.settle(&wild).await;
+        let found = repair::find(&db.conn, billing, wild.context.event_id).await.unwrap().unwrap();
+        assert_eq!(found.missing_events(), i64::MAX.unsigned_abs() - 2);
+        let audit = Audit::new("ada", "the sequence is corrupt");
+        repair::apply(&db.conn, billing, found.event_id, None, repair::Change::Discard, audit).await.unwrap();
+        broker.settle(&wild).await;
+        assert_eq!((parked(&db.conn, &order).await.len(), last_sequence(&db.conn, &order).await), (0, Some(1)));
+
+        broker.settle(&live[1]).await;
+        within(rebuild!(db.conn, book).run()).await.unwrap();
+        broker.settle(&wild).await;
+        assert_eq!((parked(&db.conn, &order).await.len(), last_sequence(&db.conn, &order).await), (0, Some(2)));
+        assert_eq!(effects(&db.conn, &order).await, [1, 2]);
+    }
+}

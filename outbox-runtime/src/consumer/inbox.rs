@@ -331,10 +331,12 @@ impl<'a> InboxTx<'a> {
             store.positions.advance(tx, &key, position).await?;
             store.parked.unblock_head(tx, &key, position).await?;
         }
-        let reason = match ordering::on_delivery(position, head, event_id, sequence) {
+        let decision = ordering::on_delivery(position, head, event_id, sequence);
+        let is_processed = decision == DeliveryDecision::Gap && store.processed.contains(tx, event_id).await?;
+        let reason = match decision {
             DeliveryDecision::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
             DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(Outcome::DUPLICATE)),
-            decision @ (DeliveryDecision::Stale | DeliveryDecision::Conflict) => {
+            DeliveryDecision::Stale | DeliveryDecision::Conflict => {
                 // A conflicting event is recorded as processed if an operator has skipped it.
                 if store.processed.contains(tx, event_id).await? {
                     return Ok(Plan::Commit(Outcome::DUPLICATE));
@@ -345,6 +347,8 @@ impl<'a> InboxTx<'a> {
                 ParkReason::SequenceConflict
             }
             DeliveryDecision::Blocked => ParkReason::BehindParked,
+            // An operator may have discarded the event.
+            DeliveryDecision::Gap if is_processed => return Ok(Plan::Commit(Outcome::DUPLICATE)),
             DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
                 GapAction::Wait => ParkReason::Gap,
                 GapAction::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
@@ -377,8 +381,9 @@ impl<'a> InboxTx<'a> {
         }
         // An old event from the log may have been applied even if it has no inbox row, because rows expire.
         let is_stale = matches!(origin, DeliveryOrigin::Redelivery { .. }) && sequence <= position;
-        // Another instance may have applied the event since it failed here.
-        if (is_stale || failed.is_some()) && store.processed.contains(tx, event_id).await? {
+        // Another instance may have applied the event since it failed here, or an operator may have discarded it.
+        let follows_gap = sequence > position.saturating_add(1);
+        if (is_stale || follows_gap || failed.is_some()) && store.processed.contains(tx, event_id).await? {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
         if is_stale {
@@ -536,7 +541,7 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
-        if head.sequence <= position && store.processed.contains(tx, head.event_id).await? {
+        if !ordering::is_next(position, head.sequence) && store.processed.contains(tx, head.event_id).await? {
             store.parked.remove(tx, head.event_id).await?;
             let more_due = store.parked.unblock_head(tx, key, position).await?;
             return Ok(Plan::Commit(Outcome::Duplicate { more_due }));

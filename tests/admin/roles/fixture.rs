@@ -88,7 +88,15 @@ impl RoleFixture {
     pub fn prefix_roles(&self, sql: &str) -> String {
         let name = |word: &str| {
             let bare = word.trim_end_matches(',');
-            let roles = ["outbox_writer", "outbox_relay", "outbox_consumer", "outbox_operator", "shop", "shop_rights"];
+            let roles = [
+                "outbox_writer",
+                "outbox_relay",
+                "outbox_consumer",
+                "outbox_operator",
+                "outbox_schedule",
+                "shop",
+                "shop_rights",
+            ];
             if roles.contains(&bare) { format!("{}_{word}", self.name) } else { word.to_owned() }
         };
         sql.split(' ').map(name).collect::<Vec<_>>().join(" ")

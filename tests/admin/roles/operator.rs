@@ -19,7 +19,7 @@ use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     consumer::fixture::{Broker, event_of, until, within},
     fixtures::order::{OrderEvent, OrderRaised},
-    relay::{age, fast_relay, save_orders},
+    relay::{age, cancelled::save_scheduled, fast_relay, save_orders},
     saga::fixture::{self as saga, Orchestrator},
     support::{
         ConsumerBuilderExt as _,
@@ -80,6 +80,10 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     let published = admin::wait_for_publication(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
     assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
+    let (_, scheduled) = save_scheduled(owner, chrono::Utc::now() + HOUR).await;
+    owner.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
+    repair::apply(db, Target::Outbox, scheduled, None, Change::Cancel, AUDIT).await.unwrap();
+    within(status.wait_for(|status| status.published == 78)).await.unwrap();
     relay.stop().await.unwrap();
     inspect(db).await;
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_runtime::{
     MigrateOptions, Tx,
     admin::{self, Publication},
-    aggregate::{IdempotencyKey, SaveError, TxPolicy, save_all},
+    aggregate::{IdempotencyKey, SaveError, Schedule as _, ScheduleOutcome, TxPolicy, save_all},
     notify::Notifier,
     transact, transact_once,
 };
@@ -14,7 +14,8 @@ use sea_orm::ConnectionTrait as _;
 use super::{Client, RoleFixture, assert_minimal, assert_sufficient};
 use crate::{
     fixtures::{account::Account, order::Order},
-    support::{Failed, Kind},
+    relay::{cancelled::save_scheduled, fast_relay},
+    support::{Failed, Kind, publisher::Recorder},
 };
 
 async fn save_aggregates(fixture: &RoleFixture, Client { db, .. }: &Client) {
@@ -99,4 +100,24 @@ async fn writer_privileges_are_sufficient_and_minimal() {
         "DROP TABLE outbox_events",
     ];
     assert_minimal("outbox_writer", full_workload, &denied).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "requires PostgreSQL and MariaDB"]
+async fn schedule_privileges_are_sufficient_and_minimal() {
+    let workload = async |fixture: &RoleFixture, client: &Client| {
+        let at = chrono::Utc::now() + Duration::from_hours(1);
+        let (order, _) = save_scheduled(&fixture.db, at).await;
+        let relay = fast_relay(&fixture.db.conn, Recorder::new()).start().await.unwrap();
+        fixture.db.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
+        relay.stop().await.unwrap();
+        let changed = transact(&client.db, TxPolicy::default(), async |tx: &Tx| {
+            let event_id = Order::scheduled_events(tx, order).await?[0].event_id;
+            let moved = Order::reschedule(tx, event_id, at).await?;
+            Ok::<_, Failed>([moved, Order::cancel_scheduled(tx, event_id).await?])
+        });
+        assert_eq!(changed.await.unwrap(), [ScheduleOutcome::Changed; 2]);
+    };
+    assert_minimal("outbox_schedule", workload, &["SELECT payload FROM outbox_events", "DELETE FROM outbox_pending"])
+        .await;
 }

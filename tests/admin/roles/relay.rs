@@ -152,7 +152,7 @@ async fn relay_privileges_are_sufficient_and_minimal() {
         "UPDATE outbox_events SET payload = NULL",
         "INSERT INTO outbox_events (event_id) SELECT event_id FROM outbox_events",
         "INSERT INTO outbox_pending (lane, event_id) SELECT 1, event_id FROM outbox_events",
-        "UPDATE outbox_pending SET available_at = NULL",
+        "UPDATE outbox_pending SET lane = 0",
         "UPDATE outbox_sequences SET last_sequence = 0",
         "SELECT response FROM outbox_idempotency_keys",
         "SELECT envelope FROM consumer_parked",

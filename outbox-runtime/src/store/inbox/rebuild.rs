@@ -275,6 +275,11 @@ impl RebuildLock {
         tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into()])).await?;
         self.execute(tx, "DELETE FROM consumer_positions WHERE consumer_name = $1").await?;
         self.execute(tx, "DELETE FROM processed_events WHERE consumer_name = $1").await?;
+        // A discarded message is usually not in the log, so the rebuild would not record it again.
+        let sql = "INSERT INTO processed_events (consumer_name, event_id)
+                   SELECT DISTINCT consumer_name, event_id FROM consumer_repairs
+                   WHERE consumer_name = $1 AND kind = 'discard'";
+        self.execute(tx, sql).await?;
         let now = self.scope.dialect().now();
         let sql = format!(
             "UPDATE consumer_parked SET reason = 'behind_parked', attempt_count = 0, last_error = NULL, retry_at = {now}
