@@ -385,7 +385,7 @@ fn forms(
                 }
             }
             @if missing > 0 {
-                @let text = help(&format!("Applies this event without the missing ones before it. Events given up: {missing}."));
+                @let text = help(&format!("Applies this event without the missing ones. Events given up: {missing}."));
                 (form(Action::AcceptGap, "accept_gap", "Accept gap", text, Some("The missing events will never be applied")))
                 @let text = help("Removes a message whose sequence is wrong. The consumer's position does not change.");
                 (form(Action::Discard, "discard", "Discard", text, Some("This event will never be processed")))

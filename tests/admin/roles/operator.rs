@@ -80,10 +80,6 @@ async fn repair_outbox(fixture: &RoleFixture, db: &DatabaseConnection) {
     let published = admin::wait_for_publication(db, held[4].event_id, Duration::from_secs(20)).await.unwrap();
     assert_eq!(published, Publication::Published);
     within(status.wait_for(|status| status.published == 75)).await.unwrap();
-    let (_, scheduled) = save_scheduled(owner, chrono::Utc::now() + HOUR).await;
-    owner.until("SELECT count(*) FROM outbox_holds WHERE state = 'scheduled'", 1).await;
-    repair::apply(db, Target::Outbox, scheduled, None, Change::Cancel, AUDIT).await.unwrap();
-    within(status.wait_for(|status| status.published == 78)).await.unwrap();
     relay.stop().await.unwrap();
     inspect(db).await;
 }
@@ -220,6 +216,11 @@ async fn repair_saga(fixture: &RoleFixture, db: &DatabaseConnection) {
     admin::sagas::repair(db, &saga::find(db, 1).await, Repair::Retry, AUDIT).await.unwrap();
 }
 
+async fn cancel_scheduled(fixture: &RoleFixture, db: &DatabaseConnection) {
+    let (_, event_id) = save_scheduled(&fixture.db, chrono::Utc::now() + HOUR).await;
+    repair::apply(db, Target::Outbox, event_id, None, Change::Cancel, AUDIT).await.unwrap();
+}
+
 async fn run_cleanup(fixture: &RoleFixture, db: &DatabaseConnection) {
     let owner = &fixture.db;
     age(owner, "outbox_events", "recorded_at", 2, "1 = 1").await;
@@ -245,6 +246,7 @@ async fn operator_privileges_are_sufficient_and_minimal() {
         run_replays(fixture, operator).await;
         run_cleanup(fixture, &operator.db).await;
         repair_saga(fixture, &operator.db).await;
+        cancel_scheduled(fixture, &operator.db).await;
     };
     let denied = [
         "UPDATE outbox_events SET payload = NULL",

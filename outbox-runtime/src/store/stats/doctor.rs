@@ -249,7 +249,7 @@ fn privilege_probes() -> [(&'static str, &'static str, Vec<String>); 4] {
     ];
     let relay = vec![
         "UPDATE outbox_lanes SET claim_until = NULL".into(),
-        "UPDATE outbox_pending SET held = held".into(),
+        "UPDATE outbox_pending SET held = held, available_at = available_at".into(),
         "DELETE FROM outbox_pending".into(),
         insert("outbox_holds", &format!("{sequence}, event_id, aggregate_sequence, lane, state")),
         "UPDATE outbox_holds SET retry_at = NULL".into(),
