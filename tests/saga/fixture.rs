@@ -7,9 +7,10 @@ use checkout::{
     shop::{self, Checkout},
 };
 use outbox_runtime::{
-    Consumer, DomainEvent, Envelope,
+    Consumer, DomainEvent, Envelope, Payload as _,
     admin::sagas::{self, SagaInstance},
     consumer::{ConsumerError, ConsumerStatus},
+    event::CAUSATION_HEADER,
     saga::{Saga, SagaBuilder, StartPoint},
 };
 use sea_orm::DatabaseConnection;
@@ -54,6 +55,7 @@ pub fn envelope<E: DomainEvent>(event: &E) -> Envelope {
 pub struct Orchestrator {
     pub broker: Broker,
     pub status: watch::Receiver<ConsumerStatus>,
+    db: DatabaseConnection,
     task: JoinHandle<Result<(), ConsumerError>>,
 }
 
@@ -64,12 +66,23 @@ impl Orchestrator {
         let (broker, source) = Broker::new();
         let task = tokio::spawn(consumer.run(source));
         until(&mut status, |status| status.running).await;
-        Self { broker, status, task }
+        Self { broker, status, db: db.clone(), task }
     }
 
-    /// Delivers an event and waits until it is applied or parked.
+    /// Wraps `event` as the reply to the last command of its order's instance, if there is one.
+    pub async fn reply<E: DomainEvent>(&self, event: &E) -> Envelope {
+        let mut raw = envelope(event);
+        let instance = sagas::find(&self.db, "checkout", &raw.payload["order"].to_string()).await.unwrap();
+        if let Some(command) = instance.map(|_| Uuid::nil()) {
+            raw.context.headers.insert(CAUSATION_HEADER.into(), command.to_string());
+        }
+        raw
+    }
+
+    /// Delivers a start event or a reply, and waits until it is applied or parked.
     pub async fn send<E: DomainEvent>(&mut self, event: E) {
-        self.broker.settle(&envelope(&event)).await;
+        let event = if E::TYPE == PurchasePlaced::TYPE { envelope(&event) } else { self.reply(&event).await };
+        self.broker.settle(&event).await;
     }
 
     /// Starts an instance and makes its refund fail.

@@ -3,5 +3,6 @@
 mod definition;
 pub mod fixture;
 mod operations;
+mod replies;
 mod runtime;
 mod transitions;
