@@ -175,7 +175,7 @@ pub use service::{Service, ServiceBuilder, ServiceError, ServiceStatus};
 #[cfg(feature = "_database")]
 pub use store::MigrateError;
 #[cfg(feature = "_database")]
-pub use telemetry::{Health, correlated, with_headers};
+pub use telemetry::{Health, correlated, in_reply_to, with_headers};
 
 /// Asserts that all event schemas match their lock files. Requires the `schema-lock` feature.
 #[cfg(not(feature = "schema-lock"))]

@@ -137,6 +137,7 @@ async fn run(orders: i32, compensate: bool) -> Vec<&'static str> {
         ("exactly the completed orders are shipped", reservations("shipped").await == completed),
         ("exactly the stuck orders hold stock", reservations("reserved").await == stuck),
         ("exactly the completed and stuck orders are charged", charged == &completed | &stuck),
+        ("every reply matches its command", sagas("record LIKE '%unrelated_reply%'").await.is_empty()),
         ("stuck sagas are reported", reported == stuck.len() as u64),
     ];
     properties.into_iter().filter(|(_, holds)| !holds).map(|(name, _)| name).collect()

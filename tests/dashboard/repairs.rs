@@ -164,6 +164,15 @@ each_database! {
         }
         wait_for(&db.conn, 1, "compensating reserve").await;
         assert_eq!(audit_log(&db).await, ["operator resolve refunded"]);
+
+        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+        site.get("reader", "sagas").await.assert(200, &path.replace('&', "&amp;"));
+        let page = site.get("operator", path).await;
+        let fields =
+            [("version", page.input("version")), ("repair", "abandon"), ("reason", "corrupt"), ("confirm", "true")];
+        Page::fetch(site.form("operator", path, &fields)).await.assert(303, "");
+        wait_for(&db.conn, 1, "abandoned reserve").await;
+        assert_eq!(audit_log(&db).await[1..], ["operator abandon corrupt"]);
     }
 }
 

@@ -73,7 +73,7 @@ impl Orchestrator {
     pub async fn reply<E: DomainEvent>(&self, event: &E) -> Envelope {
         let mut raw = envelope(event);
         let instance = sagas::find(&self.db, "checkout", &raw.payload["order"].to_string()).await.unwrap();
-        if let Some(command) = instance.map(|_| Uuid::nil()) {
+        if let Some(command) = instance.and_then(|instance| instance.progress.commands().last().copied()) {
             raw.context.headers.insert(CAUSATION_HEADER.into(), command.to_string());
         }
         raw

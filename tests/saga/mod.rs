@@ -3,6 +3,7 @@
 mod definition;
 pub mod fixture;
 mod operations;
+mod outside;
 mod replies;
 mod runtime;
 mod transitions;

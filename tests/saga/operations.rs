@@ -95,6 +95,29 @@ each_database! {
     }
 }
 
+each_database! {
+    async fn corrupt_instance_is_listed_and_can_only_be_abandoned(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(placed(1)).await;
+        shop.send(placed(2)).await;
+        shop.stop().await;
+        db.run("UPDATE consumer_sagas SET record = '{' WHERE saga_key = '1'").await;
+        assert_eq!(outbox_ok(&db, &words("saga list --json")).await.json().as_array().unwrap().len(), 2);
+        assert!(outbox_ok(&db, &words("saga show checkout 1")).await.stdout.contains("cannot be decoded"));
+        let retry = sagas::repair(&db.conn, &find(&db.conn, 1).await, Repair::Retry, AUDIT).await;
+        assert!(matches!(retry, Err(AdminError::SagaRepairNotAllowed { .. })));
+
+        outbox_ok(&db, &words("saga abandon checkout 1 --actor ada --reason corrupt --yes")).await;
+        wait_for(&db.conn, 1, "abandoned reserve").await;
+        assert_eq!(find(&db.conn, 1).await.deadline, None);
+        assert_eq!(db.texts("SELECT kind FROM consumer_repairs WHERE actor = 'ada'").await, ["saga_abandon"]);
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(placed(1)).await;
+        shop.send(StockReserved { order: 1 }).await;
+        assert_eq!((db.rows("consumer_parked").await, sent(&db, 1).await.len()), (0, 1));
+    }
+}
+
 /// Uses a single-threaded runtime so that the thread-local recorder captures every metric.
 #[tokio::test]
 async fn stuck_and_overdue_sagas_and_ignored_events_are_reported() {

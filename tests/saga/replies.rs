@@ -50,7 +50,8 @@ each_database! {
         replies[0].schema_version = 2;
         replies[1].context.aggregate_sequence = 2;
         replies[2].payload = json!({});
-        replies[3].context.aggregate_id = replies[0].context.aggregate_id.clone();
+        let blocked = replies[0].context.aggregate_id.clone();
+        replies[3].context.aggregate_id = blocked;
         replies[3].context.aggregate_sequence = 2;
         // A parked event that is not the reply holds nothing.
         replies[4].schema_version = 2;
@@ -70,7 +71,7 @@ each_database! {
 
         // The wait ends when the reply is applied or skipped, or with a repair.
         let mut missing = envelope(&Ship { order: 2 });
-        missing.context.aggregate_id = replies[1].context.aggregate_id.clone();
+        missing.context.aggregate_id.clone_from(&replies[1].context.aggregate_id);
         shop.broker.settle(&missing).await;
         wait_for(&db.conn, 2, "running ship").await;
         let (audit, malformed) = (Audit::new("ada", "ticket 7"), replies[2].context.event_id);
@@ -109,15 +110,13 @@ each_database! {
 }
 
 each_database! {
-    async fn history_starts_nothing_and_advances_only_with_the_awaited_reply(db: TestDb) {
+    async fn history_neither_starts_nor_advances_a_saga(db: TestDb) {
         let mut shop = Orchestrator::start(&db.conn, saga()).await;
         shop.send(placed(1)).await;
-        let reserved = StockReserved { order: 1 };
-        let events = [(envelope(&placed(2)), 1), (envelope(&reserved), 1), (shop.reply(&reserved).await, 2)];
-        for (mut event, commands) in events {
+        for mut event in [envelope(&placed(2)), shop.reply(&StockReserved { order: 1 }).await] {
             event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
             shop.broker.settle(&event).await;
-            assert_eq!(db.rows("outbox_events").await, commands);
+            assert_eq!(db.rows("outbox_events").await, 1);
         }
     }
 }

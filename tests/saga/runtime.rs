@@ -1,10 +1,12 @@
 //! Sagas in a consumer: atomicity, races, start points, deployments and retention.
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
 use checkout::{
     events::*,
+    payments::Payment,
     shop::{self, Checkout},
+    warehouse::Reservation,
 };
 use chrono::{TimeDelta, Utc};
 use outbox_runtime::{
@@ -15,10 +17,11 @@ use outbox_runtime::{
     },
     consumer::ConsumerError,
     event::{CAUSATION_HEADER, CORRELATION_HEADER},
+    in_reply_to,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
-    saga::{Repair, Saga, StartPoint},
-    testing::advance_clock,
+    saga::{HistoryChange, Repair, Saga, StartPoint},
+    testing::{advance_clock, deliver_pending},
     transport::LocalBus,
 };
 
@@ -69,7 +72,9 @@ each_database! {
             let (sent, progress) = (sent(&db, order).await, find(&db.conn, order).await.progress);
             let expected = if progress.cause().is_some() { ReleaseStock::TYPE } else { Charge::TYPE };
             assert_eq!(sent, [ReserveStock::TYPE, expected], "order {order}");
-            assert_eq!(progress.history().len(), 2, "order {order}");
+            let changes =
+                progress.history().iter().filter(|entry| !matches!(entry.change, HistoryChange::Ignored { .. }));
+            assert_eq!(changes.count(), 2, "order {order}");
             outcomes.insert(expected);
         }
         assert_eq!(outcomes.len(), 2);
@@ -146,6 +151,12 @@ each_database! {
             shop.broker.settle(&event).await;
         }
         assert_eq!(db.texts("SELECT aggregate_id FROM outbox_events").await, ["2"]);
+        // An earlier event counts from the time for which it was scheduled.
+        let mut scheduled = envelope(&placed(3));
+        scheduled.context.occurred_at = at - TimeDelta::days(1);
+        scheduled.context.headers.insert("outbox-scheduled".into(), at.to_rfc3339());
+        shop.broker.settle(&scheduled).await;
+        assert_eq!(sent(&db, 3).await, [ReserveStock::TYPE]);
     }
 }
 
@@ -186,14 +197,15 @@ each_database! {
         advance_clock(&db.conn, Duration::from_secs(3_570)).await.unwrap();
         let mut old = Orchestrator::start(&db.conn, saga()).await;
         old.send(placed(4)).await;
-        let retry_at = Utc::now() + Duration::from_mins(1);
         old.send(StockReserved { order: 1 }).await;
-        assert!(find(&db.conn, 1).await.deadline.unwrap() > retry_at, "the timeout would overtake the parked reply");
         // The old release knows this reply, but as the reply to another step.
         old.send(StockReserved { order: 3 }).await;
         let parked = repair::list(&db.conn, Target::Consumer("shop"), None, 10).await.unwrap();
         assert_eq!(parked.iter().map(|event| &event.reason).collect::<Vec<_>>(), [&Reason::NewerVersion; 2]);
-        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('2', '3')").await;
+        db.run("UPDATE consumer_sagas SET deadline = started_at WHERE saga_key IN ('1', '2', '3')").await;
+        // The timeout must not overtake the parked reply.
+        wait_for(&db.conn, 1, "running reserve stuck").await;
+        assert!(find(&db.conn, 1).await.progress.stuck_reason().unwrap().contains("is parked"));
         for (order, reason) in [(2, "version 2 is newer"), (3, "step `hold`")] {
             wait_for(&db.conn, order, if order == 2 { "running reserve stuck" } else { "running hold stuck" }).await;
             let instance = find(&db.conn, order).await;
@@ -291,10 +303,11 @@ async fn failing_retention_does_not_stop_timeouts() {
 async fn correlation_id_continues_across_replies_and_timeouts() {
     let db = TestDb::new(Kind::Sqlite).await;
     let mut shop = Orchestrator::start(&db.conn, saga()).await;
-    let (mut start, reply) = (envelope(&placed(1)), envelope(&StockReserved { order: 1 }));
+    let mut start = envelope(&placed(1));
     start.context.headers.insert(CORRELATION_HEADER.into(), "request-17".into());
     shop.broker.settle(&start).await;
     // This reply has no correlation ID, as if a webhook had produced it.
+    let reply = shop.reply(&StockReserved { order: 1 }).await;
     shop.broker.settle(&reply).await;
     advance_clock(&db.conn, HOUR).await.unwrap();
     wait_for(&db.conn, 1, "compensating charge").await;
@@ -342,6 +355,40 @@ async fn invalid_key_quarantines_a_start_but_not_a_reply() {
     shop.send(charged(1)).await;
     let status = *shop.status.borrow();
     assert_eq!((status.quarantined, status.ignored, db.count(INSTANCES).await), (1, 1, 0));
+}
+
+#[tokio::test]
+async fn participant_replies_through_a_chain_of_events_or_from_another_transaction() {
+    static CHARGE: OnceLock<uuid::Uuid> = OnceLock::new();
+    async fn reserve(ReserveStock { order, .. }: ReserveStock, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+        // Any event type serves as the link in the chain.
+        Reservation::append(tx, order, StockReleased { order }).await?;
+        Ok(())
+    }
+    async fn confirm(StockReleased { order }: StockReleased, _: Delivery, tx: &Tx) -> Result<(), HandlerError> {
+        Reservation::append(tx, order, StockReserved { order }).await?;
+        Ok(())
+    }
+    let db = TestDb::new(Kind::Sqlite).await;
+    let consumers = || {
+        let participant = Consumer::builder(db.conn.clone(), "participant").on(reserve).on(confirm);
+        let participant = participant.on(async |_: Charge, delivery: Delivery, _: &Tx| {
+            CHARGE.set(delivery.saga_command().unwrap()).unwrap();
+            Ok(())
+        });
+        [Consumer::builder(db.conn.clone(), "shop").saga(saga()), participant]
+    };
+    shop::place(&db.conn, 1, 1, 100).await.unwrap();
+    deliver_pending(&db.conn, consumers()).await.unwrap();
+    assert_eq!(find(&db.conn, 1).await.progress.step(), "charge");
+
+    let webhook = transact(&db.conn, TxPolicy::default(), async move |tx: &Tx| {
+        Payment::append(tx, 1, charged(1)).await?;
+        Ok::<_, sea_orm::DbErr>(())
+    });
+    Box::pin(in_reply_to(*CHARGE.get().unwrap(), Box::pin(webhook))).await.unwrap();
+    deliver_pending(&db.conn, consumers()).await.unwrap();
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
 }
 
 #[tokio::test]

@@ -81,7 +81,11 @@ fn timed_out_step_is_compensated_and_its_late_reply_is_ignored() {
     assert_eq!(before.cause(), Some(&Cause::TimedOut("charge".into())));
     assert_eq!(Checkout::load(&before.state().unwrap()).unwrap().receipt, None);
     test.deliver(&charged(ORDER)).unwrap();
-    assert_eq!(test.progress(ORDER), Some(&before));
+    let after = test.progress(ORDER).unwrap();
+    assert_eq!((after.phase(), after.step(), after.state()), (before.phase(), before.step(), before.state()));
+    let (ignored, earlier) = after.history().split_last().unwrap();
+    assert_eq!((earlier, after.commands()), (before.history(), before.commands()));
+    assert!(ignored.change.to_string().ends_with("late_reply"), "{ignored:?}");
     assert!(sent(&mut test).is_empty());
 }
 
@@ -223,4 +227,59 @@ fn deployment_cannot_drop_the_compensation_of_a_running_instance() {
             .read_only()
     }));
     assert!(test.deliver(&Declined { order: ORDER }).unwrap_err().to_string().contains("step `reserve`"));
+}
+
+#[test]
+fn success_of_any_attempt_counts_but_failure_only_of_the_last() {
+    let mut test = at_ship(saga());
+    test.advance(HOUR).unwrap();
+    let first = test.progress(ORDER).unwrap().commands().first().copied();
+    test.repair(ORDER, Repair::Retry).unwrap();
+    test.deliver_caused_by(first, &Undeliverable { order: ORDER }).unwrap();
+    assert_eq!(sent(&mut test), [Ship::TYPE]);
+    test.deliver_caused_by(first, &Shipped { order: ORDER }).unwrap();
+    assert_eq!(sent(&mut test), [CheckoutCompleted::TYPE]);
+}
+
+#[test]
+fn reply_caused_by_an_earlier_step_is_not_accepted() {
+    let mut test = SagaTest::new(saga());
+    test.deliver(&placed(ORDER)).unwrap();
+    let reserve = test.take_sent()[0].context.event_id;
+    test.deliver_caused_by(Some(reserve), &StockReserved { order: ORDER }).unwrap();
+    for _ in 0..20 {
+        test.deliver_caused_by(Some(reserve), &charged(ORDER)).unwrap();
+    }
+    assert_eq!(sent(&mut test), [Charge::TYPE]);
+    assert_eq!(test.progress(ORDER).unwrap().history().len(), 2 + 16);
+}
+
+/// Follows "Renaming a step" in the guide.
+#[test]
+fn renamed_step_runs_and_is_compensated_under_both_names() {
+    let hold = |builder: SagaBuilder<Checkout, i32>| {
+        builder
+            .step("hold", HOUR, |state| ReserveStock { order: state.order, discs: 1 })
+            .done_on(|event: &StockReserved| event.order)
+            .compensate(HOUR, |state| ReleaseStock { order: state.order })
+            .compensation_done_on(|event: &StockReleased| event.order)
+    };
+    let renamed = charge_after(|builder| hold(builder).formerly("reserve"));
+    let mut test = SagaTest::new(charge_after(reserve));
+    test.deliver(&placed(1)).unwrap();
+    test.redeploy(renamed.clone());
+    test.deliver(&placed(2)).unwrap();
+    // During the deployment, an old replica leaves the new instance to a new one.
+    test.redeploy(charge_after(reserve));
+    assert!(test.deliver(&StockReserved { order: 2 }).unwrap_err().to_string().contains("step `hold`"));
+    test.take_sent();
+    // The former name is removed once the first instance has finished.
+    for (order, saga) in [(1, renamed), (2, charge_after(hold))] {
+        test.redeploy(saga);
+        test.deliver(&StockReserved { order }).unwrap();
+        test.deliver(&Declined { order }).unwrap();
+        test.deliver(&StockReleased { order }).unwrap();
+        assert_eq!(sent(&mut test), [Charge::TYPE, ReleaseStock::TYPE]);
+        assert_eq!(test.progress(order).unwrap().phase(), Phase::Compensated);
+    }
 }

@@ -1,6 +1,7 @@
 //! A participant that reserves and ships stock.
 //!
-//! One row per order records the outcome, so a repeated command gets the same reply and has no second effect.
+//! One row per order records the outcome, so a repeated command gets the same reply and has no second effect. The
+//! handler of a command appends the reply, which tells the saga which command it answers.
 
 use outbox_runtime::prelude::*;
 use sea_orm::{IntoActiveModel as _, Set, entity::prelude::*, sea_query::ExprTrait as _};

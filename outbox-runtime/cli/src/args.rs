@@ -522,14 +522,23 @@ pub(super) enum SagaCommand {
         #[command(flatten)]
         args: RepairArgs,
     },
+    /// End an instance without compensating it, even if its record is corrupt
+    Abandon {
+        #[command(flatten)]
+        instance: InstanceArgs,
+        #[command(flatten)]
+        args: RepairArgs,
+    },
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum SagaPhase {
+    Pending,
     Running,
     Compensating,
     Completed,
     Compensated,
+    Abandoned,
 }
 
 #[derive(Debug, Args)]

@@ -30,6 +30,7 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Resul
         SagaCommand::Show { instance, display } => show(&find(db, instance).await?, display),
         SagaCommand::Retry { instance, args } => repair(db, &find(db, instance).await?, Repair::Retry, args).await,
         SagaCommand::Abort { instance, args } => repair(db, &find(db, instance).await?, Repair::Abort, args).await,
+        SagaCommand::Abandon { instance, args } => repair(db, &find(db, instance).await?, Repair::Abandon, args).await,
         SagaCommand::Resolve { instance, step, args } => {
             let instance = find(db, instance).await?;
             let current = instance.progress.step();
@@ -43,10 +44,12 @@ pub(super) async fn run(db: &DatabaseConnection, command: &SagaCommand) -> Resul
 
 fn to_phase(phase: SagaPhase) -> Phase {
     match phase {
+        SagaPhase::Pending => Phase::Pending,
         SagaPhase::Running => Phase::Running,
         SagaPhase::Compensating => Phase::Compensating,
         SagaPhase::Completed => Phase::Completed,
         SagaPhase::Compensated => Phase::Compensated,
+        SagaPhase::Abandoned => Phase::Abandoned,
     }
 }
 
@@ -128,7 +131,11 @@ async fn repair(
     } else {
         confirm(&format!("Really {subject}?"), args.yes)?;
         sagas::repair(db, instance, repair, args.audit()).await?;
-        format!("A consumer will {subject}. Check the result with `outbox saga show`.")
+        if repair == Repair::Abandon {
+            format!("Abandoned saga `{name}` with key `{key}`. Its steps were not compensated.")
+        } else {
+            format!("A consumer will {subject}. Check the result with `outbox saga show`.")
+        }
     };
     Ok(Output::new(text, json!({ "saga": name, "key": key, "repair": repair, "dry_run": dry_run })))
 }

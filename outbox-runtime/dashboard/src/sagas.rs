@@ -22,9 +22,10 @@ use super::{
 };
 
 const STUCK: &str = "stuck";
-const PHASES: [Phase; 4] = [Phase::Running, Phase::Compensating, Phase::Completed, Phase::Compensated];
+const PHASES: [Phase; 6] =
+    [Phase::Pending, Phase::Running, Phase::Compensating, Phase::Completed, Phase::Compensated, Phase::Abandoned];
 /// Each repair with its title, its effect and the confirmation that it requires.
-const REPAIRS: [(Repair, &str, &str, Option<&str>); 3] = [
+const REPAIRS: [(Repair, &str, &str, Option<&str>); 4] = [
     (Repair::Retry, "Retry", "Sends the current command or compensation again.", None),
     (
         Repair::Resolve,
@@ -33,6 +34,7 @@ const REPAIRS: [(Repair, &str, &str, Option<&str>); 3] = [
         Some("I have done this step by hand"),
     ),
     (Repair::Abort, "Abort", "Compensates the current step and all earlier ones.", Some("Undo this saga")),
+    (Repair::Abandon, "Abandon", "Ends the saga without compensating any step.", Some("Leave this saga partly done")),
 ];
 
 #[derive(Debug, Default, Deserialize)]

@@ -34,7 +34,7 @@ use crate::{
 
 /// Returns up to `limit` instances, ordered by name and key. Filtering by phase may read all instances.
 ///
-/// An instance whose stored record is corrupt is listed as running, without a state or history.
+/// An instance whose stored record is corrupt has no state or history, and is stuck unless it has finished.
 ///
 /// # Errors
 /// Returns [`AdminError::Store`] if the query fails.
@@ -67,7 +67,7 @@ pub fn check(instance: &SagaInstance, repair: Repair, audit: Audit<'_>) -> Resul
 /// Requests a repair and records `audit` in the instance's history and the audit log. Returns without waiting for a consumer.
 ///
 /// A running consumer carries out the repair within about a second. If a reply or another request comes first, this
-/// one is discarded, which the history shows.
+/// one is discarded, which the history shows. [`Repair::Abandon`] takes effect immediately.
 ///
 /// # Errors
 /// Returns [`AdminError::SagaChanged`] if `instance` is out of date, [`AdminError::Store`], or an error of [`check`].
@@ -92,7 +92,8 @@ pub async fn repair(
         let entry = [&format!("saga_{repair}"), audit.actor, audit.reason];
         let entry = audit_statement(Dialect::of(db)?, name, Uuid::nil(), Some(key), entry);
         tx.execute_raw(entry).await.map_err(StoreError::from)?;
-        Ok(store.update(&tx, key, &progress, &headers, Some(Duration::ZERO)).await.map_err(StoreError::from)?)
+        let timeout = (!progress.phase().is_finished()).then_some(Duration::ZERO);
+        Ok(store.update(&tx, key, &progress, &headers, timeout).await.map_err(StoreError::from)?)
     };
     let result = request.await;
     if result.is_ok() {

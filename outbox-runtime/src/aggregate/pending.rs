@@ -7,7 +7,10 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use crate::{
-    event::{COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, to_payload},
+    event::{
+        COMPATIBLE_VERSION_HEADER, DomainEvent, HeaderBuilder, HeaderError, Headers, PayloadError, SCHEDULED_HEADER,
+        to_payload,
+    },
     telemetry::propagation,
 };
 
@@ -75,8 +78,10 @@ impl<M> PendingEvent<M> {
     }
 
     /// Delays publication of this event, and later events of its aggregate, until `instant`.
-    pub(super) fn not_before(self, instant: DateTime<Utc>) -> Self {
-        Self { available_at: Some(storable_time(instant)), ..self }
+    pub(super) fn not_before(mut self, instant: DateTime<Utc>) -> Self {
+        let instant = storable_time(instant);
+        self.headers.unchecked_mut().insert(SCHEDULED_HEADER.to_owned(), instant.to_rfc3339());
+        Self { available_at: Some(instant), ..self }
     }
 
     /// Returns the event's ID, which is the same in every delivery.

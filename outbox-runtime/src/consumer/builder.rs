@@ -655,7 +655,7 @@ impl ConsumerBuilder {
                 return Err(ConsumerError::InvalidConfig(format!("saga `{}` was added twice", saga.name())));
             }
             steps.extend(saga.external_steps());
-            sagas.push(SagaRunner::new(&db, saga.clone(), &config).map_err(ConsumerError::Tables)?);
+            sagas.push(SagaRunner::new(&db, &name, saga.clone(), &config).map_err(ConsumerError::Tables)?);
         }
         config.upcasters.check(&steps)?;
         let (quota, memory) = (PoolShare::new(&db), MemoryBudget::new(config.max_buffer_bytes));

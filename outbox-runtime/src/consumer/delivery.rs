@@ -11,7 +11,7 @@ use super::{
     key::{FromAggregateId, KeyError},
 };
 use crate::{
-    event::{Envelope, Headers, OrderingKey, REPLAY_HEADER},
+    event::{COMMAND_HEADER, Envelope, Headers, OrderingKey, REPLAY_HEADER},
     store::inbox::effects::StoredResponse,
 };
 
@@ -138,6 +138,13 @@ impl Delivery {
     /// Returns whether the event is [replayed](Delivery::replay), in which case handlers should skip external calls.
     pub fn is_replay(&self) -> bool {
         self.replay().is_some()
+    }
+
+    /// Returns the ID of the [saga](crate::saga) command that this event is, or results from.
+    ///
+    /// Store it to reply from another transaction with [`in_reply_to`](crate::in_reply_to).
+    pub fn saga_command(&self) -> Option<Uuid> {
+        self.headers().get(COMMAND_HEADER)?.parse().ok()
     }
 
     /// Returns the attempt number, starting at 1. Retries after a deadlock or serialization failure do not count.

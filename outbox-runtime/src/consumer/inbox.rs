@@ -231,7 +231,6 @@ impl<'a> InboxTx<'a> {
         let ParkedRetry { info, previous_reason, .. } = retry;
         let state = park_state_after(failure, info.attempt, &self.instance.config);
         Box::pin(async move {
-            self.notify_sagas(failure).await?;
             self.require_row(self.store.parked.update(self.tx, info.event_id, &state).await?, "consumer_parked")?;
             let is_failure = state.reason != ParkReason::NewerVersion;
             if !is_failure && previous_reason == Some(ParkReason::NewerVersion) {
@@ -469,19 +468,11 @@ impl<'a> InboxTx<'a> {
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         if let Some(failed) = failed {
-            self.notify_sagas(&failed.failure).await?;
             let state = park_state_after(&failed.failure, 1, &self.instance.config);
             return Ok(Plan::Commit(self.park(event, state).await?));
         }
         let via = ReadyVia::Delivered { has_blocked_events };
         Ok(Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via }))
-    }
-
-    async fn notify_sagas(self, failure: &Failure) -> Result<(), DbErr> {
-        for saga in &self.instance.sagas {
-            saga.on_parked(self.tx, failure).await?;
-        }
-        Ok(())
     }
 
     async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, DbErr> {

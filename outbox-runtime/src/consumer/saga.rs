@@ -21,11 +21,17 @@ use super::{
 };
 use crate::{
     db::{self, PoolShare, StoreError, Tx, default_options},
-    event::{CAUSATION_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters},
+    event::{
+        CAUSATION_HEADER, COMMAND_HEADER, COMPATIBLE_VERSION_HEADER, DecodeError, Envelope, Headers, LocalUpcasters,
+        REPLAY_HEADER, SCHEDULED_HEADER,
+    },
     notify::signal,
-    saga::{Machine, Message, Reply, Saga, StartPoint, Transition, TransitionError, Trigger},
+    saga::{
+        Machine, Message, Phase, Progress, Reaction, Reply, Saga, StartFn, StartPoint, Transition, TransitionError,
+        Trigger,
+    },
     store::{
-        inbox::sagas::{SagaInstance, Sagas},
+        inbox::sagas::{ParkedFilter, SagaInstance, Sagas},
         outbox::append::{NewEvent, append},
     },
     telemetry::{chain, metrics, propagation, quiet},
@@ -39,6 +45,8 @@ const BATCH: u16 = 256;
 const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// The limit of that wait, for a consumer that is never idle.
 const MAX_CATCH_UP: Duration = Duration::from_secs(30);
+/// The number of parked events that a deadline examines. If there are more, the reply may be among them.
+const MAX_PARKED: usize = 100;
 
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 
@@ -46,6 +54,7 @@ const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 #[derive(Debug)]
 pub(super) struct SagaRunner {
     saga: Saga,
+    consumer: String,
     store: Sagas,
     upcasters: LocalUpcasters,
     older_versions: OlderVersions,
@@ -58,10 +67,16 @@ pub(super) struct SagaRunner {
 type Ignored = &'static str;
 
 impl SagaRunner {
-    pub(super) fn new(db: &DatabaseConnection, saga: Saga, config: &Config) -> Result<Self, StoreError> {
+    pub(super) fn new(
+        db: &DatabaseConnection,
+        consumer: &str,
+        saga: Saga,
+        config: &Config,
+    ) -> Result<Self, StoreError> {
         Ok(Self {
             store: Sagas::new(db, saga.name())?,
             saga,
+            consumer: consumer.to_owned(),
             upcasters: config.upcasters.clone(),
             older_versions: config.older_versions,
             upgrade_retry_interval: config.upgrade_retry_interval,
@@ -93,13 +108,9 @@ impl SagaRunner {
         Box::pin(async move {
             let result = match self.saga.trigger(event) {
                 None => return Ok(Handling::UnknownType),
-                Some(Trigger::Start(_)) if self.start_point.get().is_none_or(|at| event.context.occurred_at < *at) => {
-                    Ok(Some("before_start_point"))
-                }
-                Some(Trigger::Start(start)) => match self.compute("", |machine| machine.start(start, event)) {
-                    Ok((key, transition)) => self.start(tx, &key, transition, event).await,
-                    Err(failure) => Err(failure),
-                },
+                Some(_) if event.context.headers.contains_key(REPLAY_HEADER) => return Ok(Handling::Skipped),
+                Some(Trigger::Start(_)) if self.precedes_start_point(event) => Ok(Some("before_start_point")),
+                Some(Trigger::Start(start)) => self.start(tx, start, event).await,
                 Some(Trigger::Reply(reply)) => self.reply(tx, reply, event).await,
             };
             match result {
@@ -120,93 +131,120 @@ impl SagaRunner {
         })
     }
 
-    async fn start(
-        &self,
-        tx: &Tx,
-        key: &str,
-        transition: Transition,
-        event: &Envelope,
-    ) -> Result<Option<Ignored>, Failure> {
+    fn precedes_start_point(&self, event: &Envelope) -> bool {
+        self.start_point.get().is_none_or(|at| due_at(event) < *at)
+    }
+
+    /// Returns whether an instance that `event` started may have finished and been deleted since.
+    fn outlasts_retention(&self, event: &Envelope) -> bool {
+        let (retention, now) = (self.saga.retention().and_then(|period| TimeDelta::from_std(period).ok()), Utc::now());
+        // A scheduled event may have been released long before it was due.
+        retention.is_some_and(|limit| now - event.context.occurred_at > limit && (now - due_at(event)).abs() > limit)
+    }
+
+    async fn start(&self, tx: &Tx, start: &StartFn, event: &Envelope) -> Result<Option<Ignored>, Failure> {
         let headers = propagation::headers().headers().clone();
-        let Transition { progress, message, timeout } = transition;
-        if !self.store.insert(tx, key, &progress, &headers, timeout).await.map_err(failed)? {
-            return Ok(Some("already_started"));
-        }
-        let retention = self.saga.retention().and_then(|retention| TimeDelta::from_std(retention).ok());
-        if retention.is_some_and(|retention| Utc::now() - event.context.occurred_at > retention) {
+        let (key, Transition { progress, messages, timeout }) =
+            self.compute(|machine| machine.start(start, event, None))?;
+        let sequence = if self.store.insert(tx, &key, &progress, &headers, timeout).await.map_err(failed)? {
+            self.send(tx, &key, messages, &headers).await.map_err(failed)?
+        } else {
+            let existing = self.store.lock(tx, &key).await.map_err(failed)?;
+            let Some(pending) = existing.filter(|instance| instance.progress.phase() == Phase::Pending) else {
+                return Ok(Some("already_started"));
+            };
+            let (_, transition) = self.compute(|machine| machine.start(start, event, Some(pending.progress)))?;
+            self.commit(tx, &key, transition, &headers).await.map_err(failed)?
+        };
+        // The sequence of the commands outlives an instance, so it records whether the key has been used.
+        if sequence.is_some_and(|sequence| sequence > 1) && self.outlasts_retention(event) {
             let saga = self.saga.name();
             return Err(Failure::from_handler(permanent(format!(
-                "start event is older than the retention of saga `{saga}`, which may already have run; skip the \
-                 event, and emit a new one if the saga has not run"
+                "saga `{saga}` has already run with this key, and the start event is older than its retention; skip \
+                 the event, and emit a new one if the saga must run again"
             ))));
         }
-        self.send(tx, key, message, headers).await.map_err(failed)?;
         Ok(None)
     }
 
     async fn reply(&self, tx: &Tx, reply: &Reply, event: &Envelope) -> Result<Option<Ignored>, Failure> {
         // Parking a reply without an instance would block its aggregate forever.
-        let Some(key) = self.compute("", |_| reply.key(event))? else { return Ok(Some("unknown_key")) };
-        let Some(SagaInstance { progress, headers, .. }) = self.store.lock(tx, &key).await.map_err(failed)? else {
-            return Ok(Some("unknown_key"));
-        };
-        let Some(transition) = self.compute(&key, |machine| machine.reply(progress, reply, event))? else {
-            return Ok(Some("late_reply"));
-        };
-        let current = propagation::headers();
-        self.commit(tx, &key, transition, &continue_headers(headers, current.headers())).await.map_err(failed)?;
-        Ok(None)
-    }
-
-    /// Keeps an instance from timing out while its reply is parked for an upgrade. A newer replica would otherwise
-    /// handle the deadline before the reply is due again.
-    pub(super) async fn on_parked(&self, tx: &Tx, failure: &Failure) -> Result<(), DbErr> {
-        match failure {
-            Failure::NeedsUpgrade { saga, key, .. } if *saga == self.saga.name() => {
-                let delay = self.upgrade_retry_interval.saturating_add(MAX_CATCH_UP);
-                self.store.extend_deadline(tx, key, delay).await
-            }
-            _ => Ok(()),
+        let Some(key) = self.compute(|_| reply.key(event))? else { return Ok(Some("unknown_key")) };
+        let mut instance = self.store.lock(tx, &key).await.map_err(failed)?;
+        if instance.is_none() && reply.is_matched_by_key && !self.precedes_start_point(event) {
+            // The event may have overtaken the start event.
+            self.store.insert(tx, &key, &Progress::pending(), &Headers::new(), None).await.map_err(failed)?;
+            instance = self.store.lock(tx, &key).await.map_err(failed)?;
         }
+        let Some(SagaInstance { progress, headers, .. }) = instance else { return Ok(Some("unknown_key")) };
+        let reaction = self.compute(|machine| machine.reply(progress, reply, event))?;
+        let (ignored, progress) = match reaction {
+            Reaction::Changed(transition) => {
+                let headers = continue_headers(headers, propagation::headers().headers());
+                self.commit(tx, &key, transition, &headers).await.map_err(failed)?;
+                return Ok(None);
+            }
+            Reaction::Kept(progress) => (None, Some(progress)),
+            Reaction::Ignored(reason, progress) => (Some(reason), progress),
+        };
+        if let Some(progress) = progress {
+            self.store.update_record(tx, &key, &progress, &headers).await.map_err(failed)?;
+        }
+        Ok(ignored)
     }
 
-    /// Runs application closures with the consumer's upcasters, and converts errors and panics. `key` is empty if no
-    /// instance has been read.
-    fn compute<T>(
-        &self,
-        key: &str,
-        step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>,
-    ) -> Result<T, Failure> {
+    /// Runs application closures with the consumer's upcasters, and converts errors and panics.
+    fn compute<T>(&self, step: impl FnOnce(Machine<'_>) -> Result<T, TransitionError>) -> Result<T, Failure> {
         let machine = Machine::new(&self.saga, Utc::now());
         match catch_unwind(AssertUnwindSafe(|| self.upcasters.scope(|| step(machine)))) {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(TransitionError::Event(error))) => Err(Failure::Decode(error)),
-            Ok(Err(error)) if error.needs_upgrade() => {
-                Err(Failure::NeedsUpgrade { saga: self.saga.name(), key: key.to_owned(), reason: chain(&error) })
-            }
+            Ok(Err(error)) if error.needs_upgrade() => Err(Failure::NeedsUpgrade { reason: chain(&error) }),
             Ok(Err(error)) => Err(Failure::from_handler(permanent(error))),
             Err(panic) => Err(Failure::from_panic(&*panic)),
         }
     }
 
-    async fn commit(&self, tx: &Tx, key: &str, transition: Transition, headers: &Headers) -> Result<(), DbErr> {
-        let Transition { progress, message, timeout } = transition;
+    /// Stores a transition, and returns the sequence of its first message.
+    async fn commit(
+        &self,
+        tx: &Tx,
+        key: &str,
+        transition: Transition,
+        headers: &Headers,
+    ) -> Result<Option<i64>, DbErr> {
+        let Transition { progress, messages, timeout } = transition;
         self.store.update(tx, key, &progress, headers, timeout).await?;
         if let Some(reason) = progress.stuck_reason() {
             tracing::error!(saga = self.saga.name(), key, reason, "saga is stuck; inspect it with `outbox saga show`");
         }
-        self.send(tx, key, message, headers.clone()).await
+        self.send(tx, key, messages, headers).await
     }
 
-    /// Appends a message to the instance's sequence, which keeps a compensation behind its command (INV-5).
-    async fn send(&self, tx: &Tx, key: &str, message: Option<Message>, mut headers: Headers) -> Result<(), DbErr> {
-        let Some(Message { event_type, version, compatible_version, payload }) = message else { return Ok(()) };
+    /// Appends messages to the instance's sequence, which keeps a compensation behind its command (INV-5). Returns the
+    /// sequence of the first.
+    async fn send(&self, tx: &Tx, key: &str, messages: Vec<Message>, headers: &Headers) -> Result<Option<i64>, DbErr> {
+        if messages.is_empty() {
+            return Ok(None);
+        }
+        let events: Vec<_> = messages.into_iter().map(|message| self.event(key, message, headers.clone())).collect();
+        let sequences = append(tx, &events).await?;
+        tx.on_commit(signal::committed);
+        Ok(sequences.first().copied())
+    }
+
+    fn event(&self, key: &str, message: Message, mut headers: Headers) -> NewEvent {
+        let Message { id, is_command, event_type, version, compatible_version, payload } = message;
         if compatible_version < version {
             headers.insert(COMPATIBLE_VERSION_HEADER.to_owned(), compatible_version.to_string());
         }
+        // A final event keeps the header of the start event, so it can answer the command of another saga.
+        if is_command {
+            headers.insert(COMMAND_HEADER.to_owned(), id.to_string());
+        }
         let name = self.saga.name();
-        let event = NewEvent {
-            event_id: Uuid::now_v7(),
+        NewEvent {
+            event_id: id,
             sequence_name: name,
             aggregate_type: name,
             aggregate_id: key.to_owned(),
@@ -216,10 +254,7 @@ impl SagaRunner {
             headers,
             occurred_at: Utc::now().trunc_subsecs(6),
             available_at: None,
-        };
-        append(tx, &[event]).await?;
-        tx.on_commit(signal::committed);
-        Ok(())
+        }
     }
 
     /// Handles due deadlines and deletes expired instances until `stop` is cancelled. Failures are logged and retried.
@@ -305,12 +340,35 @@ impl SagaRunner {
         let Some(SagaInstance { progress, headers, .. }) = self.store.try_lock_due(tx, key).await? else {
             return Ok(Deadline::NotDue);
         };
-        let transition = match self.compute(key, |machine| machine.deadline(progress)) {
+        if progress.requested_repair().is_none()
+            && let Some(event_id) = self.parked_reply(tx, key, &progress).await?
+        {
+            let reason = format!("event {event_id} is parked and may be the reply; see `outbox quarantine list`");
+            return Ok(Deadline::Failed(reason));
+        }
+        let transition = match self.compute(|machine| machine.deadline(progress)) {
             Ok(transition) => transition,
             Err(failure) => return Ok(Deadline::Failed(failure.describe())),
         };
         self.commit(tx, key, transition, &headers).await?;
         Ok(Deadline::Handled)
+    }
+
+    /// Returns the ID of a parked event that may be the reply that the instance is waiting for.
+    async fn parked_reply(&self, tx: &Tx, key: &str, progress: &Progress) -> Result<Option<Uuid>, StoreError> {
+        let filters =
+            [(false, ParkedFilter::ReplyTo(progress.commands())), (true, ParkedFilter::Consumer(&self.consumer))];
+        for (by_key, filter) in filters {
+            let types = Machine::new(&self.saga, Utc::now()).awaited_types(progress, by_key);
+            let parked = self.store.parked(tx, &types, filter, MAX_PARKED + 1).await?;
+            let may_await =
+                |event: &Envelope| self.compute(|machine| Ok(machine.may_await(key, progress, event))).unwrap_or(true);
+            let found = parked.iter().find(|(_, event)| event.as_ref().is_none_or(may_await));
+            if let Some((event_id, _)) = found.or(parked.get(MAX_PARKED)) {
+                return Ok(Some(*event_id));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -318,8 +376,15 @@ enum Deadline {
     Handled,
     /// A reply or another instance came first.
     NotDue,
-    /// This deployment cannot compute the transition, for the given reason.
+    /// The transition must wait, or this deployment cannot compute it, for the given reason.
     Failed(String),
+}
+
+/// Returns the time for which an event was scheduled, or else the time at which it occurred.
+fn due_at(event: &Envelope) -> DateTime<Utc> {
+    let context = &event.context;
+    let scheduled = context.headers.get(SCHEDULED_HEADER).and_then(|time| time.parse::<DateTime<Utc>>().ok());
+    scheduled.map_or(context.occurred_at, |time| time.max(context.occurred_at))
 }
 
 fn failed(error: impl Into<StoreError>) -> Failure {

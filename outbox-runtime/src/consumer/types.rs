@@ -199,7 +199,7 @@ pub(super) enum Failure {
     /// The broker's message is malformed, or is a foreign event that the consumer does not accept.
     Unreadable(String),
     /// A saga instance has a state version or a step that this deployment does not know.
-    NeedsUpgrade { saga: &'static str, key: String, reason: String },
+    NeedsUpgrade { reason: String },
     /// Application code returned an error, panicked, timed out or left its transaction unable to commit.
     Handler(BoxError),
 }
@@ -240,7 +240,7 @@ impl Failure {
     pub(super) fn describe(&self) -> String {
         match self {
             Self::Decode(error) => chain(error),
-            Self::Unreadable(message) | Self::NeedsUpgrade { reason: message, .. } => message.clone(),
+            Self::Unreadable(message) | Self::NeedsUpgrade { reason: message } => message.clone(),
             Self::Handler(error) => chain(&**error),
         }
     }

@@ -1,5 +1,7 @@
 //! Validation of the headers that an application attaches to its events.
 
+use uuid::Uuid;
+
 use super::{
     cloudevents::RESERVED_ATTRIBUTES,
     envelope::{COMPATIBLE_VERSION_HEADER, Headers},
@@ -12,6 +14,11 @@ use super::{
 pub const CORRELATION_HEADER: &str = "correlationid";
 /// The header with the ID of the event whose handler emitted this one, named after the CloudEvents extension attribute.
 pub const CAUSATION_HEADER: &str = "causationid";
+/// The header with the ID of the saga command from which an event results. A command has its own ID here. Unlike the
+/// causation ID, it is inherited along a chain of handlers.
+pub(crate) const COMMAND_HEADER: &str = "outbox-saga-command";
+/// The header with the RFC 3339 time for which an event was originally scheduled.
+pub(crate) const SCHEDULED_HEADER: &str = "outbox-scheduled";
 
 const LIBRARY_HEADERS: [&str; 5] =
     [COMPATIBLE_VERSION_HEADER, CORRELATION_HEADER, CAUSATION_HEADER, "traceparent", "tracestate"];
@@ -80,7 +87,11 @@ impl HeaderBuilder {
     /// Returns the headers that a handler's events inherit from the event with this ID and these headers.
     pub(crate) fn caused_by(event_id: String, cause: &Headers) -> Self {
         let correlation = cause.get(CORRELATION_HEADER).filter(|id| is_valid_value(id)).unwrap_or(&event_id).clone();
-        let headers = [(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), event_id)].into();
+        let mut headers =
+            Headers::from([(CORRELATION_HEADER.to_owned(), correlation), (CAUSATION_HEADER.to_owned(), event_id)]);
+        if let Some(command) = cause.get(COMMAND_HEADER).filter(|id| is_valid_value(id)) {
+            headers.insert(COMMAND_HEADER.to_owned(), command.clone());
+        }
         Self { headers, error: None, is_correlation_inherited: true }
     }
 
@@ -143,7 +154,7 @@ impl HeaderBuilder {
         }
         let (count, bytes) = self
             .merged(defaults)
-            .filter(|(name, _)| !LIBRARY_HEADERS.contains(&name.as_str()))
+            .filter(|(name, _)| !LIBRARY_HEADERS.contains(&name.as_str()) && !name.starts_with("outbox-"))
             .fold((0, 0), |(count, bytes), (name, value)| (count + 1, bytes + name.len() + value.len()));
         if count > MAX_COUNT || bytes > MAX_TOTAL_BYTES { Err(HeaderError::TooLarge { count, bytes }) } else { Ok(()) }
     }
@@ -155,6 +166,11 @@ impl HeaderBuilder {
     fn fail(&mut self, error: HeaderError) {
         self.error.get_or_insert_with(|| Box::new(error));
     }
+}
+
+/// Returns the ID of the command that an event with these headers answers, if it is a reply.
+pub(crate) fn reply_to(headers: &Headers) -> Option<Uuid> {
+    headers.get(COMMAND_HEADER).or_else(|| headers.get(CAUSATION_HEADER))?.parse().ok()
 }
 
 fn is_valid_value(value: &str) -> bool {

@@ -2,6 +2,8 @@
 
 use std::{collections::HashSet, fmt, marker::PhantomData, sync::Arc, time::Duration};
 
+use uuid::Uuid;
+
 use super::{
     definition::{
         Action, Definition, Message, Reply, StartPoint, Step, Subscription, TransitionError, Trigger, Undo, UpdateFn,
@@ -9,7 +11,7 @@ use super::{
     progress::{Cause, Phase, StoredState},
 };
 use crate::event::{
-    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload, has_type,
+    AggregateDescriptor, DomainEvent, Envelope, ExternalStep, MAX_AGGREGATE_ID, MAX_AGGREGATE_TYPE, Payload,
     is_shared_sequence, to_payload,
 };
 
@@ -80,8 +82,7 @@ impl Saga {
     }
 
     pub(crate) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
-        let mut subscriptions = self.0.subscriptions.iter();
-        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
+        self.0.trigger(event)
     }
 }
 
@@ -155,11 +156,15 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         timeout: Duration,
         command: impl Fn(&S) -> C + Send + Sync + 'static,
     ) -> Self {
-        self.definition.steps.push(Step { name, action: action(timeout, command), undo: None, is_disabled: false });
+        let action = action(timeout, command);
+        self.definition.steps.push(Step { name, formerly: Vec::new(), action, undo: None, is_disabled: false });
         self
     }
 
     /// Declares `E` as a success reply to the step. `key` returns the key of the instance that the event belongs to.
+    ///
+    /// Like all replies, the event counts only if it results from the command that the instance has sent. See
+    /// [`in_reply_to`](crate::in_reply_to) and [`match_by_key`](Self::match_by_key).
     pub fn done_on<E: Payload>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         self.add_reply(Phase::Running, true, key, None);
         self
@@ -218,6 +223,30 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         self
     }
 
+    /// Accepts the reply `E`, which must already be declared, from any producer and by its key alone. Use this for an
+    /// outside event that no command causes, such as a payment notification.
+    ///
+    /// An event that arrives before its step, or before the start event, is kept until then. After an early success
+    /// the step's command is still sent, and after an early failure it is not. An instance keeps up to 16 events, and
+    /// the consumer quarantines further ones.
+    pub fn match_by_key<E: Payload>(mut self) -> Self {
+        let found = self.definition.subscriptions.iter_mut().find(|found| found.event_type == E::TYPE);
+        if let Some(Subscription { trigger: Trigger::Reply(reply), .. }) = found {
+            reply.is_matched_by_key = true;
+        } else {
+            self.fail(None, format!("declare `{}` as a reply before calling `match_by_key`", E::TYPE));
+        }
+        self
+    }
+
+    /// Declares a former name of the current step. Keep it until the instances that started with it have finished.
+    pub fn formerly(mut self, name: &'static str) -> Self {
+        if let Some(step) = self.current_step() {
+            step.formerly.push(name);
+        }
+        self
+    }
+
     /// Declares that the current step cannot be undone. If it times out, or a later step fails or times out, the
     /// instance is stuck instead of compensated.
     #[doc(alias = "pivot")]
@@ -258,8 +287,9 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
 
     /// Sets how long finished instances and their history are kept. By default they are kept forever.
     ///
-    /// A key can be used again after its instance is deleted. A start event that is older than `retention` may belong
-    /// to a deleted instance, so the consumer quarantines it.
+    /// This also applies to [pending](Phase::Pending) instances. A key can be used again after its instance is
+    /// deleted. If the key has been used, a start event that is older than `retention` may belong to the deleted
+    /// instance, so the consumer quarantines it.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.definition.retention = Some(retention);
         self
@@ -282,7 +312,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
         }
         let (mut names, mut is_past_irreversible) = (HashSet::new(), false);
         for step in &definition.steps {
-            let problem = if names.insert(step.name) {
+            let problem = if names.insert(step.name) && step.formerly.iter().all(|name| names.insert(*name)) {
                 step_problem(&definition, step, is_past_irreversible)
             } else {
                 Some("another step has the same name")
@@ -313,7 +343,7 @@ impl<S: DomainEvent, K: fmt::Display> SagaBuilder<S, K> {
             self.fail(Some(name), "call `compensate` before declaring its replies".into());
         }
         let key = Box::new(move |event: &Envelope| encode_key(&key(&load_event(event)?)));
-        let reply = Reply { step: name, phase, is_success, key, update };
+        let reply = Reply { step: name, phase, is_success, is_matched_by_key: false, key, update };
         self.subscribe::<E>(Trigger::Reply(reply));
     }
 
@@ -423,7 +453,14 @@ fn state_update<S: DomainEvent, E: Payload>(update: impl Fn(&mut S, &E) + Send +
 
 fn message<E: DomainEvent>(event: &E) -> Result<Message, TransitionError> {
     let payload = to_payload(event).map_err(|error| TransitionError::Payload(E::TYPE, error))?;
-    Ok(Message { event_type: E::TYPE, version: E::VERSION, compatible_version: E::COMPATIBLE_VERSION, payload })
+    Ok(Message {
+        id: Uuid::now_v7(),
+        is_command: false,
+        event_type: E::TYPE,
+        version: E::VERSION,
+        compatible_version: E::COMPATIBLE_VERSION,
+        payload,
+    })
 }
 
 fn store_state<S: DomainEvent>(state: &S) -> Result<StoredState, TransitionError> {

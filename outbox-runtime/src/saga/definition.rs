@@ -4,11 +4,16 @@ use std::{fmt::Write as _, time::Duration};
 
 use chrono::{DateTime, Utc};
 use serde_json::Value;
+use uuid::Uuid;
 
-use super::progress::{Cause, Phase, StoredState};
-use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError};
+use super::progress::{CORRUPT, Cause, Phase, StoredState};
+use crate::event::{DecodeError, Envelope, ExternalStep, MAX_AGGREGATE_ID, PayloadError, has_type};
 
-/// The time from which events start a saga. Events with an earlier `occurred_at` start nothing, even in a replay.
+/// The number of early outside events that an instance keeps.
+pub(super) const MAX_EARLY_EVENTS: usize = 16;
+
+/// The time from which events start a saga. An event with an earlier `occurred_at` starts nothing, unless it was
+/// scheduled for this time or later. Replayed history never starts a saga.
 ///
 /// The first consumer that runs the saga stores the time in its database. Changing the definition afterwards has no
 /// effect on it.
@@ -20,8 +25,7 @@ pub enum StartPoint {
     FirstRun,
     /// A fixed time. Use this if the saga takes over from other code that stops at the same time.
     At(DateTime<Utc>),
-    /// All events, including any history that the broker or a replay delivers. Use this in a new system. History that
-    /// is older than the [retention](super::SagaBuilder::retention) is quarantined.
+    /// All events, including old ones that the broker has retained. Use this in a new system.
     Beginning,
 }
 
@@ -40,6 +44,12 @@ pub(crate) enum TransitionError {
     InvalidKey,
     #[error("the saga is unfinished but has no state")]
     MissingState,
+    #[error("{CORRUPT}")]
+    Corrupt,
+    #[error("cannot decode an event that the saga has kept")]
+    Kept(#[source] DecodeError),
+    #[error("the saga instance already keeps {MAX_EARLY_EVENTS} early events; retry this one when it reaches the step")]
+    TooManyEarlyEvents,
 }
 
 impl TransitionError {
@@ -47,7 +57,9 @@ impl TransitionError {
     pub(crate) fn needs_upgrade(&self) -> bool {
         matches!(
             self,
-            Self::UnknownStep(_) | Self::State(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
+            Self::UnknownStep(_)
+                | Self::State(DecodeError::NewerVersion { .. } | DecodeError::UnknownType { .. })
+                | Self::Kept(DecodeError::NewerVersion { .. })
         )
     }
 }
@@ -55,6 +67,8 @@ impl TransitionError {
 /// A command or final event that is ready to be stored.
 #[derive(Debug)]
 pub(crate) struct Message {
+    pub(crate) id: Uuid,
+    pub(crate) is_command: bool,
     pub(crate) event_type: &'static str,
     pub(crate) version: u16,
     pub(crate) compatible_version: u16,
@@ -66,7 +80,7 @@ pub(super) type CommandFn = Box<dyn Fn(&StoredState) -> Fallible<Message> + Send
 pub(super) type CompensatedFn = Box<dyn Fn(&StoredState, &Cause) -> Fallible<Message> + Send + Sync>;
 pub(super) type UpdateFn = Box<dyn Fn(&StoredState, &Envelope) -> Fallible<StoredState> + Send + Sync>;
 pub(super) type KeyFn = Box<dyn Fn(&Envelope) -> Fallible<String> + Send + Sync>;
-pub(super) type StartFn = Box<dyn Fn(&Envelope) -> Fallible<(String, StoredState)> + Send + Sync>;
+pub(crate) type StartFn = Box<dyn Fn(&Envelope) -> Fallible<(String, StoredState)> + Send + Sync>;
 
 /// The command of a step or of its compensation.
 pub(super) struct Action {
@@ -83,10 +97,18 @@ pub(super) enum Undo {
 
 pub(super) struct Step {
     pub(super) name: &'static str,
+    pub(super) formerly: Vec<&'static str>,
     pub(super) action: Action,
     /// Always set after validation.
     pub(super) undo: Option<Undo>,
     pub(super) is_disabled: bool,
+}
+
+impl Step {
+    /// Returns whether `name` is the step's current or a former name.
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.name == name || self.formerly.contains(&name)
+    }
 }
 
 pub(crate) struct Reply {
@@ -94,6 +116,8 @@ pub(crate) struct Reply {
     /// `Running` for a reply to the step, and `Compensating` for a reply to its compensation.
     pub(super) phase: Phase,
     pub(super) is_success: bool,
+    /// Whether the event is accepted even if no command of the instance has caused it.
+    pub(crate) is_matched_by_key: bool,
     pub(super) key: KeyFn,
     pub(super) update: Option<UpdateFn>,
 }
@@ -134,6 +158,11 @@ pub(super) struct Definition {
 impl Definition {
     pub(super) fn enabled_steps(&self) -> impl Iterator<Item = &Step> {
         self.steps.iter().filter(|step| !step.is_disabled)
+    }
+
+    pub(super) fn trigger(&self, event: &Envelope) -> Option<&Trigger> {
+        let mut subscriptions = self.subscriptions.iter();
+        subscriptions.find(|found| has_type(event, found.event_type, found.formerly)).map(|found| &found.trigger)
     }
 
     /// Returns the event types of the matching replies.

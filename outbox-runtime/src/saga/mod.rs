@@ -10,6 +10,8 @@
 //! # Obligations of participants
 //!
 //! - Consume all commands of a saga from one topic, in order. This is the default for a [`Consumer`](crate::Consumer).
+//! - Emit the reply in the handler of the command or of an event that results from it, or use
+//!   [`in_reply_to`](crate::in_reply_to).
 //! - Accept a compensation when there is nothing to undo. A step that timed out is compensated too.
 //! - Answer a repeated command as before, including a refusal. A [retry](Repair::Retry) has a new event ID, so detect
 //!   it by its business key.
@@ -22,6 +24,6 @@ mod progress;
 
 pub use builder::{DefinitionError, Saga, SagaBuilder};
 pub use definition::StartPoint;
-pub(crate) use definition::{Message, Reply, TransitionError, Trigger};
-pub(crate) use machine::{Machine, Transition};
+pub(crate) use definition::{Message, Reply, StartFn, TransitionError, Trigger};
+pub(crate) use machine::{Machine, Reaction, Transition};
 pub use progress::{Cause, HistoryChange, HistoryEntry, Phase, Progress, Repair};

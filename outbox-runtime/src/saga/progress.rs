@@ -9,11 +9,16 @@ use uuid::Uuid;
 
 use crate::event::Envelope;
 
+pub(super) const CORRUPT: &str = "the instance's `record` cannot be decoded; end it with `outbox saga abandon`";
+
 /// The direction or outcome of a saga instance. A stuck instance keeps its phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Phase {
+    /// The instance has not started. It holds [outside events](super::SagaBuilder::match_by_key) that arrived before
+    /// its start event.
+    Pending,
     /// The instance is waiting for the reply to a step.
     Running,
     /// The instance is waiting for the reply to a compensation.
@@ -22,22 +27,26 @@ pub enum Phase {
     Completed,
     /// All steps that may have taken effect have been compensated.
     Compensated,
+    /// An operator has [ended](Repair::Abandon) the instance.
+    Abandoned,
 }
 
 impl Phase {
     /// Returns whether the phase is final.
     pub fn is_finished(self) -> bool {
-        matches!(self, Self::Completed | Self::Compensated)
+        matches!(self, Self::Completed | Self::Compensated | Self::Abandoned)
     }
 }
 
 impl fmt::Display for Phase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
+            Self::Pending => "pending",
             Self::Running => "running",
             Self::Compensating => "compensating",
             Self::Completed => "completed",
             Self::Compensated => "compensated",
+            Self::Abandoned => "abandoned",
         })
     }
 }
@@ -78,6 +87,9 @@ pub enum Repair {
     /// Compensates the current step and all earlier ones. Requires a running instance that has not reached an
     /// irreversible step.
     Abort,
+    /// Ends an unfinished instance immediately, without a compensation or a final event. This needs no consumer, and
+    /// works even if the stored record is corrupt.
+    Abandon,
 }
 
 impl fmt::Display for Repair {
@@ -86,6 +98,7 @@ impl fmt::Display for Repair {
             Self::Retry => "retry",
             Self::Resolve => "resolve",
             Self::Abort => "abort",
+            Self::Abandon => "abandon",
         })
     }
 }
@@ -115,6 +128,16 @@ pub enum HistoryChange {
     Succeeded(Uuid),
     /// The event with this ID reported failure.
     Failed(Uuid),
+    /// The outside event with this ID arrived before its step, and was kept.
+    Kept(Uuid),
+    /// A reply was ignored. Only the first 16 are recorded.
+    #[non_exhaustive]
+    Ignored {
+        /// The ID of the reply.
+        event_id: Uuid,
+        /// `late_reply` or `unrelated_reply`.
+        reason: String,
+    },
     /// No reply arrived in time.
     TimedOut,
     /// The instance became stuck for this reason.
@@ -143,6 +166,8 @@ impl fmt::Display for HistoryChange {
             Self::Started(event_id) => write!(f, "started by event {event_id}"),
             Self::Succeeded(event_id) => write!(f, "succeeded with event {event_id}"),
             Self::Failed(event_id) => write!(f, "failed with event {event_id}"),
+            Self::Kept(event_id) => write!(f, "kept early event {event_id}"),
+            Self::Ignored { event_id, reason } => write!(f, "ignored event {event_id}: {reason}"),
             Self::TimedOut => f.write_str("timed out"),
             Self::Stuck(reason) => write!(f, "stuck: {reason}"),
             Self::RepairRequested { repair, actor, reason } => write!(f, "{repair} requested by {actor}: {reason}"),
@@ -197,18 +222,32 @@ pub struct Progress {
     /// The index of the current step in `plan`.
     pub(super) position: usize,
     pub(super) state: Option<StoredState>,
+    /// The IDs of the current command and its retries, oldest first.
+    pub(super) commands: Vec<Uuid>,
+    /// Outside events that arrived before their step, oldest first.
+    pub(super) early: Vec<Envelope>,
     pub(super) cause: Option<Cause>,
     pub(super) requested: Option<Repair>,
     pub(super) history: Vec<HistoryEntry>,
     /// Stored in its own column, which can be set even if the rest cannot be decoded.
     #[serde(skip)]
     pub(crate) stuck_reason: Option<String>,
+    /// Whether this is a [placeholder](Self::placeholder).
+    #[serde(skip)]
+    pub(super) is_corrupt: bool,
 }
 
 impl Progress {
     /// Returns a substitute for an instance at `step` whose stored form is corrupt.
-    pub(crate) fn placeholder(step: String) -> Self {
-        Self::new(vec![PlannedStep { name: step, kind: StepKind::Irreversible }], None)
+    pub(crate) fn placeholder(phase: Phase, step: String) -> Self {
+        let plan = vec![PlannedStep { name: step, kind: StepKind::Irreversible }];
+        let stuck_reason = (!phase.is_finished()).then(|| CORRUPT.to_owned());
+        Self { phase, stuck_reason, is_corrupt: true, ..Self::new(plan, None) }
+    }
+
+    /// Creates an instance that has not started.
+    pub(crate) fn pending() -> Self {
+        Self { phase: Phase::Pending, ..Self::new(Vec::new(), None) }
     }
 
     /// Creates an instance at its first step.
@@ -218,10 +257,13 @@ impl Progress {
             plan,
             position: 0,
             state,
+            commands: Vec::new(),
+            early: Vec::new(),
             cause: None,
             requested: None,
             history: Vec::new(),
             stuck_reason: None,
+            is_corrupt: false,
         }
     }
 
@@ -238,6 +280,11 @@ impl Progress {
     /// Returns the names of all steps of this instance, in order.
     pub fn steps(&self) -> impl Iterator<Item = &str> {
         self.plan.iter().map(|step| step.name.as_str())
+    }
+
+    /// Returns the IDs of the command that awaits a reply and of its retries, oldest first.
+    pub fn commands(&self) -> &[Uuid] {
+        &self.commands
     }
 
     /// Returns why the instance cannot continue on its own, if it is stuck.
@@ -269,6 +316,12 @@ impl Progress {
     pub fn repair_obstacle(&self, repair: Repair) -> Option<String> {
         if self.phase.is_finished() {
             Some(format!("it is already {}", self.phase))
+        } else if repair == Repair::Abandon {
+            None
+        } else if self.is_corrupt {
+            Some(CORRUPT.to_owned())
+        } else if self.phase == Phase::Pending {
+            Some("it has not started".to_owned())
         } else if repair != Repair::Abort {
             self.stuck_reason.is_none().then(|| "it is not stuck".to_owned())
         } else if self.phase == Phase::Compensating {
@@ -278,11 +331,23 @@ impl Progress {
         }
     }
 
-    /// Records a repair that [`repair_obstacle`](Self::repair_obstacle) allows. The caller must make the deadline due.
+    /// Records a repair that [`repair_obstacle`](Self::repair_obstacle) allows. The caller must make the deadline due,
+    /// unless the repair has finished the instance.
     pub(crate) fn request(&mut self, repair: Repair, actor: &str, reason: &str, at: DateTime<Utc>) {
         self.discard_request(at);
         self.requested = Some(repair);
         self.record(at, HistoryChange::RepairRequested { repair, actor: actor.to_owned(), reason: reason.to_owned() });
+        if repair == Repair::Abandon {
+            self.finish(Phase::Abandoned, at);
+        }
+    }
+
+    /// Enters a final phase and drops all payload data.
+    pub(super) fn finish(&mut self, phase: Phase, at: DateTime<Utc>) {
+        (self.phase, self.state, self.requested, self.stuck_reason) = (phase, None, None, None);
+        self.commands.clear();
+        self.early.clear();
+        self.record(at, HistoryChange::Finished);
     }
 
     /// Makes the instance wait for a late reply or a repair.

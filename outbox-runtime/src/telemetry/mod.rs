@@ -9,7 +9,7 @@ mod quiet;
 pub(crate) mod span;
 
 pub use health::Health;
-pub use propagation::{correlated, with_headers};
+pub use propagation::{correlated, in_reply_to, with_headers};
 pub(crate) use quiet::quiet;
 
 pub(crate) use crate::event::chain;

@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use crate::event::{CORRELATION_HEADER, HeaderBuilder, Headers};
+use crate::event::{COMMAND_HEADER, CORRELATION_HEADER, HeaderBuilder, Headers};
 
 tokio::task_local! {
     static SCOPE: HeaderBuilder;
@@ -57,6 +57,17 @@ pub async fn correlated<F: Future>(id: impl Into<String>, future: F) -> F::Outpu
     let mut scope = read_scope(HeaderBuilder::clone);
     // The ID may be untrusted input, and PostgreSQL cannot store U+0000.
     scope.insert(CORRELATION_HEADER.to_owned(), id.into().replace('\0', "\u{fffd}"));
+    SCOPE.scope(scope, future).await
+}
+
+/// Runs `future` and marks every event that it emits, saves or appends as a reply to the saga command with this ID.
+///
+/// Events that a handler emits are marked automatically. Use this to reply later, for example from a webhook, with the
+/// stored result of `Delivery::saga_command`. The ID is scoped like [`with_headers`], and overrides the one that a
+/// handler inherits.
+pub async fn in_reply_to<F: Future>(command: Uuid, future: F) -> F::Output {
+    let mut scope = read_scope(HeaderBuilder::clone);
+    scope.insert(COMMAND_HEADER.to_owned(), command.to_string());
     SCOPE.scope(scope, future).await
 }
 

@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use crate::{
     db::dialect::millis,
-    event::{BoxError, DomainEvent, Envelope, EventSet, Payload, to_payload},
-    saga::{Machine, Progress, Repair, Saga, Transition, Trigger},
+    event::{BoxError, CAUSATION_HEADER, DomainEvent, Envelope, EventSet, Payload, to_payload},
+    saga::{Machine, Phase, Progress, Reaction, Repair, Saga, Transition, Trigger},
 };
 
 /// Tests a [`Saga`] without a database, a broker or real time. It computes the same transitions as a consumer.
@@ -33,30 +33,58 @@ impl SagaTest {
         Self { saga, now: DateTime::UNIX_EPOCH, instances: BTreeMap::new(), sent: VecDeque::new() }
     }
 
-    /// Delivers a start event or a reply. Like a consumer, this ignores a repeated start and an unexpected reply.
+    /// Delivers a start event, or a reply to the last command of the instance with the event's key. Like a consumer,
+    /// this ignores a repeated start and an unexpected reply.
     ///
     /// # Errors
-    /// Returns an error if the saga does not read `E`, or if a key, state or command is invalid.
+    /// Returns an error if the saga does not read `E`, if a key, state or command is invalid, or if the instance cannot
+    /// keep another early event.
     pub fn deliver<E: DomainEvent>(&mut self, event: &E) -> Result<(), BoxError> {
+        self.handle(event, |progress| progress.commands().last().copied())
+    }
+
+    /// Delivers an event that results from the command with this ID, or from no command.
+    /// [`Progress::commands`] returns the IDs that an instance is waiting for.
+    ///
+    /// # Errors
+    /// Returns the errors of [`deliver`](Self::deliver).
+    pub fn deliver_caused_by<E: DomainEvent>(&mut self, command: Option<Uuid>, event: &E) -> Result<(), BoxError> {
+        self.handle(event, |_| command)
+    }
+
+    fn handle<E: DomainEvent>(
+        &mut self,
+        event: &E,
+        command: impl FnOnce(&Progress) -> Option<Uuid>,
+    ) -> Result<(), BoxError> {
         let mut event = Envelope::new(E::TYPE, E::VERSION, to_payload(event)?);
         (event.context.event_id, event.context.occurred_at) = (Uuid::now_v7(), self.now);
-        let machine = Machine::new(&self.saga, self.now);
-        let (key, transition) = match self.saga.trigger(&event) {
-            None => return Err(format!("saga `{}` does not read `{}`", self.saga.name(), E::TYPE).into()),
+        let saga = self.saga.clone();
+        let machine = Machine::new(&saga, self.now);
+        match saga.trigger(&event) {
+            None => return Err(format!("saga `{}` does not read `{}`", saga.name(), E::TYPE).into()),
             Some(Trigger::Start(start)) => {
-                let (key, transition) = machine.start(start, &event)?;
-                let transition = (!self.instances.contains_key(&key)).then_some(transition);
-                (key, transition)
+                let (key, _) = machine.start(start, &event, None)?;
+                let existing = self.progress(&key).cloned();
+                if existing.as_ref().is_none_or(|progress| progress.phase() == Phase::Pending) {
+                    self.apply(key, machine.start(start, &event, existing)?.1);
+                }
             }
             Some(Trigger::Reply(reply)) => {
                 let Some(key) = reply.key(&event)? else { return Ok(()) };
-                let Some(progress) = self.progress(&key) else { return Ok(()) };
-                let transition = machine.reply(progress.clone(), reply, &event)?;
-                (key, transition)
+                let pending = reply.is_matched_by_key.then(Progress::pending);
+                let Some(progress) = self.progress(&key).cloned().or(pending) else { return Ok(()) };
+                if let Some(id) = command(&progress) {
+                    event.context.headers.insert(CAUSATION_HEADER.to_owned(), id.to_string());
+                }
+                match machine.reply(progress, reply, &event)? {
+                    Reaction::Changed(transition) => self.apply(key, transition),
+                    Reaction::Kept(progress) | Reaction::Ignored(_, Some(progress)) => {
+                        self.instances.entry(key).and_modify(|instance| instance.0 = progress);
+                    }
+                    Reaction::Ignored(_, None) => {}
+                }
             }
-        };
-        if let Some(transition) = transition {
-            self.apply(key, transition);
         }
         Ok(())
     }
@@ -90,7 +118,11 @@ impl SagaTest {
             return Err(format!("cannot {repair} the saga: {reason}").into());
         }
         progress.request(repair, "test", "test", self.now);
-        let transition = Machine::new(&self.saga, self.now).deadline(progress)?;
+        let transition = if progress.phase().is_finished() {
+            Transition { progress, messages: Vec::new(), timeout: None }
+        } else {
+            Machine::new(&self.saga, self.now).deadline(progress)?
+        };
         self.apply(key, transition);
         Ok(())
     }
@@ -122,12 +154,12 @@ impl SagaTest {
         self.saga = saga;
     }
 
-    fn apply(&mut self, key: String, Transition { progress, message, timeout }: Transition) {
-        if let Some(message) = message {
+    fn apply(&mut self, key: String, Transition { progress, messages, timeout }: Transition) {
+        for message in messages {
             let mut event = Envelope::new(message.event_type, message.version, message.payload);
             self.saga.name().clone_into(&mut event.context.aggregate_type);
             event.context.aggregate_id.clone_from(&key);
-            event.context.occurred_at = self.now;
+            (event.context.event_id, event.context.occurred_at) = (message.id, self.now);
             self.sent.push_back(event);
         }
         self.instances.insert(key, (progress, timeout.map(|timeout| self.after(timeout))));

@@ -1,10 +1,14 @@
 //! Compares saga transitions with a handwritten handler, and with many waiting instances. PostgreSQL only.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::HashMap,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context as _, Result, ensure};
 use outbox_runtime::{
     Envelope,
+    event::CAUSATION_HEADER,
     prelude::*,
     saga::{Saga, StartPoint},
     transport::Incoming,
@@ -138,19 +142,43 @@ pub(crate) async fn run_child(url: &str, sagas: u32) -> Result<()> {
 async fn measure(url: &str, count: u32, is_handwritten: bool) -> Result<f64> {
     let db = connect_with(url, CONCURRENCY + 2).await?;
     let ids: Vec<Uuid> = (0..count).map(|_| Uuid::now_v7()).collect();
-    let replies = [events::<FirstDone>(&ids, "worker", 1), events::<SecondDone>(&ids, "worker", 2)].concat();
-    // The consumer polls deadlines after two idle seconds. Those polls are part of the cost.
-    let warm_up = Duration::from_millis(2_200);
-    let rate = if is_handwritten {
+    if is_handwritten {
         let sql = "INSERT INTO bench_jobs SELECT unnest($1::uuid[]), 0";
-        db.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [ids.into()])).await?;
-        consume(consumer(&db).on(handwritten), replies, warm_up).await?
+        db.execute_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [ids.clone().into()])).await?;
     } else {
         start(&db, &ids).await?;
-        consume(consumer(&db).saga(saga()?), replies, warm_up).await?
-    };
+    }
+    // The consumer polls deadlines after two idle seconds. Those polls are part of the cost.
+    let warm_up = Duration::from_millis(2_200);
+    let mut seconds_per_job = 0.0;
+    // A reply names its command, so the second replies can be built only after the first have been applied.
+    for mut replies in [events::<FirstDone>(&ids, "worker", 1), events::<SecondDone>(&ids, "worker", 2)] {
+        let builder = if is_handwritten {
+            consumer(&db).on(handwritten)
+        } else {
+            set_causes(&db, &mut replies).await?;
+            consumer(&db).saga(saga()?)
+        };
+        seconds_per_job += 1.0 / consume(builder, replies, warm_up).await?;
+    }
     db.close().await?;
-    Ok(rate)
+    Ok(2.0 / seconds_per_job)
+}
+
+/// Makes each event the reply to the last command of its job.
+async fn set_causes(db: &DatabaseConnection, replies: &mut [Envelope]) -> Result<()> {
+    let sql = "SELECT aggregate_id, event_id::text FROM outbox_events
+               WHERE aggregate_type = 'job' AND aggregate_id = ANY ($1) ORDER BY aggregate_sequence";
+    let jobs: Vec<String> = replies.iter().map(|reply| reply.context.aggregate_id.clone()).collect();
+    let mut commands = HashMap::<String, String>::new();
+    for row in db.query_all_raw(Statement::from_sql_and_values(DbBackend::Postgres, sql, [jobs.into()])).await? {
+        commands.insert(row.try_get_by_index(0)?, row.try_get_by_index(1)?);
+    }
+    for reply in replies {
+        let command = commands.remove(&reply.context.aggregate_id).context("a job has no command")?;
+        reply.context.headers.insert(CAUSATION_HEADER.to_owned(), command);
+    }
+    Ok(())
 }
 
 async fn start(db: &DatabaseConnection, ids: &[Uuid]) -> Result<()> {
@@ -161,7 +189,7 @@ fn consumer(db: &DatabaseConnection) -> ConsumerBuilder {
     Consumer::builder(db.clone(), "bench").concurrency(CONCURRENCY as usize)
 }
 
-/// Returns one event per job. A job's replies must share an aggregate, or the second could overtake the first.
+/// Returns one event per job.
 fn events<E: Payload>(ids: &[Uuid], aggregate_type: &str, sequence: i64) -> Vec<Envelope> {
     let event = |id: &Uuid| {
         let mut event = Envelope::new(E::TYPE, E::VERSION, serde_json::json!({ "id": id }));

@@ -15,7 +15,7 @@ use crate::{
         dialect::{millis, mysql},
         read_committed,
     },
-    event::{Envelope, FOREIGN_PRODUCER},
+    event::{Envelope, FOREIGN_PRODUCER, MAX_EVENT_TYPE, reply_to},
 };
 
 /// Why an event is parked.
@@ -120,7 +120,11 @@ impl ParkedEvents {
         state: &ParkState,
     ) -> Result<bool, DbErr> {
         let dialect = self.scope.dialect();
-        let row = format!("$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10, $11", dialect.now(), dialect.interval("$9"));
+        let row = format!(
+            "$1, $2, $3, $4, $5, $6, $7, $8, {} + {}, $10, $11, $12, $13",
+            dialect.now(),
+            dialect.interval("$9")
+        );
         let source = match dialect {
             Dialect::Postgres | Dialect::Sqlite => format!("VALUES ({row}) ON CONFLICT DO NOTHING"),
             Dialect::MySql => format!(
@@ -130,7 +134,7 @@ impl ParkedEvents {
         };
         let sql = format!(
             "INSERT INTO consumer_parked (consumer_name, event_id, aggregate_type, aggregate_id, aggregate_sequence,
-               envelope, reason, attempt_count, retry_at, last_error, ordering_key) {source}"
+               envelope, reason, attempt_count, retry_at, last_error, ordering_key, event_type, reply_to) {source}"
         );
         let context = &event.context;
         let mut values: Vec<Value> = vec![
@@ -141,6 +145,10 @@ impl ParkedEvents {
         ];
         values.extend(state.values());
         values.push(context.ordering_key().to_string().into());
+        // No saga reads a type that the column cannot store.
+        let is_storable = event.event_type.len() <= MAX_EVENT_TYPE && !event.event_type.contains('\0');
+        values.push(is_storable.then(|| event.event_type.clone()).into());
+        values.push(reply_to(&context.headers).map(|id| id.to_string()).into());
         Ok(tx.execute_raw(self.scope.event_statement(sql, context.event_id, values)).await?.rows_affected() == 1)
     }
 

@@ -7,15 +7,16 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, QueryResult, Value};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use super::scope::ConsumerScope;
+use super::{envelope, scope::ConsumerScope};
 use crate::{
     db::{Dialect, StoreError, autocommit, dialect::millis},
-    event::Headers,
+    event::{Envelope, Headers},
     saga::{Phase, Progress},
 };
 
-const COLUMNS: &str = "saga_name, saga_key, step, record, stuck_reason, revision, started_at, deadline";
+const COLUMNS: &str = "saga_name, saga_key, phase, step, record, stuck_reason, revision, started_at, deadline";
 
 /// Matches the saga's name without using the primary key. A plan made for an empty table could otherwise read all
 /// instances of the saga instead of a range of the intended index.
@@ -74,6 +75,15 @@ pub struct SagaProblems {
     pub overdue: u64,
 }
 
+/// Narrows a search for parked replies.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ParkedFilter<'a> {
+    /// Events that result from one of these commands.
+    ReplyTo(&'a [Uuid]),
+    /// Events that this consumer has parked.
+    Consumer(&'a str),
+}
+
 /// The instances of one saga.
 #[derive(Debug)]
 pub(crate) struct Sagas {
@@ -105,7 +115,7 @@ impl Sagas {
         Ok(dialect.get_timestamp(&row.ok_or(StoreError::NotMigrated)?, "started_at")?)
     }
 
-    /// Inserts a running instance. Returns `false` if the key exists, after waiting for any concurrent insert.
+    /// Inserts an instance. Returns `false` if the key exists, after waiting for any concurrent insert.
     pub(crate) async fn insert(
         &self,
         tx: &impl ConnectionTrait,
@@ -142,14 +152,32 @@ impl Sagas {
         let (now, timeout_sql) = (dialect.now(), dialect.interval("$6"));
         let stuck_since =
             if progress.stuck_reason().is_some() { &format!("COALESCE(stuck_since, {now})") } else { "NULL" };
-        let finished_at = if progress.phase().is_finished() { now } else { "NULL" };
+        // Retention also applies to an instance that never starts.
+        let expires = progress.phase().is_finished() || progress.phase() == Phase::Pending;
+        let finished_at = if expires { now } else { "NULL" };
+        // `started_at` comes first, because MySQL's assignments see the results of earlier ones.
         let sql = format!(
-            "UPDATE consumer_sagas SET phase = $3, step = $4, record = $5, deadline = {now} + {timeout_sql},
+            "UPDATE consumer_sagas SET started_at = CASE WHEN phase = 'pending' THEN {now} ELSE started_at END,
+               phase = $3, step = $4, record = $5, deadline = {now} + {timeout_sql},
                stuck_reason = $7, stuck_since = {stuck_since}, finished_at = {finished_at}, revision = revision + 1
              WHERE saga_name = $1 AND saga_key = $2"
         );
         let values = encode(progress, headers, timeout)?.into_iter().chain([progress.stuck_reason.clone().into()]);
         tx.execute_raw(self.scope.key_statement(sql, key, values)).await.map(drop)
+    }
+
+    /// Stores a change to a locked instance that affects neither its position nor its deadline. The revision stays the
+    /// same, so that unrelated events cannot invalidate a repair.
+    pub(crate) async fn update_record(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+        progress: &Progress,
+        headers: &Headers,
+    ) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_sagas SET record = $3 WHERE saga_name = $1 AND saga_key = $2";
+        let [_, _, record, _] = encode(progress, headers, None)?;
+        tx.execute_raw(self.scope.key_statement(sql, key, [record])).await.map(drop)
     }
 
     /// Returns an instance without locking it.
@@ -215,19 +243,39 @@ impl Sagas {
         autocommit::execute(db, &statement).await.map(drop)
     }
 
-    /// Moves an instance's deadline to `delay` from now, unless it is later or there is none.
-    pub(crate) async fn extend_deadline(
+    /// Returns up to `limit` parked events of the given types, with their envelopes unless those are corrupt.
+    pub(crate) async fn parked(
         &self,
         tx: &impl ConnectionTrait,
-        key: &str,
-        delay: Duration,
-    ) -> Result<(), DbErr> {
-        let dialect = self.scope.dialect();
-        let later = format!("{} + {}", dialect.now(), dialect.interval("$3"));
+        event_types: &[&str],
+        filter: ParkedFilter<'_>,
+        limit: usize,
+    ) -> Result<Vec<(Uuid, Option<Envelope>)>, StoreError> {
+        let (column, allowed): (_, Vec<String>) = match filter {
+            ParkedFilter::ReplyTo(commands) => ("reply_to", commands.iter().map(Uuid::to_string).collect()),
+            // Like `NAME_FILTER`, this avoids the primary key.
+            ParkedFilter::Consumer(name) => ("substr(consumer_name, 1)", vec![name.to_owned()]),
+        };
+        if event_types.is_empty() || allowed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let list = |first: usize, count: usize| {
+            (first..first + count).map(|number| format!("${number}")).collect::<Vec<_>>().join(", ")
+        };
         let sql = format!(
-            "UPDATE consumer_sagas SET deadline = {later} WHERE saga_name = $1 AND saga_key = $2 AND deadline < {later}"
+            "SELECT event_id, envelope FROM consumer_parked
+             WHERE event_type IN ({}) AND {column} IN ({}) LIMIT {limit}",
+            list(1, event_types.len()),
+            list(1 + event_types.len(), allowed.len())
         );
-        tx.execute_raw(self.scope.key_statement(sql, key, [millis(delay).into()])).await.map(drop)
+        let mut values: Vec<Value> = event_types.iter().map(|name| Value::from(*name)).collect();
+        values.extend(allowed.into_iter().map(Value::from));
+        let dialect = self.scope.dialect();
+        let mut events = Vec::new();
+        for row in tx.query_all_raw(dialect.statement(sql, values)).await? {
+            events.push((dialect.get_uuid(&row, "event_id")?, envelope::from_row(&row).ok()));
+        }
+        Ok(events)
     }
 
     /// Deletes up to `limit` instances that finished over `retention` ago, and returns their number.
@@ -278,8 +326,7 @@ pub(crate) async fn list(
         filter.phase.map(|phase| phase.to_string()).unwrap_or_default().into(),
         i64::from(limit).into(),
     ];
-    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| decode_or_substitute(dialect, row))
-        .await
+    autocommit::query_map(db, || dialect.statement(&sql, values.clone()), |row| decode(dialect, row)).await
 }
 
 /// Returns the sagas that have stuck or overdue instances, ordered by name. Reads only those instances.
@@ -312,29 +359,18 @@ fn encode(progress: &Progress, headers: &Headers, timeout: Option<Duration>) -> 
     Ok([progress.phase().to_string().into(), progress.step().into(), record.into(), timeout.map(millis).into()])
 }
 
+/// Substitutes a placeholder for a corrupt record, so that the instance can still be listed and abandoned.
 fn decode(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
-    // Serde's error is dropped because it may quote the state.
-    let record = serde_json::from_str(&row.try_get::<String>("", "record")?).map_err(|_| StoreError::Corrupt {
-        table: "consumer_sagas",
-        found: "the `record` column of the saga cannot be decoded".into(),
-    })?;
-    with_record(dialect, row, record)
-}
-
-/// Substitutes an empty record for a corrupt one, so that a single row cannot prevent listing the others.
-fn decode_or_substitute(dialect: Dialect, row: &QueryResult) -> Result<SagaInstance, StoreError> {
-    decode(dialect, row).or_else(|_| {
-        let progress = Progress::placeholder(row.try_get("", "step")?);
-        with_record(dialect, row, Record { progress, headers: Headers::new() })
-    })
-}
-
-fn with_record(
-    dialect: Dialect,
-    row: &QueryResult,
-    Record { mut progress, headers }: Record<Progress, Headers>,
-) -> Result<SagaInstance, StoreError> {
-    progress.stuck_reason = row.try_get("", "stuck_reason")?;
+    let text = row.try_get::<String>("", "record").unwrap_or_default();
+    let (mut progress, headers) = if let Ok(record) = serde_json::from_str::<Record<Progress, Headers>>(&text) {
+        (record.progress, record.headers)
+    } else {
+        let phase = serde_json::from_value(row.try_get::<String>("", "phase")?.into()).unwrap_or(Phase::Running);
+        (Progress::placeholder(phase, row.try_get("", "step")?), Headers::new())
+    };
+    if progress.stuck_reason.is_none() {
+        progress.stuck_reason = row.try_get("", "stuck_reason")?;
+    }
     Ok(SagaInstance {
         name: row.try_get("", "saga_name")?,
         key: row.try_get("", "saga_key")?,

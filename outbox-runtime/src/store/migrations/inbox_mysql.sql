@@ -51,8 +51,12 @@ CREATE TABLE consumer_parked (
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
   -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
   parked_before_rebuild boolean NOT NULL DEFAULT false,
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type varchar(128),
+  reply_to varchar(36),
   PRIMARY KEY (consumer_name, event_id),
   KEY consumer_parked_order (consumer_name, ordering_key, aggregate_sequence),
+  KEY consumer_parked_replies (event_type, reply_to),
   KEY consumer_parked_due (consumer_name, retry_at),
   -- Finds the events that block an aggregate without scanning those queued behind them.
   KEY consumer_parked_heads (reason, consumer_name, since)
@@ -143,7 +147,8 @@ CREATE TABLE consumer_effects (
 CREATE TABLE consumer_sagas (
   saga_name varchar(64) NOT NULL,
   saga_key varchar(255) NOT NULL,
-  phase varchar(16) NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  phase varchar(16) NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
   step varchar(64) NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record longtext NOT NULL,

@@ -44,11 +44,15 @@ CREATE TABLE consumer_parked (
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
   -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
   parked_before_rebuild boolean NOT NULL DEFAULT false,
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type text,
+  reply_to text,
   PRIMARY KEY (consumer_name, event_id)
 );
 -- Lookups by aggregate use the same collation, so they cannot choose the primary key instead, or vice versa.
 CREATE INDEX consumer_parked_order
   ON consumer_parked (consumer_name COLLATE "C", ordering_key, aggregate_sequence);
+CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
@@ -129,7 +133,8 @@ CREATE TABLE consumer_effects (
 CREATE TABLE consumer_sagas (
   saga_name text COLLATE "C" NOT NULL,
   saga_key text COLLATE "C" NOT NULL,
-  phase text NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  phase text NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
   step text NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record text NOT NULL,

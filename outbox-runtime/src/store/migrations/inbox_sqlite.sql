@@ -43,10 +43,14 @@ CREATE TABLE consumer_parked (
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
   -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
   parked_before_rebuild INTEGER NOT NULL DEFAULT 0,
+  -- Copied from the envelope, so that a saga can find a parked reply before it times out.
+  event_type TEXT,
+  reply_to TEXT,
   PRIMARY KEY (consumer_name, event_id)
 );
 CREATE INDEX consumer_parked_order
   ON consumer_parked (consumer_name, ordering_key, aggregate_sequence);
+CREATE INDEX consumer_parked_replies ON consumer_parked (event_type, reply_to);
 CREATE INDEX consumer_parked_due ON consumer_parked (consumer_name, retry_at) WHERE retry_at IS NOT NULL;
 -- Finds the events that block an aggregate without scanning those queued behind them.
 CREATE INDEX consumer_parked_heads ON consumer_parked (consumer_name, reason, since) WHERE reason <> 'behind_parked';
@@ -126,7 +130,8 @@ CREATE TABLE consumer_effects (
 CREATE TABLE consumer_sagas (
   saga_name TEXT NOT NULL,
   saga_key TEXT NOT NULL,
-  phase TEXT NOT NULL CHECK (phase IN ('running', 'compensating', 'completed', 'compensated', 'start_point')),
+  phase TEXT NOT NULL CHECK (phase IN
+    ('pending', 'running', 'compensating', 'completed', 'compensated', 'abandoned', 'start_point')),
   step TEXT NOT NULL,
   -- JSON text with the planned steps, state, history, requested repair and headers.
   record TEXT NOT NULL,

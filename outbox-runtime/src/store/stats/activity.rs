@@ -53,7 +53,7 @@ pub struct AuditEntry {
     pub id: Uuid,
     /// The time of the repair, by the database clock.
     pub repaired_at: DateTime<Utc>,
-    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, or for a saga `retry`, `resolve` or `abort`.
+    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, or for a saga `retry`, `resolve`, `abort` or `abandon`.
     pub kind: String,
     /// The subject of the repair.
     pub subject: AuditSubject,

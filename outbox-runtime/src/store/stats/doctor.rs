@@ -120,6 +120,7 @@ pub(crate) async fn missing_indexes(
         ("consumer_parked", "consumer_parked_order"),
         ("consumer_parked", "consumer_parked_due"),
         ("consumer_parked", "consumer_parked_heads"),
+        ("consumer_parked", "consumer_parked_replies"),
         ("consumer_sagas", "consumer_sagas_due"),
         ("consumer_sagas", "consumer_sagas_stuck"),
         ("consumer_sagas", "consumer_sagas_finished"),

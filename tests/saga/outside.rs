@@ -1,0 +1,80 @@
+//! Outside events, which a saga matches by key alone.
+
+use checkout::events::*;
+use outbox_runtime::{
+    Payload as _,
+    admin::repair::{self, RepairFilter, Target},
+    event::REPLAY_HEADER,
+    saga::{Phase, Saga},
+    testing::{SagaTest, advance_clock},
+};
+
+use super::fixture::{HOUR, Orchestrator, builder, charged, envelope, find, placed, sent, wait_for};
+use crate::support::{Kind, RETRY, TestDb, each_database};
+
+fn saga() -> Saga {
+    builder().match_by_key::<Charged>().match_by_key::<Declined>().build().unwrap()
+}
+
+each_database! {
+    async fn early_event_is_kept_until_its_step_even_before_the_start(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        shop.send(placed(1)).await;
+        let deadline = find(&db.conn, 1).await.deadline;
+        for order in [1, 2] {
+            shop.broker.settle(&envelope(&charged(order))).await;
+        }
+        assert_eq!(find(&db.conn, 1).await.deadline, deadline);
+        assert_eq!(find(&db.conn, 2).await.progress.phase(), Phase::Pending);
+        shop.send(placed(2)).await;
+        assert_eq!(db.count("SELECT count(finished_at) FROM consumer_sagas").await, 0);
+        for order in [1, 2] {
+            shop.send(StockReserved { order }).await;
+            assert_eq!(sent(&db, order).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
+            assert_eq!(find(&db.conn, order).await.progress.state().unwrap().payload["receipt"], "secret receipt");
+        }
+    }
+}
+
+each_database! {
+    async fn parked_outside_event_holds_only_the_timeout_of_its_instance(db: TestDb) {
+        let mut shop = Orchestrator::start(&db.conn, saga()).await;
+        for order in [1, 2] {
+            shop.send(placed(order)).await;
+            shop.send(StockReserved { order }).await;
+        }
+        let (mut after_gap, mut history) = (envelope(&charged(1)), envelope(&charged(2)));
+        after_gap.context.aggregate_sequence = 2;
+        history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
+        shop.broker.settle(&after_gap).await;
+        shop.broker.settle(&history).await;
+        advance_clock(&db.conn, HOUR).await.unwrap();
+        wait_for(&db.conn, 2, "compensating charge").await;
+        wait_for(&db.conn, 1, "running charge stuck").await;
+    }
+}
+
+#[tokio::test]
+async fn early_event_beyond_the_bound_is_quarantined() {
+    let db = TestDb::new(Kind::Sqlite).await;
+    let mut shop = Orchestrator::start(&db.conn, saga()).await;
+    shop.send(placed(1)).await;
+    for _ in 0..17 {
+        shop.broker.settle(&envelope(&charged(1))).await;
+    }
+    assert_eq!(db.count("SELECT count(*) FROM consumer_parked WHERE last_error LIKE '%16 early events%'").await, 1);
+    shop.send(StockReserved { order: 1 }).await;
+    repair::retry_all(&db.conn, Target::Consumer("shop"), &RepairFilter::default(), RETRY).await.unwrap();
+    db.until("SELECT count(*) FROM consumer_parked", 0).await;
+    assert_eq!(sent(&db, 1).await, [ReserveStock::TYPE, Charge::TYPE, Ship::TYPE]);
+}
+
+#[test]
+fn early_failure_prevents_the_command() {
+    let mut test = SagaTest::new(saga());
+    test.deliver(&placed(1)).unwrap();
+    test.deliver_caused_by(None, &Declined { order: 1 }).unwrap();
+    test.deliver(&StockReserved { order: 1 }).unwrap();
+    let sent: Vec<_> = test.take_sent().into_iter().map(|event| event.event_type).collect();
+    assert_eq!(sent, [ReserveStock::TYPE, ReleaseStock::TYPE]);
+}
