@@ -1,6 +1,7 @@
 //! Replays and consumer rebuilds.
 
 pub mod gaps;
+pub mod history;
 pub mod publisher;
 pub mod rebuild;
 pub mod rebuild_failures;

@@ -1,0 +1,212 @@
+//! External effects and emitted events happen once, and never for history.
+
+use std::sync::{Arc, Mutex};
+
+use outbox_runtime::{
+    Envelope, HandlerError,
+    aggregate::TxPolicy,
+    event::REPLAY_HEADER,
+    prelude::*,
+    replay::{Replay, ReplayError, Selection},
+};
+use sea_orm::ConnectionTrait as _;
+
+use crate::{
+    consumer::{
+        fixture::{Broker, fast_retries, parked, within},
+        shop::{Change, book, booked, bookings, publish, shop, unbook},
+    },
+    relay::save_orders,
+    support::{ConsumerBuilderExt as _, Failed, TestDb, each_database},
+};
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
+#[event(type = "entry.made", version = 1)]
+pub struct EntryMade {}
+
+#[aggregate(name = "receipt", key = String, events(EntryMade))]
+pub struct Receipt;
+
+#[aggregate(name = "trolley", key = String, events(EntryMade))]
+pub struct Trolley;
+
+#[aggregate(name = "visitor", key = String, events(EntryMade))]
+pub struct Visitor;
+
+#[derive(Debug, EventSet)]
+enum Entry {
+    Made(EntryMade),
+}
+
+const RECEIPTS: &str = "SELECT count(*) FROM outbox_events WHERE aggregate_type = 'receipt'";
+const PARKED: &str = "SELECT count(*) FROM consumer_parked";
+
+/// The sequences of the events whose effects have run. The closure bypasses the journal, which would hide a repetition.
+#[derive(Clone, Default)]
+struct Mail(Arc<Mutex<Vec<i64>>>);
+
+impl Mail {
+    fn sent(&self) -> Vec<i64> {
+        self.0.lock().unwrap().clone()
+    }
+}
+
+/// Returns a consumer that sends a mail, books a ledger row and emits an event for each event.
+fn billing(db: &TestDb, mail: &Mail) -> ConsumerBuilder {
+    let mail = mail.clone();
+    Consumer::builder(db.conn.clone(), "billing")
+        .retries(fast_retries())
+        .effects(async move |_: Change, delivery: Delivery, _: Effects| {
+            mail.0.lock().unwrap().push(delivery.aggregate_sequence());
+            Ok(())
+        })
+        .on(book)
+        .on(async |_: Change, delivery: Delivery, tx: &Tx| {
+            Receipt::append(tx, delivery.aggregate_id().to_owned(), EntryMade {}).await?;
+            Ok(())
+        })
+}
+
+fn start(consumer: ConsumerBuilder) -> Broker {
+    let (broker, source) = Broker::new();
+    tokio::spawn(consumer.run(source));
+    broker
+}
+
+async fn rebuild(db: &TestDb, consumer: ConsumerBuilder) {
+    within(Replay::rebuild(db.conn.clone(), Selection::of("order"), consumer, unbook).run()).await.unwrap();
+}
+
+fn as_history(event: &Envelope) -> Envelope {
+    let mut event = event.clone();
+    event.context.headers.insert(REPLAY_HEADER.into(), "7".into());
+    event
+}
+
+each_database! {
+    async fn rebuild_runs_no_effects_for_events_that_predate_the_consumer(db: TestDb) {
+        let (_, oldest) = shop(&db, 1, 1).await;
+        save_orders(&db, 20, 1).await;
+        publish(&db).await;
+        save_orders(&db, 1, 1).await;
+        let (newest, mail) = (publish(&db).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&newest[0]).await;
+        broker.settle(&oldest[0]).await;
+        rebuild(&db, billing(&db, &mail)).await;
+        assert_eq!((mail.sent().len(), db.count(RECEIPTS).await, db.rows("ledger").await), (2, 2, 22));
+    }
+}
+
+each_database! {
+    async fn events_in_the_broker_during_rebuilds_have_their_effects_once(db: TestDb) {
+        let (ids, held) = shop(&db, 1, 2).await;
+        save_orders(&db, 1, 1).await;
+        let (newer, mail) = (publish(&db).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&newer[0]).await;
+        for _ in 0..2 {
+            rebuild(&db, billing(&db, &mail)).await;
+        }
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1], 1));
+        for _ in 0..2 {
+            for event in held.iter().chain(&held) {
+                broker.settle(event).await;
+            }
+            assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 1, 2], 3));
+            assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=2));
+            rebuild(&db, billing(&db, &mail)).await;
+        }
+        assert_eq!(db.rows("consumer_history").await, 0);
+    }
+}
+
+each_database! {
+    async fn rebuild_does_not_emit_again(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 5, 1).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        for event in &live {
+            broker.settle(event).await;
+        }
+        // The positions outlast the inbox rows.
+        db.run("DELETE FROM processed_events").await;
+        rebuild(&db, billing(&db, &mail)).await;
+        broker.settle(&live[0]).await;
+        assert_eq!((mail.sent().len(), db.count(RECEIPTS).await, db.rows("ledger").await), (5, 5, 5));
+    }
+}
+
+each_database! {
+    async fn live_copy_of_parked_history_has_its_effects(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 3).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        for event in [&as_history(&live[1]), &as_history(&live[2]), &live[2], &live[1], &as_history(&live[0])] {
+            broker.settle(event).await;
+        }
+        db.until(PARKED, 0).await;
+        assert_eq!(booked(&db, ids[0]).await, ["replay 1", "live 2", "live 3"]);
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![2, 3], 2));
+    }
+}
+
+each_database! {
+    async fn live_deliveries_during_an_interrupted_rebuild_have_their_effects_once(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 4).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&live[0]).await;
+        let failing = billing(&db, &mail).on(async |_: Change, delivery: Delivery, _: &Tx| {
+            if delivery.aggregate_sequence() == 3 { Err(HandlerError::msg("no good")) } else { Ok(()) }
+        });
+        let replay = Replay::rebuild(db.conn.clone(), Selection::of("order"), failing, unbook);
+        let id = replay.id();
+        within(replay.run()).await.unwrap_err();
+        // A duplicate, an event that was applied as history, and one that is parked as history.
+        for event in [&live[0], &live[1], &live[3]] {
+            broker.settle(event).await;
+        }
+        assert_eq!((mail.sent(), parked(&db.conn, &ids[0].to_string()).await.len()), (vec![1], 4));
+        within(Replay::resume_rebuild(db.conn.clone(), id, billing(&db, &mail), unbook).run()).await.unwrap();
+        db.until(PARKED, 0).await;
+        assert_eq!(booked(&db, ids[0]).await, ["replay 1", "replay 2", "replay 3", "live 4"]);
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 2, 4], 3));
+    }
+}
+
+each_database! {
+    async fn rebuild_tolerates_foreign_keys_between_aggregate_types(db: TestDb) {
+        db.run("CREATE TABLE visitors (id varchar(8) PRIMARY KEY)").await;
+        db.run("CREATE TABLE trolleys (id varchar(8) NOT NULL, FOREIGN KEY (id) REFERENCES visitors (id))").await;
+        let saved = transact(&db.conn, TxPolicy::default(), async |tx: &Tx| {
+            for id in ["a", "b"] {
+                Visitor::append(tx, id, EntryMade {}).await?;
+                Trolley::append_all(tx, [(id, EntryMade {}), (id, EntryMade {})]).await?;
+            }
+            Ok::<_, Failed>(())
+        });
+        saved.await.unwrap();
+        publish(&db).await;
+        let consumer = |rejected: &'static str| {
+            Consumer::builder(db.conn.clone(), "store").on(async move |entry: Entry, delivery: Delivery, tx: &Tx| {
+                let Entry::Made(EntryMade {}) = entry;
+                let (table, id) = (delivery.aggregate_type(), delivery.aggregate_id());
+                anyhow::ensure!(table != rejected, "no good");
+                tx.execute_unprepared(&format!("INSERT INTO {table}s VALUES ('{id}')")).await?;
+                Ok(())
+            })
+        };
+        let reset = async |tx: &Tx| {
+            tx.execute_unprepared("DELETE FROM trolleys").await?;
+            tx.execute_unprepared("DELETE FROM visitors").await?;
+            Ok(())
+        };
+        let outcome = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer(""), reset).run()).await.unwrap();
+        assert_eq!((outcome.sent, outcome.rejected, db.rows("trolleys").await), (6, 0, 4));
+
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer("visitor"), reset);
+        let id = replay.id();
+        let result = within(replay.run()).await;
+        assert!(matches!(result, Err(ReplayError::Failed { .. })), "{result:?}");
+        within(Replay::resume_rebuild(db.conn.clone(), id, consumer(""), reset).run()).await.unwrap();
+        assert_eq!((db.rows("trolleys").await, db.count(PARKED).await), (4, 0));
+    }
+}
