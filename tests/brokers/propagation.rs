@@ -38,7 +38,7 @@ async fn assert_single_trace(broker: &impl Broker) {
     async { Order::place(4_200).save(&db.conn).await.unwrap() }.instrument(span).await;
     status.wait_for(|status| status.applied == 1).await.unwrap();
     relay.stop().await.unwrap();
-    Replay::to_publisher(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
+    Replay::publish_history(db.conn.clone(), Selection::all(), broker.publisher().await.unwrap()).run().await.unwrap();
     status.wait_for(|status| status.duplicates == 1).await.unwrap();
 
     let all = exporter.get_finished_spans().unwrap();

@@ -139,7 +139,7 @@ each_database! {
 
         let recorder = Recorder::new();
         let since_backup = Selection::all().recorded(DateTime::UNIX_EPOCH, Utc::now() + TimeDelta::hours(1));
-        within(Replay::to_publisher(db.conn.clone(), since_backup, recorder.clone()).run()).await.unwrap();
+        within(Replay::publish_history(db.conn.clone(), since_backup, recorder.clone()).run()).await.unwrap();
         for event in recorder.log() {
             broker.settle(&event).await;
         }

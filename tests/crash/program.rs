@@ -250,7 +250,7 @@ async fn relay(db: DatabaseConnection, publisher: BoxPublisher) {
 
 async fn replay(db: DatabaseConnection, publisher: BoxPublisher) {
     let replay = match setting("RESUME") {
-        None => Replay::to_publisher(db, Selection::all(), publisher),
+        None => Replay::publish_history(db, Selection::all(), publisher),
         Some(id) => Replay::resume(db, id.parse().unwrap(), publisher),
     };
     let replay = replay.lease(REPLAY_LEASE).publish_timeout(Duration::from_millis(6_200));

@@ -158,7 +158,7 @@ impl Pipeline {
             }
             Step::Cleanup => drop(Cleanup::older_than(Duration::ZERO).run(&self.db.conn).await.unwrap()),
             Step::Replay => {
-                let replay = Replay::to_publisher(self.db.conn.clone(), Selection::all(), self.broker.bus.clone());
+                let replay = Replay::publish_history(self.db.conn.clone(), Selection::all(), self.broker.bus.clone());
                 replay.gaps(Gaps::Accept).run().await.unwrap();
             }
         }

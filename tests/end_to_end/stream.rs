@@ -128,7 +128,7 @@ each_database! {
         let relay = fast_relay(&db.conn, Recorder::new()).start().await.unwrap();
         db.until("SELECT count(*) FROM outbox_pending", 0).await;
         relay.stop().await.unwrap();
-        let replay = |selection| Replay::to_publisher(db.conn.clone(), selection, Recorder::new()).run();
+        let replay = |selection| Replay::publish_history(db.conn.clone(), selection, Recorder::new()).run();
         assert_eq!(within(replay(Selection::of("fee"))).await.unwrap().sent, 4);
         let partial = within(replay(Selection::of("wallet").aggregate("1"))).await;
         assert!(matches!(partial, Err(ReplayError::InvalidConfig(_))), "{partial:?}");

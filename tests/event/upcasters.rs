@@ -201,7 +201,7 @@ each_database! {
 each_database! {
     async fn replay_checks_payloads_with_the_linked_upcasters(db: TestDb) {
         shop(&db, 1, 1).await;
-        let replay = || Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new());
+        let replay = || Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
         for event_type in ["meter.read", "toll.charged"] {
             rewrite_log(&db, event_type, json!({ "value": 7 })).await;
             assert_eq!(within(replay().run()).await.unwrap().sent, 1);

@@ -35,7 +35,7 @@ async fn fail_replay_at(db: &TestDb, aggregate: Uuid, sequence: i64) -> (Uuid, R
         if is_target { Err(PublishError::rejected("stop here")) } else { Ok(()) }
     };
     let publisher = Failing { recorder: recorder.clone(), decide };
-    let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), publisher);
+    let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), publisher);
     let id = replay.id();
     let stopped = replay.run().await;
     assert!(matches!(stopped, Err(ReplayError::Rejected { .. })), "{stopped:?}");
@@ -144,7 +144,7 @@ each_database! {
         .await;
         let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
+        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).on_progress(
             move |progress| {
                 pass_tx.send_replace(progress.pass);
             },
@@ -166,7 +166,7 @@ each_database! {
         let ids = published_orders(&db).await;
         let (now, hour) = (chrono::Utc::now(), chrono::TimeDelta::hours(1));
         let selection = Selection::all().recorded(now - hour, now + hour);
-        let replay = || Replay::to_publisher(db.conn.clone(), selection.clone(), Recorder::new()).run();
+        let replay = || Replay::publish_history(db.conn.clone(), selection.clone(), Recorder::new()).run();
         delete(&db, ids[1], "<= 2").await;
         assert_eq!(replay().await.unwrap().sent, 22);
         delete(&db, ids[1], "= 4").await;
@@ -185,13 +185,13 @@ each_database! {
             _ => Ok(()),
         };
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
+        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), Failing { recorder, decide })
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         assert_eq!(replay.run().await.unwrap().sent, 24);
         let decide = |_: &Envelope| Err(PublishError::rejected_retryable("quota"));
         let always_rejecting = Failing { recorder: Recorder::new(), decide };
         let one = Selection::of("order").aggregate(ids[0].to_string()).sequences(1, 1);
-        let replay = Replay::to_publisher(db.conn.clone(), one, always_rejecting)
+        let replay = Replay::publish_history(db.conn.clone(), one, always_rejecting)
             .backoff(Duration::from_millis(1), Duration::from_millis(5))
             .on_rejected(OnBadEvent::Continue);
         let outcome = replay.run().await.unwrap();

@@ -68,7 +68,7 @@ each_database! {
         let ids = save_orders(&db, 50, 7).await;
         let live = publish_all(&db).await;
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone());
+        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
         let replay_id = replay.id();
         let outcome = replay.run().await.unwrap();
         assert_eq!((outcome.sent, outcome.held.len(), outcome.was_stopped), (350, 0, false));
@@ -92,7 +92,7 @@ each_database! {
         publish_all(&db).await;
         let replayed = async |selection: Selection| {
             let recorder = Recorder::new();
-            Replay::to_publisher(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
+            Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await.unwrap();
             recorder
         };
         let one = replayed(Selection::of("order").aggregate(ids[1].to_string()).sequences(3, 5)).await;
@@ -113,7 +113,7 @@ each_database! {
         let ids = save_orders(&db, 60, 10).await;
         publish_all(&db).await;
         let gated = Gated::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone()).lease(TIMEOUT);
         let (id, (stop, stopped)) = (replay.id(), tokio::sync::oneshot::channel::<()>());
         let running = tokio::spawn(replay.run_until(stopped));
         // Block the replay in its second page.
@@ -161,7 +161,7 @@ each_database! {
         save_orders(&db, 1, 3).await;
         publish_all(&db).await;
         let gated = Gated::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone());
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
         let id = replay.id();
         let first = tokio::spawn(replay.run());
         tokio::time::timeout(TIMEOUT, gated.wait_for_arrivals(1)).await.unwrap();
@@ -187,7 +187,7 @@ each_database! {
         let ids = save_orders(&db, 4, 5).await;
         let recorder = Recorder::new();
         let (pass_tx, mut passes) = tokio::sync::watch::channel(Vec::new());
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone())
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
             .on_progress(move |progress| pass_tx.send_modify(|passes: &mut Vec<u64>| passes.push(progress.pass)));
         let running = tokio::spawn(replay.run());
         let third = passes.wait_for(|passes| passes.contains(&3));
@@ -223,7 +223,7 @@ each_database! {
         let held = quarantined_rx.recv().await.unwrap();
         assert_ne!(held, event_id);
         let recorder = Recorder::new();
-        let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+        let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
         assert_eq!(outcome.held, [("order".to_owned(), ids[0].to_string(), 2)]);
         assert_eq!(outcome.sent, 3);
         // After the repair, a replay sends the replacement.
@@ -231,7 +231,7 @@ each_database! {
         repair::apply(&db.conn, Target::Outbox, held, None, crate::support::replace(&OrderRaised { by_cents: 12 }), audit).await.unwrap();
         let after_repair = Recorder::new();
         let outcome =
-            Replay::to_publisher(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
+            Replay::publish_history(db.conn.clone(), Selection::all(), after_repair.clone()).run().await.unwrap();
         relay.stop().await.unwrap();
         assert_eq!((outcome.sent, outcome.held.len()), (5, 0));
         assert_eq!(after_repair.sequences(&ids[0].to_string()), [1, 2, 3]);
@@ -260,7 +260,7 @@ each_database! {
         relay.stop().await.unwrap();
         let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let replay =
-            Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+            Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
                 pass_tx.send_replace(progress.pass);
             });
         let running = tokio::spawn(replay.run());
@@ -273,7 +273,7 @@ each_database! {
         repair::apply(&db.conn, Target::Outbox, Uuid::parse_str(&db.log().await[0].event_id).unwrap(), None, Change::Retry, crate::support::RETRY).await.unwrap();
         let (pass_tx, mut passes) = tokio::sync::watch::channel(0);
         let replay =
-            Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
+            Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).on_progress(move |progress| {
                 pass_tx.send_replace(progress.pass);
             });
         let running = tokio::spawn(replay.run());
@@ -295,7 +295,7 @@ each_database! {
         publish_all(&db).await;
         let open = db.begin().await;
         Order::place(1).save(&NotCancelSafe(&open)).await.unwrap();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new());
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new());
         // Well below MariaDB's lock wait timeout of 50 s.
         let outcome =
             tokio::time::timeout(TIMEOUT / 2, replay.run()).await.expect("the replay should not block").unwrap();
@@ -312,7 +312,7 @@ each_database! {
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence < 4", ids[1]))
             .await;
         let recorder = Recorder::new();
-        let gap = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
+        let gap = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone()).run().await;
         let Err(ReplayError::HistoryGap { sequence_id, expected: 1, found: Some(4), .. }) = &gap else {
             panic!("{gap:?}")
         };
@@ -320,8 +320,8 @@ each_database! {
         assert!(gap.unwrap_err().to_string().contains("history gap"));
         assert_eq!(recorder.log().len(), 0);
         let fourth = Selection::of("order").aggregate(ids[1].to_string()).sequences(4, 5);
-        assert_eq!(Replay::to_publisher(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
+        assert_eq!(Replay::publish_history(db.conn.clone(), fourth, recorder.clone()).run().await.unwrap().sent, 2);
+        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder).gaps(Gaps::Accept);
         assert_eq!(replay.run().await.unwrap().sent, 7);
     }
 }
@@ -338,7 +338,7 @@ each_database! {
         ))
         .await;
         let recorder = Recorder::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::of("order"), recorder.clone());
+        let replay = Replay::publish_history(db.conn.clone(), Selection::of("order"), recorder.clone());
         let id = replay.id();
         let stopped = replay.run().await.unwrap_err();
         let ReplayError::Undecodable { event, .. } = &stopped else { panic!("{stopped:?}") };
@@ -370,7 +370,7 @@ each_database! {
             _ => Ok(()),
         };
         let publisher = Failing { recorder: Recorder::new(), decide };
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), publisher.clone().boxed())
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher.clone().boxed())
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         let id = replay.id();
         let rejected = replay.run().await.unwrap_err();
@@ -396,7 +396,7 @@ each_database! {
             _ => Ok(()),
         };
         let publisher = Failing { recorder: Recorder::new(), decide };
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), publisher)
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), publisher)
             .backoff(Duration::from_millis(1), Duration::from_millis(5));
         let started = Instant::now();
         assert_eq!(replay.run().await.unwrap().sent, 1);
@@ -414,7 +414,7 @@ each_database! {
         for (budget, max_large_events, is_deferred) in [(250_000, 3, true), (250_000, 3, false), (50_000, 1, false)] {
             let (progress_tx, progress) = std::sync::mpsc::channel();
             let recorder = Recorder::new();
-            let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone())
+            let replay = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone())
                 .max_buffer_bytes(budget)
                 .on_progress(move |progress| progress_tx.send(progress.sent.saturating_sub(210)).unwrap());
             let running = tokio::spawn(replay.run());
@@ -437,7 +437,7 @@ each_database! {
         save_orders(&db, 3, 7).await;
         publish_all(&db).await;
         let started = Instant::now();
-        Replay::to_publisher(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
+        Replay::publish_history(db.conn.clone(), Selection::all(), Recorder::new()).rate(20).run().await.unwrap();
         // 21 events are separated by 20 intervals of 50 ms.
         assert!(started.elapsed() >= Duration::from_secs(1), "{:?}", started.elapsed());
     }
@@ -450,7 +450,7 @@ each_database! {
         let live = Recorder::new();
         let relay = fast_relay(&db.conn, live.clone()).start().await.unwrap();
         let (a, b) = (Recorder::new(), Recorder::new());
-        let replay = |to: &Recorder| Replay::to_publisher(db.conn.clone(), Selection::all(), to.clone()).run();
+        let replay = |to: &Recorder| Replay::publish_history(db.conn.clone(), Selection::all(), to.clone()).run();
         let writing = async {
             for id in &ids {
                 raise(&db, *id, &[1]).await;
@@ -478,7 +478,7 @@ each_database! {
         save_orders(&db, 3, 2).await;
         publish_all(&db).await;
         let gated = Gated::new();
-        let replay = Replay::to_publisher(db.conn.clone(), Selection::all(), gated.clone());
+        let replay = Replay::publish_history(db.conn.clone(), Selection::all(), gated.clone());
         let running = tokio::spawn(replay.run());
         gated.wait_for_arrivals(1).await;
         let retention = Duration::from_millis(1);

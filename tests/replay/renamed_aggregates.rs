@@ -39,7 +39,7 @@ each_database! {
         rename(&db, ids[0], 4).await;
         rename(&db, ids[1], 1).await;
         let recorder = Recorder::new();
-        let outcome = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
+        let outcome = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await.unwrap();
         assert_eq!((outcome.sent, outcome.held.len()), (18, 0));
         for id in ids {
             assert_eq!(recorder.sequences(&id.to_string()), [1, 2, 3, 4, 5, 6]);
@@ -53,14 +53,14 @@ each_database! {
         rename(&db, ids[0], 1).await;
         rename(&db, ids[1], 3).await;
         let recorder = Recorder::new();
-        let replay = || Replay::to_publisher(db.conn.clone(), Selection::of("basket"), recorder.clone());
+        let replay = || Replay::publish_history(db.conn.clone(), Selection::of("basket"), recorder.clone());
         assert_eq!(replay().run().await.unwrap().sent, 12);
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}' AND aggregate_sequence = 1", ids[0]))
             .await;
         let gap = replay().run().await;
         assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
         // The gap is also detected when the selection includes the old name.
-        let gap = Replay::to_publisher(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
+        let gap = Replay::publish_history(db.conn.clone(), Selection::all(), recorder.clone()).run().await;
         assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: Some(2), .. })), "{gap:?}");
     }
 }
@@ -87,7 +87,7 @@ each_database! {
         ];
         for (selection, selected) in cases {
             let recorder = Recorder::new();
-            let replay = Replay::to_publisher(db.conn.clone(), selection.clone(), recorder.clone());
+            let replay = Replay::publish_history(db.conn.clone(), selection.clone(), recorder.clone());
             assert_eq!(replay.run().await.unwrap().sent, selection.count(&db.conn).await.unwrap());
             assert_eq!(recorder.log().len(), selected.len() * 6, "{selection:?}");
             assert!(recorder.log().iter().all(|event| event.context.ordering_key().name == "order"));
@@ -121,7 +121,7 @@ each_database! {
         db.run(&format!("DELETE FROM outbox_events WHERE aggregate_id = '{}'", ids[2])).await;
         for selection in [Selection::of("basket"), Selection::of("basket").aggregate(ids[2].to_string())] {
             let recorder = Recorder::new();
-            let gap = Replay::to_publisher(db.conn.clone(), selection, recorder.clone()).run().await;
+            let gap = Replay::publish_history(db.conn.clone(), selection, recorder.clone()).run().await;
             assert!(matches!(&gap, Err(ReplayError::HistoryGap { expected: 1, found: None, .. })), "{gap:?}");
             assert_eq!(recorder.log().len(), 0);
         }

@@ -128,7 +128,7 @@ each_database! {
             .await
             .unwrap();
         until(&mut status, |status| (status.applied, status.ignored) == (1, 2)).await;
-        within(Replay::to_publisher(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
+        within(Replay::publish_history(db.conn.clone(), Selection::of("purchase"), bus).run()).await.unwrap();
         until(&mut status, |status| status.duplicates >= 2).await;
         service.stop().await.unwrap();
         let renamed = Consumer::builder(db.conn.clone(), "renamed").saga(define(StartPoint::Beginning));

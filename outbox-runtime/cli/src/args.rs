@@ -667,6 +667,10 @@ fn parse_retention(text: &str) -> Result<Retention, &'static str> {
 pub(super) struct ReplayArgs {
     #[command(flatten)]
     pub(super) broker: BrokerArgs,
+    /// How consumers treat the events
+    #[arg(long = "as", value_enum, value_name = "KIND")]
+    #[arg(required_unless_present_any = ["resume", "dry_run"], conflicts_with = "resume")]
+    pub(super) kind: Option<ReplayKind>,
     /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(super) aggregate_type: Option<String>,
@@ -700,6 +704,14 @@ pub(super) struct ReplayArgs {
     pub(super) yes: bool,
     #[command(flatten)]
     pub(super) mode: ModeArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum ReplayKind {
+    /// Update read models, without external effects or new events
+    History,
+    /// Replace lost messages, including their external effects
+    Redelivery,
 }
 
 #[derive(Debug, Subcommand)]

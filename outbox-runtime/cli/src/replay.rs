@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{
-    args::ReplayArgs,
+    args::{ReplayArgs, ReplayKind},
     broker::{self, Connect},
     error::{CliError, EXIT_FAILURE, error_chain},
     names,
@@ -60,7 +60,10 @@ pub(super) async fn run(
     };
     confirm(&question, args.yes)?;
     let mut replay = match args.resume {
-        None => Replay::to_publisher(db.clone(), selection, publisher),
+        None if args.kind == Some(ReplayKind::Redelivery) => {
+            Replay::publish_redelivery(db.clone(), selection, publisher)
+        }
+        None => Replay::publish_history(db.clone(), selection, publisher),
         Some(id) => Replay::resume(db.clone(), id, publisher),
     };
     if args.accept_gaps {

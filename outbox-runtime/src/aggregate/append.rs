@@ -10,7 +10,7 @@ use super::{
     key, locks,
     pending::PendingEvent,
     root::Aggregate,
-    save::{StoredEvent, append_events, build_events},
+    save::{StoredEvent, append_events, build_events, history_of},
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
@@ -129,10 +129,11 @@ async fn store<C: OutboxTransaction, E: DomainEvent>(
         Ok(events)
     });
     let ids = EventIds::appended(events.as_deref().unwrap_or_default());
+    let history = history_of(tx);
     let work = async move |tx: ConnectionRef<'_>| -> Result<Vec<StoredEvent>, SaveFailure> {
         // The caller may already have written the rows, so invalid input must fail the transaction like a partial save.
         let events = events?;
-        append_events(aggregate, tx, &events).await
+        append_events(aggregate, tx, &events, history).await
     };
     let (stored, _) = save_transaction::run(aggregate, tx, ids, Statements::Several, work).instrument(span).await?;
     Ok(stored)

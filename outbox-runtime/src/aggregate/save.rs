@@ -18,9 +18,12 @@ use super::{
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
-    db::ConnectionRef,
+    db::{ConnectionRef, HistoryScope},
     event::is_shared_sequence,
-    store::outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
+    store::{
+        inbox::history::{Withheld, withhold},
+        outbox::append::{NewEvent, append, append_after, is_duplicate_event, lock_shared_sequence},
+    },
     telemetry::span,
 };
 
@@ -30,7 +33,8 @@ use crate::{
 pub struct StoredEvent {
     /// The ID assigned by `emit` or `append`.
     pub event_id: Uuid,
-    /// The event's position within its aggregate or shared sequence, starting at 1.
+    /// The event's position within its aggregate or shared sequence, starting at 1. It is 0 if a handler of
+    /// [history](crate::Delivery::is_replay) emitted the event, which is then not stored.
     pub aggregate_sequence: i64,
 }
 
@@ -116,9 +120,13 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     let shared: &[A] = roots;
     let writes = &writes;
     let span = span::save(A::NAME, roots.iter().map(|root| root.__parts().1.pending().len()).sum());
+    let history = history_of(db);
     let single = match (shared, &**writes) {
         ([root], &[write])
-            if direct::is_supported::<A>(db) && !db.is_mock_connection() && direct::fits_one_statement(root, write) =>
+            if history.is_none()
+                && direct::is_supported::<A>(db)
+                && !db.is_mock_connection()
+                && direct::fits_one_statement(root, write) =>
         {
             Some((root, write))
         }
@@ -126,7 +134,7 @@ pub async fn save_all<A: Aggregate, C: OutboxConnection>(
     };
     let work = async move |tx: ConnectionRef<'_>| match single {
         Some((root, write)) if A::__SKIPS_HOOKS => Ok(vec![write_in_one_statement(root, write, tx).await?]),
-        _ => write_all(shared, writes, tx).await,
+        _ => write_all(shared, writes, tx, history).await,
     };
     let statements = if single.is_some() { Statements::One } else { Statements::Several };
     let (written, commit_status) = save_transaction::run(A::NAME, db, events, statements, work)
@@ -156,6 +164,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
     let aggregate_id = key::encode(A::NAME, row.get_primary_key_value().ok_or_else(unset)?)?;
     let new_events = build_events(A::NAME, A::SEQUENCE_NAME, state.pending(), &aggregate_id, None)?;
     let (id, row, new_events) = (aggregate_id.as_str(), row.clone(), &new_events);
+    let history = history_of(db);
     let work = async move |tx: ConnectionRef<'_>| {
         lock_shared_sequence(&tx, A::SEQUENCE_NAME)
             .await
@@ -166,7 +175,7 @@ pub async fn delete<A: Aggregate, C: OutboxConnection>(root: &mut A, db: &C) -> 
             Ok(_) => {}
             Err(error) => return Err(SaveFailure::from_write::<A>(error, false)),
         }
-        let events = append_events(A::NAME, tx, new_events).await?;
+        let events = append_events(A::NAME, tx, new_events, history).await?;
         Ok(Deleted { aggregate_id: id.to_owned(), events })
     };
     let events = EventIds::of(std::slice::from_ref(root));
@@ -240,6 +249,7 @@ async fn write_all<A: Aggregate>(
     roots: &[A],
     writes: &[Write],
     tx: ConnectionRef<'_>,
+    history: Option<&HistoryScope>,
 ) -> Result<Vec<(A::Row, Saved<A::SavedModel>)>, SaveFailure> {
     lock_shared_sequence(&tx, A::SEQUENCE_NAME).await.map_err(|source| SaveError::Db { aggregate: A::NAME, source })?;
     let mut in_key_order: Vec<_> = roots.iter().zip(writes).enumerate().collect();
@@ -273,7 +283,7 @@ async fn write_all<A: Aggregate>(
         let pending = root.__parts().1.pending();
         new_events.extend(build_events(A::NAME, A::SEQUENCE_NAME, pending, &saved.aggregate_id, Some(&saved.model))?);
     }
-    let mut stored = append_events(A::NAME, tx, &new_events).await?.into_iter();
+    let mut stored = append_events(A::NAME, tx, &new_events, history).await?.into_iter();
     let results = roots.iter().zip(written).map(|(root, (_, row, mut saved))| {
         saved.events = stored.by_ref().take(root.__parts().1.pending().len()).collect();
         (row, saved)
@@ -336,11 +346,22 @@ pub(super) fn build_events<M>(
         .collect()
 }
 
+/// Returns the event that `db` applies as history, if it is a handler's transaction.
+pub(super) fn history_of<C: OutboxConnection>(db: &C) -> Option<&HistoryScope> {
+    if let ConnectionKind::Tx(tx) = db.connection_kind() { tx.history() } else { None }
+}
+
 pub(super) async fn append_events(
     aggregate: &'static str,
     tx: ConnectionRef<'_>,
     new_events: &[NewEvent],
+    history: Option<&HistoryScope>,
 ) -> Result<Vec<StoredEvent>, SaveFailure> {
+    if let Some(scope) = history {
+        let items: Vec<Withheld> = new_events.iter().map(Withheld::from).collect();
+        withhold(&tx, scope, &items).await.map_err(|source| SaveError::Db { aggregate, source })?;
+        return Ok(stored_events(new_events, std::iter::repeat(0)));
+    }
     let sequences =
         append(&tx, new_events).await.map_err(|source| append_failure(aggregate, tx, new_events, source))?;
     Ok(stored_events(new_events, sequences))

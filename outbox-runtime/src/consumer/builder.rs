@@ -532,20 +532,15 @@ impl ConsumerBuilder {
         F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
         Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        self.handlers.add_effects(closure, false);
+        self.handlers.add_effects(closure);
         self
     }
 
-    /// Adds an [`effects`](Self::effects) closure that also runs for replayed events, to make up for missed calls.
+    /// Sets whether the events that handlers emit for [history](Delivery::is_replay) are stored. Defaults to `false`.
     ///
-    /// Steps that have succeeded are not repeated, unless their records have [expired](Self::inbox_retention).
-    pub fn effects_including_replays<E, F, Fut>(mut self, closure: F) -> Self
-    where
-        E: EventSet + Send + 'static,
-        F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
-        Fut: Future<Output = Result<(), HandlerError>> + Send + 'static,
-    {
-        self.handlers.add_effects(closure, true);
+    /// With `true`, every rebuild stores them again with new IDs, and their consumers treat them as new events.
+    pub fn emit_during_replay(mut self, enabled: bool) -> Self {
+        self.config.emit_during_replay = enabled;
         self
     }
 

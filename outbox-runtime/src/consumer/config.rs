@@ -30,6 +30,7 @@ pub(super) struct Config {
     pub(super) start_from: StartFrom,
     pub(super) join_mid_stream: bool,
     pub(super) accept_foreign_events: bool,
+    pub(super) emit_during_replay: bool,
     /// `None` for [`DEFAULT_CONCURRENCY`].
     pub(super) concurrency: Option<usize>,
     pub(super) handler_timeout: Duration,
@@ -66,6 +67,7 @@ impl Default for Config {
             start_from: StartFrom::default(),
             join_mid_stream: false,
             accept_foreign_events: false,
+            emit_during_replay: false,
             concurrency: None,
             handler_timeout: Duration::from_secs(30),
             shutdown_timeout: Duration::from_secs(30),

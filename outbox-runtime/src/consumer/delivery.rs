@@ -1,6 +1,6 @@
 //! The event metadata passed to handlers.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use chrono::{DateTime, Utc};
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     event::{COMMAND_HEADER, Envelope, Headers, OrderingKey, REPLAY_HEADER},
-    store::inbox::effects::StoredResponse,
+    store::inbox::{effects::StoredResponse, history::Withheld},
 };
 
 /// Metadata about the event that a handler is processing. Cheap to clone.
@@ -32,15 +32,25 @@ pub struct Delivery {
     part: i32,
     /// The index within a split event, step name and response of each successful effect.
     responses: Arc<[(i32, String, StoredResponse)]>,
+    /// The responses that handlers asked for but did not get.
+    missed: Arc<Mutex<Vec<Withheld>>>,
 }
 
 impl Delivery {
     pub(crate) fn new(event: Arc<Envelope>, consumer: Arc<str>, attempt: u32) -> Self {
-        Self { event, consumer, attempt, part: 0, responses: Arc::default() }
+        Self { event, consumer, attempt, part: 0, responses: Arc::default(), missed: Arc::default() }
     }
 
     pub(crate) fn set_responses(&mut self, responses: Vec<(i32, String, StoredResponse)>) {
         self.responses = responses.into();
+    }
+
+    pub(super) fn has_response(&self, part: i32, step: &str) -> bool {
+        self.responses.iter().any(|(index, name, _)| *index == part && name == step)
+    }
+
+    pub(super) fn take_missed_responses(&self) -> Vec<Withheld> {
+        std::mem::take(&mut *self.missed.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(super) fn for_part(&self, part: i32) -> Self {
@@ -52,7 +62,10 @@ impl Delivery {
     }
 
     /// Returns the response of an [effect](crate::consumer::ConsumerBuilder::effects) of this event, or `None` if no
-    /// step with this name has succeeded. During a replay, returns the response stored for the original delivery.
+    /// step with this name has succeeded. During a replay, returns the response stored for the live delivery.
+    ///
+    /// If history precedes the live delivery, there is no response yet. If a handler has asked for one, the live
+    /// delivery is quarantined after its effects, until the consumer is rebuilt or the event is skipped.
     ///
     /// # Errors
     ///
@@ -60,6 +73,9 @@ impl Delivery {
     /// [`EffectError::ResponseNotStored`] if the call succeeded but its response was discarded.
     pub fn response<T: DeserializeOwned>(&self, step: &str) -> Result<Option<T>, EffectError> {
         let entry = self.responses.iter().find(|(part, name, _)| *part == self.part && name == step);
+        if entry.is_none() && self.is_replay() {
+            self.missed.lock().unwrap_or_else(PoisonError::into_inner).push(Withheld::Response(self.part, step.into()));
+        }
         entry.map(|(_, _, stored)| decode_response(step, stored)).transpose()
     }
 
@@ -127,15 +143,16 @@ impl Delivery {
         &self.event.context.headers
     }
 
-    /// Returns the ID of the replay that sent the event, if this consumer may have applied it before.
-    ///
-    /// A replay through a broker marks all events, because it cannot determine which ones a consumer has applied.
-    /// [`Replay::redeliver`](crate::replay::Replay::redeliver) only applies missed events and marks none.
+    /// Returns the ID of the replay that sent the event as [history](Delivery::is_replay).
     pub fn replay(&self) -> Option<&str> {
         self.headers().get(REPLAY_HEADER).map(String::as_str)
     }
 
-    /// Returns whether the event is [replayed](Delivery::replay), in which case handlers should skip external calls.
+    /// Returns whether the event is history: it comes from a rebuild, a backfill or a replay of history. A redelivery
+    /// is not history.
+    ///
+    /// History runs no effects or sagas, and the events that its handlers emit in their transaction are not stored.
+    /// If the event's first live delivery arrives later, it makes up for all three without running the handlers again.
     pub fn is_replay(&self) -> bool {
         self.replay().is_some()
     }

@@ -14,11 +14,11 @@ use super::{
     effects::{EffectContext, Effects},
     error::{HandlerError, permanent},
     instance::Instance,
-    types::{Failure, Handling},
+    types::{Failure, Handling, Mode, is_history},
 };
 use crate::{
     db::{Scope, StoreError, Tx},
-    event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, REPLAY_HEADER, UNREADABLE_EVENT},
+    event::{DecodeError, Envelope, EventSet, ExternalStep, LocalUpcasters, UNREADABLE_EVENT},
     telemetry::{propagation::caused_by, span},
 };
 
@@ -130,23 +130,12 @@ pub(super) enum EffectMode {
     Run,
 }
 
-struct EffectsClosure {
-    prepare: Prepare<EffectsCall>,
-    include_replays: bool,
-}
-
-impl EffectsClosure {
-    fn is_suppressed(&self, event: &Envelope) -> bool {
-        !self.include_replays && event.context.headers.contains_key(REPLAY_HEADER)
-    }
-}
-
 /// The application code of a consumer, in the order in which it was added.
 #[derive(Default, derive_more::Debug)]
 #[debug("Handlers {{ .. }}")]
 pub(super) struct Handlers {
     on_event: Vec<Prepare<HandlerCall>>,
-    effects: Vec<EffectsClosure>,
+    effects: Vec<Prepare<EffectsCall>>,
     middleware: Vec<Middleware>,
     external_steps: Vec<ExternalStep>,
 }
@@ -161,7 +150,7 @@ impl Handlers {
         }));
     }
 
-    pub(super) fn add_effects<E, F, Fut>(&mut self, closure: F, include_replays: bool)
+    pub(super) fn add_effects<E, F, Fut>(&mut self, closure: F)
     where
         E: EventSet + Send + 'static,
         F: FnOnce(E, Delivery, Effects) -> Fut + Clone + Send + Sync + 'static,
@@ -173,7 +162,7 @@ impl Handlers {
             let closure = Arc::clone(&closure);
             Box::new(move |delivery, effects| Box::pin(F::clone(&closure)(event, delivery, effects)))
         });
-        self.effects.push(EffectsClosure { prepare, include_replays });
+        self.effects.push(prepare);
     }
 
     pub(super) fn add_middleware(&mut self, middleware: impl Handler<Next, Handled>) {
@@ -203,13 +192,9 @@ impl Handlers {
         }
         let find_mode = || {
             let mut mode = EffectMode::None;
-            for closure in &self.effects {
-                if !(closure.prepare)(decoder, event)?.1.is_empty() {
-                    mode = mode.max(if closure.is_suppressed(event) {
-                        EffectMode::LoadResponses
-                    } else {
-                        EffectMode::Run
-                    });
+            for prepare in &self.effects {
+                if !prepare(decoder, event)?.1.is_empty() {
+                    mode = if is_history(event) { EffectMode::LoadResponses } else { EffectMode::Run };
                 }
             }
             Ok(mode)
@@ -226,11 +211,8 @@ impl Handlers {
     ) -> Result<(), Failure> {
         let event: &Envelope = delivery.event();
         let future = async {
-            for closure in &self.effects {
-                if closure.is_suppressed(event) {
-                    continue;
-                }
-                let (_, calls) = (closure.prepare)(decoder, event)?;
+            for prepare in &self.effects {
+                let (_, calls) = prepare(decoder, event)?;
                 for (part, call) in (0..).zip(calls) {
                     let effects = Effects::new(Arc::clone(context), part);
                     call(delivery.for_part(part), effects).await.map_err(Failure::from_handler)?;
@@ -241,13 +223,14 @@ impl Handlers {
         AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
-    /// Calls the handlers and then the sagas, and converts a panic to a failure. Events that they emit name the
-    /// delivered event as their cause.
+    /// Calls the handlers and then the sagas, as far as `mode` requires, and converts a panic to a failure. Events that
+    /// they emit name the delivered event as their cause.
     pub(super) async fn dispatch(
         &self,
         instance: &Instance,
         decoder: &Decoder,
         delivery: &Delivery,
+        mode: Mode,
         tx: &Tx,
     ) -> Result<Handling, Failure> {
         let event: &Envelope = delivery.event();
@@ -255,7 +238,11 @@ impl Handlers {
         let span = span::handle(context, &event.event_type, delivery.attempt(), delivery.consumer());
         let future = async {
             let interrupted = tx.discard_on_interrupt();
-            let result = tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await;
+            let result = if mode == Mode::Completion {
+                Ok(Handling::Skipped)
+            } else {
+                tx.locks().enclose(self.call_handlers(decoder, delivery, tx)).await
+            };
             interrupted.disarm();
             if tx.has_failed_call() {
                 // Retrying is safe even if the procedure has committed, because that has quarantined the event.
@@ -264,7 +251,11 @@ impl Handlers {
             let mut handling = result?;
             check_still_recorded(instance, tx, event, handling).await?;
             for saga in &instance.sagas {
-                handling = handling.max(saga.handle(event, tx).await?);
+                if !is_history(event) {
+                    handling = handling.max(saga.handle(event, tx).await?);
+                } else if saga.is_triggered_by(event) {
+                    handling = handling.max(Handling::Skipped);
+                }
             }
             Ok(handling)
         };
@@ -282,9 +273,9 @@ impl Handlers {
             calls.extend((0..).zip(parts));
         }
         // An event that only has effects still counts as handled.
-        for closure in &self.effects {
+        for prepare in &self.effects {
             if handling != Handling::Accepted {
-                handling = handling.max((closure.prepare)(decoder, delivery.event())?.0);
+                handling = handling.max(prepare(decoder, delivery.event())?.0);
             }
         }
         if !calls.is_empty() {

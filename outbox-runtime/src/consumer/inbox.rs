@@ -12,26 +12,32 @@ use uuid::Uuid;
 
 use super::{
     config::{Gap, GapAction, OrderPolicy},
-    error::ConsumerError,
+    delivery::Delivery,
+    error::{ConsumerError, permanent},
     instance::Instance,
     memory::Reservation,
-    ordering::{self, DeliveryDecision, RetryDecision},
+    ordering::{self, Arrival, DeliveryDecision, RetryDecision},
     retry::{park_state_after, try_with_retry, with_retry},
     timeout::{timed_out, with_pool_hint},
     types::{
-        AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome,
-        PriorAttempt, WorkItem, key_of,
+        AggregateKey, AttemptError, AttemptInfo, Continuity, DeliveryOrigin, FailedAttempt, Failure, Halt, Mode,
+        Outcome, PriorAttempt, WorkItem, is_history, key_of,
     },
 };
 use crate::{
-    db::{StoreError, Tx, default_options, is_outage},
-    event::{Envelope, EventContext, REPLAY_HEADER, SPLIT_HEADER},
+    db::{HistoryScope, StoreError, Tx, default_options, is_outage},
+    event::{Envelope, EventContext, REPLAY_HEADER, SKIPPED_EVENT, SPLIT_HEADER},
     fault::{Mutation, is_mutated},
+    notify::signal,
     store::{
         inbox::{
-            FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock, batch::EventRange, rebuild::SharedLock,
+            FastPath, Inbox, ParkReason, ParkState, ParkedEntry, PositionLock,
+            batch::EventRange,
+            history::{Mark, Standing, Withheld, withhold},
+            rebuild::SharedLock,
         },
         migrations::{Schema, check_inbox, check_outbox},
+        outbox::append::{NewEvent, append},
         stats::doctor,
     },
     telemetry::chain,
@@ -42,6 +48,9 @@ const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
 /// The error of a [provisional quarantine](InboxTx::quarantine_provisionally).
 pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler's transaction, so only part of its \
                                               work is stored; remove the commit and undo that work before you retry";
+
+const MISSED_RESPONSE: &str = "a handler applied this event as history, without the response of an effect that has run \
+                               since; rebuild the consumer, or skip the event to keep that result and emit nothing";
 
 /// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
 const BLOCKED_BY_REBUILD: ParkState =
@@ -58,6 +67,7 @@ pub(super) enum Plan {
 pub(super) struct ReadyEvent {
     pub(super) event: Arc<Envelope>,
     pub(super) attempt: u32,
+    pub(super) mode: Mode,
     /// The aggregate's position before this event.
     position: i64,
     via: ReadyVia,
@@ -65,7 +75,7 @@ pub(super) struct ReadyEvent {
 
 impl ReadyEvent {
     pub(super) fn continuity(&self, join_mid_stream: bool) -> Continuity {
-        if self.event.context.is_foreign() {
+        if self.event.context.is_foreign() || self.mode == Mode::Completion {
             return Continuity::Next;
         }
         ordering::continuity(self.position, self.event.context.aggregate_sequence, join_mid_stream)
@@ -80,7 +90,10 @@ enum ReadyVia {
     Delivered {
         has_blocked_events: bool,
     },
-    Parked,
+    /// Only a parked event can be live although history has marked it, because a rebuild left it to the consumer.
+    Parked {
+        is_marked: bool,
+    },
 }
 
 /// A parked event that is ready for another attempt.
@@ -145,8 +158,8 @@ impl<'a> InboxTx<'a> {
     pub(super) fn plan(self, item: &'a WorkItem, prior: &'a PriorAttempt) -> BoxFuture<'a, Result<Plan, AttemptError>> {
         let failed = prior.failed();
         match item {
-            WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps }) => {
-                Box::pin(self.plan_rebuild(event, *id, *accept_gaps, failed))
+            WorkItem::Delivery(event, DeliveryOrigin::Rebuild { id, accept_gaps, is_retry }) => {
+                Box::pin(self.plan_rebuild(event, *id, *accept_gaps, *is_retry, failed))
             }
             WorkItem::Delivery(event, origin) => Box::pin(self.plan_delivery(event, *origin, failed)),
             WorkItem::Parked(key) => Box::pin(self.plan_parked(key, failed)),
@@ -164,7 +177,9 @@ impl<'a> InboxTx<'a> {
             }
             let Self { instance, store, tx } = self;
             let (key, event_id, sequence) = identify(&ready.event);
-            let is_new = if is_mutated(Mutation::SeparateInboxCommit) {
+            let is_new = if ready.mode == Mode::Completion {
+                true
+            } else if is_mutated(Mutation::SeparateInboxCommit) {
                 let separate = Tx::open(&instance.db, default_options(&instance.db)).await?;
                 let is_new = store.processed.insert(&separate, event_id).await?;
                 separate.finish().await?;
@@ -172,7 +187,7 @@ impl<'a> InboxTx<'a> {
             } else {
                 self.retry_if_duplicate(store.processed.insert(tx, event_id).await)?
             };
-            if ready.via == ReadyVia::Parked {
+            if matches!(ready.via, ReadyVia::Parked { .. }) {
                 store.parked.remove(tx, event_id).await?;
             }
             // Without ordering, the position may already be past this event. A duplicate of a skipped foreign event
@@ -182,14 +197,88 @@ impl<'a> InboxTx<'a> {
             }
             let more_due = match ready.via {
                 // Without ordering, any other parked event may be due.
-                ReadyVia::Parked if !instance.config.is_key_ordered(&key) => true,
-                ReadyVia::Parked | ReadyVia::Delivered { has_blocked_events: true } => {
-                    store.parked.unblock_head(tx, &key, sequence).await?
+                ReadyVia::Parked { .. } if !instance.config.is_key_ordered(&key) => true,
+                ReadyVia::Parked { .. } | ReadyVia::Delivered { has_blocked_events: true } => {
+                    store.parked.unblock_head(tx, &key, sequence.max(ready.position)).await?
                 }
                 ReadyVia::FastPath | ReadyVia::Delivered { has_blocked_events: false } => false,
             };
             Ok(Recorded { is_duplicate: !is_new, more_due })
         })
+    }
+
+    /// Updates the event's mark, and makes saves withhold their events if it is history. For a completion, stores the
+    /// events that were withheld.
+    pub(super) fn before_handlers(
+        self,
+        ready: &'a ReadyEvent,
+        delivery: &'a Delivery,
+    ) -> BoxFuture<'a, Result<(), AttemptError>> {
+        Box::pin(async move {
+            let Self { instance, store, tx } = self;
+            let event_id = ready.event.context.event_id;
+            if is_history(&ready.event) && !instance.config.emit_during_replay {
+                tx.enter_history(self.history_scope(ready));
+            }
+            match ready.mode {
+                Mode::History => {
+                    let mark = (ready.event.event_type != SKIPPED_EVENT).then_some(Mark::Owed);
+                    store.history.set(tx, event_id, mark).await?;
+                }
+                Mode::Live if ready.via == (ReadyVia::Parked { is_marked: true }) => {
+                    store.history.set(tx, event_id, None).await?;
+                }
+                Mode::Completion => {
+                    if let Err(failure) = self.store_withheld(delivery).await {
+                        return Err(AttemptError::failed(AttemptInfo::new(&ready.event, ready.attempt), failure));
+                    }
+                    store.history.set(tx, event_id, None).await?;
+                }
+                Mode::Live | Mode::Repeat | Mode::Duplicate => {}
+            }
+            Ok(())
+        })
+    }
+
+    /// Records the responses that the handlers of history asked for too early.
+    pub(super) fn after_handlers(
+        self,
+        ready: &'a ReadyEvent,
+        delivery: &'a Delivery,
+    ) -> BoxFuture<'a, Result<(), AttemptError>> {
+        Box::pin(async move {
+            let missed = if ready.mode == Mode::History { delivery.take_missed_responses() } else { Vec::new() };
+            // The commit reports a transaction that is already known to have failed.
+            if !missed.is_empty() && self.tx.check_committable().await.is_ok() {
+                let scope = self.history_scope(ready);
+                withhold(self.tx, &scope, &missed).await?;
+            }
+            Ok(())
+        })
+    }
+
+    fn history_scope(self, ready: &ReadyEvent) -> HistoryScope {
+        HistoryScope { consumer: Arc::clone(&self.instance.name), event_id: ready.event.context.event_id }
+    }
+
+    /// Appends the events that the handlers emitted for history. An error counts as theirs, like one from a save.
+    async fn store_withheld(self, delivery: &Delivery) -> Result<(), Failure> {
+        let withheld = self.store.history.withheld(self.tx, delivery.event_id()).await;
+        let mut events = Vec::new();
+        for item in withheld.map_err(|error| Failure::Handler(Box::new(error)))? {
+            match item {
+                Withheld::Event(event) => events.push(NewEvent::from(*event)),
+                Withheld::Response(part, step) if delivery.has_response(part, &step) => {
+                    return Err(Failure::from_handler(permanent(MISSED_RESPONSE)));
+                }
+                Withheld::Response(..) => {}
+            }
+        }
+        if !events.is_empty() {
+            append(self.tx, &events).await.map_err(|error| Failure::Handler(Box::new(error)))?;
+            self.tx.on_commit(signal::committed);
+        }
+        Ok(())
     }
 
     /// Quarantines an event in place of [recording](Self::record) it, for handlers that call MySQL procedures. If a
@@ -204,8 +293,12 @@ impl<'a> InboxTx<'a> {
         }
         let (reason, error) = (ParkReason::Quarantined, Some(PROCEDURE_COMMITTED.to_owned()));
         let state = ParkState { reason, attempts: ready.attempt, retry_after: None, error };
-        if !store.parked.update(tx, event_id, &state).await? {
-            self.park(&ready.event, state).await?;
+        if matches!(ready.via, ReadyVia::Parked { .. }) {
+            store.parked.update(tx, event_id, &state).await?;
+        } else if !self.retry_if_duplicate(store.parked.insert(tx, &ready.event, &state).await)? {
+            // A live copy was parked during a rebuild. It must not be removed together with the quarantine.
+            tx.mark_transient();
+            return Err(DbErr::RecordNotInserted.into());
         }
         Ok(true)
     }
@@ -280,6 +373,7 @@ impl<'a> InboxTx<'a> {
         if origin == DeliveryOrigin::Source
             && is_ordered
             && failed.is_none()
+            && !is_history(event)
             && !is_mutated(Mutation::SeparateInboxCommit)
             && let Some(plan) = self.try_fast_path(event).await?
         {
@@ -288,69 +382,20 @@ impl<'a> InboxTx<'a> {
         if !self.try_share_rebuild_lock().await? {
             return Ok(Plan::Commit(self.park(event, BLOCKED_BY_REBUILD).await?));
         }
-        if is_ordered {
-            self.plan_ordered_delivery(event, origin, failed).await
-        } else {
-            self.plan_unordered_delivery(event, origin, failed).await
-        }
-    }
-
-    async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
-        let (key, event_id, sequence) = identify(event);
-        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id).await? {
-            FastPath::NotTaken => return Ok(None),
-            FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
-            FastPath::Recorded => {
-                let position = sequence.saturating_sub(1);
-                Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via: ReadyVia::FastPath })
-            }
-        };
-        self.instance.status.set_blocked_by_rebuild(None);
-        Ok(Some(plan))
-    }
-
-    async fn plan_ordered_delivery(
-        self,
-        event: &Arc<Envelope>,
-        origin: DeliveryOrigin,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<Plan, AttemptError> {
-        let Self { instance, store, tx } = self;
-        let (key, event_id, sequence) = identify(event);
-        if store.positions.has_fast_path() {
-            // Few deliveries miss the fast path, so the extra statement is cheap. Those that do often belong to an
-            // aggregate that another instance is retrying.
-            self.try_lock_position(&key, failed).await?;
-        }
-        let mut position = store.positions.lock(tx, &key).await?;
-        let head = store.parked.head(tx, &key).await?.map(|head| (head.event_id, head.sequence));
-        if matches!(origin, DeliveryOrigin::Redelivery { accept_gaps: true }) && position == 0 && sequence > 1 {
-            // No parked event may end up at or below the position.
-            position = head.map_or(sequence, |(_, parked)| parked.min(sequence)).max(1) - 1;
-            store.positions.advance(tx, &key, position).await?;
-            store.parked.unblock_head(tx, &key, position).await?;
-        }
-        let decision = ordering::on_delivery(position, head, event_id, sequence);
-        let is_processed = decision == DeliveryDecision::Gap && store.processed.contains(tx, event_id).await?;
-        let reason = match decision {
-            DeliveryDecision::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
-            DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(Outcome::DUPLICATE)),
-            DeliveryDecision::Stale | DeliveryDecision::Conflict => {
-                // A conflicting event is recorded as processed if an operator has skipped it.
-                if store.processed.contains(tx, event_id).await? {
-                    return Ok(Plan::Commit(Outcome::DUPLICATE));
-                }
-                if decision == DeliveryDecision::Stale && matches!(origin, DeliveryOrigin::Redelivery { .. }) {
-                    return Ok(Plan::Commit(Outcome::Stale));
-                }
-                ParkReason::SequenceConflict
-            }
+        let arrival = self.lock_arrival(event, origin, is_ordered, failed).await?;
+        let Arrival { position, sequence, mode, head, .. } = arrival;
+        let via = ReadyVia::Delivered { has_blocked_events: head.is_some() };
+        let ready = ReadyEvent { event: Arc::clone(event), attempt: 1, mode, position, via };
+        let reason = match ordering::decide(&arrival) {
+            DeliveryDecision::Apply => return self.first_attempt(ready, failed).await,
+            DeliveryDecision::Duplicate => return Ok(Plan::Commit(Outcome::DUPLICATE)),
+            DeliveryDecision::AlreadyParked => return Ok(Plan::Commit(self.merge_with_parked(event).await?)),
+            DeliveryDecision::Stale => return Ok(Plan::Commit(Outcome::Stale)),
+            DeliveryDecision::Conflict => ParkReason::SequenceConflict,
             DeliveryDecision::Blocked => ParkReason::BehindParked,
-            // An operator may have discarded the event.
-            DeliveryDecision::Gap if is_processed => return Ok(Plan::Commit(Outcome::DUPLICATE)),
             DeliveryDecision::Gap => match self.resolve_gap(AttemptInfo::new(event, 1), position, failed).await? {
                 GapAction::Wait => ParkReason::Gap,
-                GapAction::Apply => return self.first_attempt(event, position, head.is_some(), failed).await,
+                GapAction::Apply => return self.first_attempt(ready, failed).await,
                 GapAction::Quarantine => {
                     return Ok(Plan::Commit(match self.park(event, gap_quarantine(position, sequence, 0)).await? {
                         Outcome::Parked { info, is_new, error, .. } => Outcome::GapQuarantined { info, is_new, error },
@@ -360,129 +405,170 @@ impl<'a> InboxTx<'a> {
             },
         };
         // This retry exists to report the gap. Applying the missing event unblocks this one immediately.
-        let retry_after = (reason == ParkReason::Gap).then_some(instance.config.gap_alert_after);
+        let retry_after = (reason == ParkReason::Gap).then_some(self.instance.config.gap_alert_after);
         let error = split_hint(reason, &event.context);
         Ok(Plan::Commit(self.park(event, ParkState { reason, attempts: 0, retry_after, error }).await?))
     }
 
-    async fn plan_unordered_delivery(
+    async fn try_fast_path(self, event: &Arc<Envelope>) -> Result<Option<Plan>, DbErr> {
+        let (key, event_id, sequence) = identify(event);
+        let plan = match self.store.positions.try_fast_path(self.tx, &key, sequence, event_id).await? {
+            FastPath::NotTaken => return Ok(None),
+            FastPath::Duplicate => Plan::Commit(Outcome::DUPLICATE),
+            FastPath::Recorded => {
+                let position = sequence.saturating_sub(1);
+                Plan::Apply(ReadyEvent {
+                    event: Arc::clone(event),
+                    attempt: 1,
+                    mode: Mode::Live,
+                    position,
+                    via: ReadyVia::FastPath,
+                })
+            }
+        };
+        self.instance.status.set_blocked_by_rebuild(None);
+        Ok(Some(plan))
+    }
+
+    /// Locks the aggregate's position and reads what [`ordering::decide`] needs.
+    async fn lock_arrival(
         self,
-        event: &Arc<Envelope>,
+        event: &Envelope,
         origin: DeliveryOrigin,
+        is_ordered: bool,
         failed: Option<&FailedAttempt>,
-    ) -> Result<Plan, AttemptError> {
+    ) -> Result<Arrival, AttemptError> {
         let Self { store, tx, .. } = self;
         let (key, event_id, sequence) = identify(event);
-        // The lock serializes instances that received the same event.
-        let position = store.positions.lock(tx, &key).await?;
-        if store.parked.get(tx, event_id).await?.is_some() {
-            return Ok(Plan::Commit(Outcome::DUPLICATE));
+        if is_ordered && store.positions.has_fast_path() {
+            // Few deliveries miss the fast path, so the extra statement is cheap. Those that do often belong to an
+            // aggregate that another instance is retrying.
+            self.try_lock_position(&key, failed).await?;
         }
-        // An old event from the log may have been applied even if it has no inbox row, because rows expire.
-        let is_stale = matches!(origin, DeliveryOrigin::Redelivery { .. }) && sequence <= position;
-        // Another instance may have applied the event since it failed here, or an operator may have discarded it.
-        let follows_gap = sequence > position.saturating_add(1);
-        if (is_stale || follows_gap || failed.is_some()) && store.processed.contains(tx, event_id).await? {
-            return Ok(Plan::Commit(Outcome::DUPLICATE));
+        // Without ordering, the lock only serializes instances that received the same event.
+        let mut position = store.positions.lock(tx, &key).await?;
+        let head = if is_ordered { store.parked.head(tx, &key).await? } else { store.parked.get(tx, event_id).await? };
+        let head = head.map(|head| (head.event_id, head.sequence));
+        if is_ordered && origin == (DeliveryOrigin::Redelivery { accept_gaps: true }) && position == 0 && sequence > 1 {
+            // No parked event may end up at or below the position.
+            position = head.map_or(sequence, |(_, parked)| parked.min(sequence)).max(1) - 1;
+            store.positions.advance(tx, &key, position).await?;
+            store.parked.unblock_head(tx, &key, position).await?;
         }
-        if is_stale {
-            return Ok(Plan::Commit(Outcome::Stale));
-        }
-        self.first_attempt(event, position, false, failed).await
+        // Recording an event detects any other duplicate. One that has failed here is parked instead of recorded, and
+        // another instance may have applied it since. One that follows a gap may have been discarded by an operator.
+        let may_be_processed = (sequence <= position && !event.context.is_foreign())
+            || sequence > position.saturating_add(1)
+            || head.is_some_and(|(_, parked)| parked == sequence)
+            || (!is_ordered && failed.is_some());
+        let standing = if may_be_processed { store.history.standing(tx, event_id).await? } else { Standing::default() };
+        let mode = ordering::mode(is_history(event), standing);
+        let is_from_log = matches!(origin, DeliveryOrigin::Redelivery { .. });
+        Ok(Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log })
     }
 
     /// Plans an event of a rebuild, which reads the log in sequence and is the only writer of positions.
+    ///
+    /// A rebuild only applies history. It leaves an event to the running consumer if its live delivery is parked.
     async fn plan_rebuild(
         self,
         event: &Arc<Envelope>,
         rebuild: Uuid,
         accept_gaps: bool,
+        is_retry: bool,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
-        let Self { store, tx, .. } = self;
+        let Self { instance, store, tx } = self;
         let (key, event_id, sequence) = identify(event);
-        let Some(history) = store.rebuild_lock.share_as_owner(tx, rebuild, &key, sequence, event_id).await? else {
+        let Some(former) = store.rebuild_lock.share_as_owner(tx, rebuild, &key, event_id).await? else {
             return Ok(Plan::Commit(Outcome::Superseded));
         };
-        let predecessor = sequence.saturating_sub(1);
         let position = store.positions.lock(tx, &key).await?;
         if sequence <= position {
             return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
-        let mut head = store.parked.head(tx, &key).await?;
-        // Discard parked live deliveries of events that the rebuild has applied.
-        while let Some(duplicate) = head.as_ref().filter(|head| head.sequence <= position)
-            && store.processed.contains(tx, duplicate.event_id).await?
-        {
-            store.parked.remove(tx, duplicate.event_id).await?;
-            head = store.parked.head(tx, &key).await?;
+        let parked = store.parked.get(tx, event_id).await?;
+        // Clearing reset all reasons, so any other reason comes from an attempt by this rebuild.
+        if !is_retry && parked.as_ref().is_some_and(|entry| entry.reason != Some(ParkReason::BehindParked)) {
+            return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
-        if head.as_ref().is_some_and(|head| head.sequence < sequence) {
-            if history.was_applied == Some(true) || history.replacement.is_some() {
-                // A parked live delivery of this event would lack the replay header or the repair.
-                store.parked.remove(tx, event_id).await?;
+        let has_live_copy =
+            parked.as_ref().is_some_and(|entry| entry.envelope.as_ref().is_ok_and(|copy| !is_history(copy)));
+        let mut standing = store.history.standing(tx, event_id).await?;
+        // An ordered consumer would not have applied a live delivery below its position, whatever became of the event.
+        let was_passed =
+            !is_retry && standing.mark.is_none() && instance.config.is_ordered() && sequence <= former.position;
+        if was_passed && has_live_copy {
+            // This is a duplicate whose inbox row has expired, or the producer has reused the sequence.
+            let consumer = &*instance.name;
+            tracing::warn!(consumer, %event_id, "applying a conflicting event as history; redeliver it to run its effects");
+        } else if was_passed {
+            standing.mark = Some(Mark::Delivered);
+            store.history.set(tx, event_id, standing.mark).await?;
+        } else if has_live_copy && standing.mark != Some(Mark::Delivered) {
+            if let Some(mut replacement) = former.replacement {
+                replacement.context.headers.remove(REPLAY_HEADER);
+                store.parked.set_envelope(tx, &replacement).await?;
             }
-            let replay = history.was_applied.unwrap_or(true).then_some(rebuild);
-            let event = rebuilt_event(event, history.replacement, replay);
-            let outcome = self.park(&event, BLOCKED_BY_REBUILD).await?;
-            if history.was_applied == Some(false) {
-                store.rebuild_lock.mark_unapplied(tx, event_id).await?;
-            }
-            return Ok(Plan::Commit(outcome));
+            return Ok(Plan::Commit(Outcome::DUPLICATE));
         }
-        if !ordering::is_next(position, sequence) {
+        let event = Arc::new(as_history(former.replacement.unwrap_or_else(|| Envelope::clone(event)), rebuild));
+        let head = store.parked.first_unprocessed(tx, &key).await?.map(|head| head.sequence);
+        let is_blocked = head.is_some_and(|head| head < sequence);
+        let predecessor = sequence.saturating_sub(1);
+        if !is_blocked && !ordering::is_next(position, sequence) {
             if !accept_gaps {
                 return Ok(Plan::Commit(Outcome::MissingPredecessor(position.saturating_add(1))));
             }
             store.positions.advance(tx, &key, predecessor).await?;
         }
-        let has_blocked_events = head.is_some();
-        let parked = head.filter(|head| head.event_id == event_id);
-        if let Some(entry) = &parked {
-            // Clearing reset all reasons, so any other reason comes from an attempt by this rebuild.
-            if entry.reason != Some(ParkReason::BehindParked) {
-                return Ok(Plan::Commit(Outcome::DUPLICATE));
-            }
+        if parked.is_some() {
             store.parked.remove(tx, event_id).await?;
         }
-        // If the history is inconclusive, only a parked event counts as new and runs its external effects.
-        let replay = history.was_applied.unwrap_or(parked.is_none()).then_some(rebuild);
-        if replay.is_none() && history.is_past_former_position && failed.is_none() {
-            store.rebuild_lock.set_former_position(tx, &key, sequence).await?;
+        if is_blocked {
+            return Ok(Plan::Commit(self.park(&event, BLOCKED_BY_REBUILD).await?));
         }
-        let replacement = history.replacement.or(parked.and_then(|entry| entry.envelope.ok()));
-        let event = rebuilt_event(event, replacement, replay);
-        let plan = self.first_attempt(&event, predecessor, has_blocked_events, failed).await?;
-        if replay.is_none() && matches!(plan, Plan::Commit(Outcome::Parked { .. })) {
-            store.rebuild_lock.mark_unapplied(tx, event_id).await?;
-        }
-        Ok(plan)
+        let (mode, via) = (ordering::mode(true, standing), ReadyVia::Delivered { has_blocked_events: head.is_some() });
+        self.first_attempt(ReadyEvent { event, attempt: 1, mode, position: predecessor, via }, failed).await
     }
 
     /// Plans the first attempt of a delivered event, or parks the event if that attempt has already failed.
-    async fn first_attempt(
-        self,
-        event: &Arc<Envelope>,
-        position: i64,
-        has_blocked_events: bool,
-        failed: Option<&FailedAttempt>,
-    ) -> Result<Plan, AttemptError> {
-        if let Some(failed) = failed {
-            let state = park_state_after(&failed.failure, 1, &self.instance.config);
-            return Ok(Plan::Commit(self.park(event, state).await?));
-        }
-        let via = ReadyVia::Delivered { has_blocked_events };
-        Ok(Plan::Apply(ReadyEvent { event: Arc::clone(event), attempt: 1, position, via }))
+    async fn first_attempt(self, ready: ReadyEvent, failed: Option<&FailedAttempt>) -> Result<Plan, AttemptError> {
+        let Some(failed) = failed else { return Ok(Plan::Apply(ready)) };
+        let state = park_state_after(&failed.failure, 1, &self.instance.config);
+        Ok(Plan::Commit(self.park(&ready.event, state).await?))
     }
 
-    async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, DbErr> {
+    async fn park(self, event: &Arc<Envelope>, state: ParkState) -> Result<Outcome, StoreError> {
         let envelope = Envelope::clone(event);
         if !self.retry_if_duplicate(self.store.parked.insert(self.tx, &envelope, &state).await)? {
-            return Ok(Outcome::DUPLICATE);
+            return self.merge_with_parked(event).await;
         }
         let ParkState { reason, attempts, error, .. } = state;
         let info = AttemptInfo::new(event, attempts);
         Ok(Outcome::Parked { info, reason, is_new: true, is_failure: attempts > 0, error })
+    }
+
+    /// Handles another copy of a parked event. A live copy turns parked history into a live delivery.
+    async fn merge_with_parked(self, event: &Envelope) -> Result<Outcome, StoreError> {
+        let Self { store, tx, .. } = self;
+        let (key, event_id, _) = identify(event);
+        let is_live = |entry: &ParkedEntry| !entry.envelope.as_ref().is_ok_and(is_history);
+        if is_history(event) || store.parked.get(tx, event_id).await?.as_ref().is_some_and(is_live) {
+            return Ok(Outcome::DUPLICATE);
+        }
+        // During a rebuild, the caller does not hold the lock yet, and the rebuild may be applying the parked copy.
+        store.positions.lock(tx, &key).await?;
+        let Some(entry) = store.parked.get(tx, event_id).await? else {
+            tx.mark_transient();
+            return Err(DbErr::RecordNotInserted.into());
+        };
+        // The parked envelope is kept, because it may have been repaired.
+        if let Ok(mut envelope) = entry.envelope {
+            envelope.context.headers.remove(REPLAY_HEADER);
+            store.parked.set_envelope(tx, &envelope).await?;
+        }
+        Ok(Outcome::DUPLICATE)
     }
 
     /// On MySQL, another transaction can insert the same event concurrently, for example a foreign event that was sent
@@ -507,10 +593,11 @@ impl<'a> InboxTx<'a> {
         let Some(entry) = self.next_parked(key, failed).await? else {
             return Ok(Plan::Commit(Outcome::Unchanged));
         };
+        let standing = self.store.history.standing(self.tx, entry.event_id).await?;
         if self.instance.config.is_key_ordered(key) {
-            self.plan_head(key, entry, position, failed).await
+            self.plan_head(key, entry, standing, position, failed).await
         } else {
-            self.next_attempt(entry, position, failed).await
+            self.next_attempt(entry, standing, position, failed).await
         }
     }
 
@@ -528,17 +615,21 @@ impl<'a> InboxTx<'a> {
         self,
         key: &str,
         head: ParkedEntry,
+        standing: Standing,
         position: i64,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let Self { store, tx, .. } = self;
-        if !ordering::is_next(position, head.sequence) && store.processed.contains(tx, head.event_id).await? {
+        let mode = ordering::mode(head.envelope.as_ref().is_ok_and(is_history), standing);
+        if !ordering::is_next(position, head.sequence) && mode == Mode::Duplicate {
             store.parked.remove(tx, head.event_id).await?;
             let more_due = store.parked.unblock_head(tx, key, position).await?;
             return Ok(Plan::Commit(Outcome::Duplicate { more_due }));
         }
-        let outcome = match ordering::on_retry(position, head.sequence, head.reason, head.is_due) {
-            RetryDecision::Apply => return self.next_attempt(head, position, failed).await,
+        // A completion follows no position, so it only waits for its backoff.
+        let follows = if mode == Mode::Completion { head.sequence.saturating_sub(1) } else { position };
+        let outcome = match ordering::on_retry(follows, head.sequence, head.reason, head.is_due) {
+            RetryDecision::Apply => return self.next_attempt(head, standing, position, failed).await,
             RetryDecision::NotDue => Outcome::Unchanged,
             RetryDecision::Conflict => self.keep_parked(&head, ParkReason::SequenceConflict).await?,
             RetryDecision::Gap => {
@@ -550,7 +641,7 @@ impl<'a> InboxTx<'a> {
                     return Ok(Plan::Commit(Outcome::Unchanged));
                 }
                 match self.resolve_gap(info, position, failed).await? {
-                    GapAction::Apply => return self.next_attempt(head, position, failed).await,
+                    GapAction::Apply => return self.next_attempt(head, standing, position, failed).await,
                     GapAction::Wait => self.keep_parked(&head, ParkReason::Gap).await?,
                     GapAction::Quarantine => {
                         let state = gap_quarantine(position, head.sequence, head.attempts);
@@ -568,16 +659,23 @@ impl<'a> InboxTx<'a> {
     async fn next_attempt(
         self,
         entry: ParkedEntry,
+        standing: Standing,
         position: i64,
         failed: Option<&FailedAttempt>,
     ) -> Result<Plan, AttemptError> {
         let attempt = entry.attempts.saturating_add(1);
         let info = AttemptInfo::parked(&entry, attempt);
-        let (size, event) = match entry.envelope {
-            Ok(envelope) => (envelope.memory_size(), Arc::new(envelope)),
+        let mut envelope = match entry.envelope {
+            Ok(envelope) => envelope,
             Err(found) => return Ok(Plan::Commit(self.quarantine_corrupt(info, found).await?)),
         };
-        let ready = ReadyEvent { event, attempt, position, via: ReadyVia::Parked };
+        let (size, mode) = (envelope.memory_size(), ordering::mode(is_history(&envelope), standing));
+        if mode == Mode::Repeat && !is_history(&envelope) {
+            // This duplicate arrived during a rebuild, whose ID is no longer known.
+            envelope = as_history(envelope, Uuid::nil());
+        }
+        let via = ReadyVia::Parked { is_marked: standing.mark.is_some() };
+        let ready = ReadyEvent { event: Arc::new(envelope), attempt, mode, position, via };
         let continuity = ready.continuity(self.instance.config.join_mid_stream);
         let retry = ParkedRetry {
             ready,
@@ -734,11 +832,7 @@ fn gap_quarantine(position: i64, sequence: i64, attempts: u32) -> ParkState {
     ParkState { reason: ParkReason::Quarantined, attempts, retry_after: None, error }
 }
 
-/// Returns `replacement`, or else the event from the log, with the replay header set if `replay` is given.
-fn rebuilt_event(logged: &Envelope, replacement: Option<Envelope>, replay: Option<Uuid>) -> Arc<Envelope> {
-    let mut event = replacement.unwrap_or_else(|| logged.clone());
-    if let Some(replay) = replay {
-        event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());
-    }
-    Arc::new(event)
+fn as_history(mut event: Envelope, replay: Uuid) -> Envelope {
+    event.context.headers.insert(REPLAY_HEADER.to_owned(), replay.to_string());
+    event
 }

@@ -1,21 +1,25 @@
-//! Decides from an event's sequence whether it can be applied.
+//! Decides whether an event can be applied, and what applying it means.
 //!
 //! An aggregate's *position* is its last applied sequence, and its *head* is its parked event with the lowest sequence.
 //! Every position starts at 0. Callers must read both under the position lock.
 
 use uuid::Uuid;
 
-use super::types::Continuity;
-use crate::store::inbox::ParkReason;
+use super::types::{Continuity, Mode};
+use crate::store::inbox::{
+    ParkReason,
+    history::{Mark, Standing},
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DeliveryDecision {
     Apply,
+    Duplicate,
     /// The event is the head.
     AlreadyParked,
-    /// The sequence is at or below the position. The event is a duplicate if it is recorded as processed.
+    /// The sequence is at or below the position, so the event may have been applied although it has no inbox row.
     Stale,
-    /// The head is a different event with the same sequence.
+    /// A different event has the same sequence.
     Conflict,
     /// An earlier event is parked.
     Blocked,
@@ -47,8 +51,50 @@ pub(super) fn continuity(position: i64, sequence: i64, join_mid_stream: bool) ->
     }
 }
 
-/// Classifies a delivery. `head` is the ID and sequence of the aggregate's head.
-pub(super) fn on_delivery(position: i64, head: Option<(Uuid, i64)>, event_id: Uuid, sequence: i64) -> DeliveryDecision {
+/// Returns what a copy of an event has to do. Effects and emitted events belong to its first live copy.
+pub(super) fn mode(is_history: bool, standing: Standing) -> Mode {
+    match (standing.is_processed, standing.mark) {
+        (true, Some(Mark::Owed)) if !is_history => Mode::Completion,
+        (true, _) => Mode::Duplicate,
+        (false, Some(Mark::Delivered)) => Mode::Repeat,
+        (false, _) if is_history => Mode::History,
+        (false, _) => Mode::Live,
+    }
+}
+
+/// A delivered event and the state of its aggregate.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    pub(super) event_id: Uuid,
+    pub(super) sequence: i64,
+    pub(super) mode: Mode,
+    pub(super) position: i64,
+    /// The ID and sequence of the head. Without ordering, those of the event itself if it is parked.
+    pub(super) head: Option<(Uuid, i64)>,
+    pub(super) is_ordered: bool,
+    /// Whether the event was read from the log, where it can be older than the inbox's retention.
+    pub(super) is_from_log: bool,
+}
+
+/// Decides what to do with a delivery.
+pub(super) fn decide(arrival: &Arrival) -> DeliveryDecision {
+    let Arrival { event_id, sequence, mode, position, head, is_ordered, is_from_log } = *arrival;
+    match mode {
+        _ if head.is_some_and(|(id, _)| id == event_id) => DeliveryDecision::AlreadyParked,
+        Mode::Duplicate => DeliveryDecision::Duplicate,
+        _ if !is_ordered && is_from_log && sequence <= position => DeliveryDecision::Stale,
+        _ if !is_ordered => DeliveryDecision::Apply,
+        Mode::Completion if head.is_some_and(|(_, parked)| parked < sequence) => DeliveryDecision::Blocked,
+        Mode::Completion => DeliveryDecision::Apply,
+        Mode::Live | Mode::History | Mode::Repeat => match on_delivery(position, head, event_id, sequence) {
+            DeliveryDecision::Stale if !is_from_log => DeliveryDecision::Conflict,
+            decision => decision,
+        },
+    }
+}
+
+/// Classifies an unprocessed event by its sequence.
+fn on_delivery(position: i64, head: Option<(Uuid, i64)>, event_id: Uuid, sequence: i64) -> DeliveryDecision {
     if sequence <= position {
         return DeliveryDecision::Stale;
     }
@@ -82,6 +128,34 @@ mod tests {
 
     const EVENT: Uuid = Uuid::from_u128(1);
     const OTHER: Uuid = Uuid::from_u128(2);
+
+    #[test]
+    fn only_the_first_live_copy_has_effects() {
+        let modes = |is_processed, mark| [false, true].map(|history| mode(history, Standing { is_processed, mark }));
+        assert_eq!(modes(false, None), [Mode::Live, Mode::History]);
+        assert_eq!(modes(false, Some(Mark::Owed)), [Mode::Live, Mode::History]);
+        assert_eq!(modes(false, Some(Mark::Delivered)), [Mode::Repeat; 2]);
+        assert_eq!(modes(true, Some(Mark::Owed)), [Mode::Completion, Mode::Duplicate]);
+        assert_eq!(modes(true, Some(Mark::Delivered)), [Mode::Duplicate; 2]);
+        assert_eq!(modes(true, None), [Mode::Duplicate; 2]);
+    }
+
+    #[test]
+    fn passed_event_is_applied_only_to_complete_it() {
+        let passed = Arrival {
+            event_id: EVENT,
+            sequence: 3,
+            mode: Mode::Completion,
+            position: 4,
+            head: None,
+            is_ordered: true,
+            is_from_log: false,
+        };
+        assert_eq!(decide(&passed), DeliveryDecision::Apply);
+        assert_eq!(decide(&Arrival { head: Some((OTHER, 2)), ..passed }), DeliveryDecision::Blocked);
+        assert_eq!(decide(&Arrival { mode: Mode::Live, ..passed }), DeliveryDecision::Conflict);
+        assert_eq!(decide(&Arrival { mode: Mode::Live, is_from_log: true, ..passed }), DeliveryDecision::Stale);
+    }
 
     #[test]
     fn only_next_sequence_is_applied() {

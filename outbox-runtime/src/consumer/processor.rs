@@ -24,7 +24,8 @@ use super::{
     retry::{ProcessError, Retry},
     timeout::{timed_out, with_pool_hint},
     types::{
-        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Outcome, PriorAttempt, WorkItem,
+        AttemptError, AttemptInfo, Continuity, FailedAttempt, Failure, Halt, Handling, Mode, Outcome, PriorAttempt,
+        WorkItem, is_history,
     },
 };
 use crate::{
@@ -300,7 +301,13 @@ impl Processor {
         if mode != EffectMode::None {
             delivery.set_responses(self.instance.store.effects(event.context.event_id).responses(tx).await?);
         }
-        Ok(self.handle(tx, &delivery, more_due, ready.continuity(self.instance.config.join_mid_stream)).await?)
+        let inbox = InboxTx::new(&self.instance, tx);
+        inbox.before_handlers(ready, &delivery).await?;
+        let continuity = ready.continuity(self.instance.config.join_mid_stream);
+        let outcome = self.handle(tx, &delivery, ready.mode, more_due, continuity).await?;
+        inbox.after_handlers(ready, &delivery).await?;
+        // The event was counted when history applied it.
+        Ok(if ready.mode == Mode::Completion { Outcome::Duplicate { more_due } } else { outcome })
     }
 
     /// Calls the handlers for an event that `tx` has recorded as processed.
@@ -308,13 +315,14 @@ impl Processor {
         &self,
         tx: &Tx,
         delivery: &Delivery,
+        mode: Mode,
         more_due: bool,
         continuity: Continuity,
     ) -> Result<Outcome, AttemptError> {
         reach(FaultPoint::AfterInbox).await?;
         let limit = self.instance.config.handler_timeout;
         let _handler = self.instance.quota.handler_guard();
-        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, tx)).await;
+        let finished = timeout(limit, self.handlers.dispatch(&self.instance, &self.decoder, delivery, mode, tx)).await;
         let event = delivery.event();
         let info = AttemptInfo::new(event, delivery.attempt());
         let Ok(result) = finished else {
@@ -400,7 +408,7 @@ impl Processor {
             for event in events {
                 let span = span::deliver(&event.context, &event.event_type, 1, &self.instance.name);
                 let delivery = Delivery::new(event, Arc::clone(&self.instance.name), 1);
-                let outcome = self.handle(tx, &delivery, false, Continuity::Next).instrument(span).await;
+                let outcome = self.handle(tx, &delivery, Mode::Live, false, Continuity::Next).instrument(span).await;
                 // The handler may have ignored a conflict that only the batch caused.
                 let has_conflict = tx.saw_transient_failure() || tx.locks().has_blocked();
                 group.push(outcome.ok().filter(|_| !has_conflict).ok_or(BatchError::Failed)?);
@@ -410,12 +418,13 @@ impl Processor {
         Ok(outcomes)
     }
 
-    /// Returns the leading events that are consecutive and have no external effects.
+    /// Returns the leading events that are consecutive, are not history and have no external effects.
     fn batchable_prefix(&self, events: &[Arc<Envelope>]) -> Vec<Arc<Envelope>> {
         let mut previous = None;
         let is_batchable = |event: &&Arc<Envelope>| {
             let sequence = event.context.aggregate_sequence;
             previous.replace(sequence).is_none_or(|previous| ordering::is_next(previous, sequence))
+                && !is_history(event)
                 && matches!(self.handlers.effect_mode(&self.decoder, event), Ok(EffectMode::None))
         };
         events.iter().take_while(is_batchable).cloned().collect()

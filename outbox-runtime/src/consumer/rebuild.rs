@@ -10,13 +10,13 @@ use super::{
     inbox,
     instance::Instance,
     processor::Processor,
-    retry::{MAX_DISCONNECTS, ProcessError, Retry, with_retry},
+    retry::{MAX_DISCONNECTS, ProcessError, Retry, park_state_after, with_retry},
     types::{DeliveryOrigin, FailedAttempt, Failure, Halt, Outcome, PriorAttempt, WorkItem},
 };
 use crate::{
-    db::{StoreError, Tx, TxError, is_outage, read_committed},
+    db::{ConnectionRef, StoreError, Tx, TxError, is_outage, read_committed},
     event::{BoxError, DecodeError, Envelope, UNREADABLE_EVENT},
-    store::inbox::rebuild::RebuildPhase,
+    store::inbox::{ParkReason, rebuild::RebuildPhase},
 };
 
 /// Which failures are returned to the replay instead of parking the event.
@@ -26,10 +26,11 @@ pub(crate) struct StopOn {
     pub(crate) failed: bool,
 }
 
-/// The result of delivering an event from the log. Only `Accepted` and `Parked` store the event.
+/// The result of delivering an event from the log. Only `Applied`, `Accepted` and `Parked` store the event.
 #[derive(Debug)]
 pub(crate) enum ReplayOutcome {
-    /// The event was applied, was a duplicate or was parked without a failed attempt.
+    Applied,
+    /// The event was a duplicate, or was parked without a failed attempt or for a rebuild to retry.
     Accepted,
     /// The event failed with this error and was parked.
     Parked(String),
@@ -130,6 +131,8 @@ impl ReplayConsumer {
     ) -> Result<ReplayOutcome, Halt> {
         let instance = self.processor.instance();
         let item = WorkItem::Delivery(Arc::new(event), origin);
+        // A rebuild does not apply aggregates in their original order, so an event may need one that comes later.
+        let defers = matches!(origin, DeliveryOrigin::Rebuild { is_retry: false, .. });
         let (mut prior, mut retry) = (PriorAttempt::None, Retry::new(instance));
         let outcome = loop {
             let result = self.processor.process(&item, &mut prior, &mut retry).await;
@@ -137,11 +140,15 @@ impl ReplayConsumer {
                 Ok(outcome) => break outcome,
                 Err(ProcessError::Failed(FailedAttempt { info, failure })) => {
                     let needs_upgrade = failure.needs_upgrade();
+                    let is_deferred =
+                        defers && park_state_after(&failure, 1, &instance.config).reason == ParkReason::Failing;
                     match failure {
                         Failure::Decode(error) if stop_on.undecodable && !needs_upgrade => {
                             return Ok(ReplayOutcome::Undecodable(error));
                         }
-                        Failure::Handler(error) if stop_on.failed => return Ok(ReplayOutcome::Failed(error)),
+                        Failure::Handler(error) if stop_on.failed && !is_deferred => {
+                            return Ok(ReplayOutcome::Failed(error));
+                        }
                         failure => prior = PriorAttempt::Failed(FailedAttempt { info, failure }),
                     }
                 }
@@ -155,12 +162,53 @@ impl ReplayConsumer {
             Outcome::Parked { error: Some(error), .. } if stop_on.failed && error == inbox::PROCEDURE_COMMITTED => {
                 ReplayOutcome::Failed(error.into())
             }
+            Outcome::Parked { reason: ParkReason::Failing, .. } if defers => ReplayOutcome::Accepted,
             Outcome::Parked { is_failure: true, error, .. } => ReplayOutcome::Parked(error.unwrap_or_default()),
+            Outcome::Applied { .. } | Outcome::Ignored { .. } => ReplayOutcome::Applied,
             Outcome::Stale => ReplayOutcome::Stale,
             Outcome::MissingPredecessor(sequence) => ReplayOutcome::MissingPredecessor(sequence),
             Outcome::Superseded => ReplayOutcome::Superseded,
             _ => ReplayOutcome::Accepted,
         })
+    }
+
+    /// Retries the history that a rebuild has parked, for as long as any of it succeeds. Returns the events that still
+    /// fail, without their payloads. A failure here does not count as an attempt.
+    pub(crate) async fn retry_parked(&self, id: Uuid, accept_gaps: bool) -> Result<Vec<(Envelope, BoxError)>, Halt> {
+        let instance = self.processor.instance();
+        let (parked, pool) = (&instance.store.parked, &ConnectionRef::pool(&instance.db));
+        let origin = DeliveryOrigin::Rebuild { id, accept_gaps, is_retry: true };
+        loop {
+            let (mut failures, mut has_progress, mut key) = (Vec::new(), false, String::new());
+            while let Some(next) = with_retry(instance, || parked.next_key(&instance.db, &key)).await? {
+                key = next;
+                while let Some(head) = with_retry(instance, || parked.first_unprocessed(pool, &key)).await? {
+                    let (Some(ParkReason::Failing | ParkReason::BehindParked), Ok(mut event)) =
+                        (head.reason, head.envelope)
+                    else {
+                        break;
+                    };
+                    let stop_on = StopOn { undecodable: true, failed: true };
+                    let error: BoxError = match Box::pin(self.deliver(event.clone(), origin, stop_on)).await? {
+                        ReplayOutcome::Failed(error) => error,
+                        ReplayOutcome::Undecodable(error) => error.into(),
+                        // Releasing the lock reports the takeover.
+                        ReplayOutcome::Superseded => return Ok(Vec::new()),
+                        ReplayOutcome::Applied => {
+                            has_progress = true;
+                            continue;
+                        }
+                        _ => break,
+                    };
+                    event.payload = serde_json::Value::Null;
+                    failures.push((event, error));
+                    break;
+                }
+            }
+            if failures.is_empty() || !has_progress {
+                return Ok(failures);
+            }
+        }
     }
 
     /// Applies one event as if it came from a source, but returns a failure instead of recording it.

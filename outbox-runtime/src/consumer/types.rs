@@ -20,6 +20,26 @@ pub(super) fn key_of(event: &Envelope) -> AggregateKey {
     event.context.ordering_key().to_string()
 }
 
+/// Returns whether this copy of an event is history, as opposed to a live delivery or a redelivery.
+pub(super) fn is_history(event: &Envelope) -> bool {
+    event.context.headers.contains_key(REPLAY_HEADER)
+}
+
+/// What a copy of an event has to do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Run the effects, handlers and sagas.
+    Live,
+    /// Run the handlers, and withhold the events that they emit until the live delivery.
+    History,
+    /// Run the handlers, and discard the events that they emit, because the live delivery has stored them.
+    Repeat,
+    /// Run the effects and sagas, and store the events that were withheld. History has run the handlers.
+    Completion,
+    /// Nothing.
+    Duplicate,
+}
+
 /// The work of one transaction.
 #[derive(Debug)]
 pub(super) enum WorkItem {
@@ -46,10 +66,12 @@ pub(crate) enum DeliveryOrigin {
     Redelivery {
         accept_gaps: bool,
     },
-    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped.
+    /// A rebuild. With `accept_gaps`, events that are missing from the log are skipped. With `is_retry`, the event
+    /// comes from the parked events instead of the log.
     Rebuild {
         id: Uuid,
         accept_gaps: bool,
+        is_retry: bool,
     },
 }
 

@@ -28,6 +28,6 @@ pub(crate) use transaction::{
     locks::Locks,
     session::Session,
     spawn_on_drop::SpawnOnDrop,
-    tx::Scope,
+    tx::{HistoryScope, Scope},
 };
 pub use transaction::{connection::ConnectionRef, tx::Tx};

@@ -48,8 +48,12 @@ pub const MAX_EVENT_TYPE: usize = 128;
 /// The maximum length of an aggregate ID (the encoded primary key), in characters.
 pub const MAX_AGGREGATE_ID: usize = 255;
 
-/// The header that carries the replay ID on replayed events.
+/// The header that marks an event as history, which runs no external effects and emits no events. Its value is the ID
+/// of the replay.
 pub const REPLAY_HEADER: &str = "outbox-replay";
+
+/// The header with the replay ID on events that are published again to replace lost messages. They are not history.
+pub const REDELIVERY_HEADER: &str = "outbox-redelivery";
 
 /// The header on events from a router that may send the events of one aggregate to different destinations.
 pub(crate) const SPLIT_HEADER: &str = "outbox-split";
@@ -207,7 +211,7 @@ impl Envelope {
     /// replay as a duplicate of the original.
     pub fn deduplication_id(&self) -> String {
         let id = self.context.event_id;
-        match self.context.headers.get(REPLAY_HEADER) {
+        match self.context.headers.get(REPLAY_HEADER).or_else(|| self.context.headers.get(REDELIVERY_HEADER)) {
             Some(replay) => format!("{id}:{replay}"),
             None => id.to_string(),
         }

@@ -51,14 +51,24 @@ pub struct Replay<T> {
 }
 
 impl<P: Publisher> Replay<P> {
-    /// Creates a replay that publishes the selected events, each with a [`REPLAY_HEADER`](crate::event::REPLAY_HEADER).
-    pub fn to_publisher(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
+    /// Creates a replay that publishes the selected events as [history](crate::Delivery::is_replay), for example to
+    /// backfill a new topic. Each event has a [`REPLAY_HEADER`](crate::event::REPLAY_HEADER).
+    pub fn publish_history(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
         Self::new(db, StartMode::New(selection), |_| publisher)
+    }
+
+    /// Creates a replay that publishes the selected events in place of messages that were lost. Each event has a
+    /// [`REDELIVERY_HEADER`](crate::event::REDELIVERY_HEADER).
+    ///
+    /// Consumers treat them like live deliveries: every subscriber runs the external effects of each event that it has
+    /// not received live before. Select no more than what was lost.
+    pub fn publish_redelivery(db: DatabaseConnection, selection: Selection, publisher: P) -> Self {
+        Self::new(db, StartMode::New(Selection(ReplaySpec { is_redelivery: true, ..selection.0 })), |_| publisher)
     }
 
     /// Resumes a replay that was stopped or failed. After a crash, its [lease](Self::lease) must expire first.
     ///
-    /// Only the selection and progress are restored. Set all other options again.
+    /// Only the selection, the progress and whether it is history are restored. Set all other options again.
     ///
     /// Cleanup retains events only for running replays. Events deleted in the meantime are [gaps](Self::gaps).
     pub fn resume(db: DatabaseConnection, replay_id: Uuid, publisher: P) -> Self {
@@ -89,7 +99,8 @@ impl Replay<Redelivery> {
     /// `db` is the database of the log, which may differ from the consumer's. Other instances of the consumer can keep
     /// running. Events are processed like normal deliveries:
     ///
-    /// - Events already in the inbox are ignored as duplicates.
+    /// - Events already in the inbox are ignored as duplicates. If an ordered consumer has only applied one as
+    ///   [history](crate::Delivery::is_replay), its effects run and the events that its handlers emitted are stored.
     /// - Missed events are applied in sequence order, including their external effects.
     ///   [`Delivery::is_replay`](crate::Delivery::is_replay) returns `false`.
     /// - An event whose predecessor is missing is parked. An aggregate that is new to the consumer must start at
@@ -157,12 +168,15 @@ where
     /// If the rebuild is stopped or fails, the state remains incomplete and live events remain parked until the
     /// rebuild is [resumed](Replay::resume_rebuild) or [replaced](Replay::replaces).
     ///
-    /// # External effects
+    /// # History
     ///
-    /// Events that the consumer had already applied, or that predate it, carry a
-    /// [`REPLAY_HEADER`](crate::event::REPLAY_HEADER). Handlers should check
-    /// [`Delivery::is_replay`](crate::Delivery::is_replay) and skip effects outside the database. The rebuild does not
-    /// add the header to events that were parked or still in transit.
+    /// A rebuild applies events as [history](crate::Delivery::is_replay), so it runs no effects and stores no emitted
+    /// events. If an event's first live delivery is parked, the rebuild leaves it, and the rest of its aggregate, to
+    /// the running consumer.
+    ///
+    /// Aggregates are not applied in their original order. An event whose handler fails is therefore parked and retried
+    /// after the others, unless the consumer would quarantine it at once. Only if it still fails does
+    /// [`on_rejected`](Replay::on_rejected) apply.
     #[doc(alias("projection", "read model"))]
     pub fn rebuild(db: DatabaseConnection, selection: Selection, consumer: ConsumerBuilder, reset: R) -> Self {
         Self::for_consumer(db, StartMode::New(selection), |shutdown| Rebuild::new(consumer, reset, shutdown))
@@ -224,7 +238,7 @@ impl<T: ReplayTarget> Replay<T> {
     /// Sets the policy for events that the publisher rejects or a handler fails on. Defaults to [`OnBadEvent::Stop`].
     ///
     /// With [`OnBadEvent::Continue`], a consumer parks the event like any failed delivery, which blocks later events
-    /// of its aggregate. During a rebuild, retries wait until the rebuild has completed.
+    /// of its aggregate. A running consumer retries it once any rebuild has completed.
     pub fn on_rejected(mut self, policy: OnBadEvent) -> Self {
         self.config.on_rejected = policy;
         self

@@ -1,6 +1,7 @@
 //! Replays events from the log to a publisher or a consumer, with their original IDs and sequence numbers.
 //!
-//! - [`Replay::to_publisher`] publishes events again, for example to backfill a new topic.
+//! - [`Replay::publish_history`] publishes events as history, for example to backfill a new topic.
+//! - [`Replay::publish_redelivery`] publishes events that a broker has lost.
 //! - [`Replay::redeliver`] delivers the events that a consumer has missed.
 //! - [`Replay::rebuild`] clears a consumer's state and reapplies the log.
 //!
@@ -11,7 +12,7 @@
 //! };
 //!
 //! async fn backfill(db: sea_orm::DatabaseConnection, topic: impl Publisher) -> Result<u64, ReplayError> {
-//!     let replay = Replay::to_publisher(db, Selection::of("order"), topic).rate(500);
+//!     let replay = Replay::publish_history(db, Selection::of("order"), topic).rate(500);
 //!     println!("starting replay {}", replay.id());
 //!     Ok(replay.run().await?.sent)
 //! }

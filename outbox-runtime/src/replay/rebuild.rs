@@ -16,7 +16,7 @@ use crate::{
         ReplayConsumer, ReplayOutcome, StopOn, into_boxed,
     },
     db::Tx,
-    event::Envelope,
+    event::{BoxError, Envelope},
 };
 
 /// A replay target that delivers missed events to a consumer. See [`Replay::redeliver`](super::Replay::redeliver).
@@ -45,11 +45,6 @@ impl Receive for Redelivery {
         Some(format!("redelivery to {}", self.0.as_ref().map_or("", ReplayConsumer::name)))
     }
 
-    /// Missed events are new to the consumer, so their external effects must run.
-    fn needs_replay_header(&self) -> bool {
-        false
-    }
-
     fn unsupported_filter(&self, _: &Selection) -> Option<&'static str> {
         None
     }
@@ -67,6 +62,10 @@ impl Receive for Redelivery {
         receive(&self.0, event, DeliveryOrigin::Redelivery { accept_gaps: options.accept_gaps }, options).await
     }
 
+    async fn retry_deferred(&self, _: ReceiveOptions) -> Result<Vec<(Envelope, BoxError)>, Interrupt> {
+        Ok(Vec::new())
+    }
+
     async fn end(&self, _: Uuid) -> Result<(), Interrupt> {
         Ok(())
     }
@@ -78,11 +77,6 @@ where
 {
     fn name(&self) -> Option<String> {
         Some(format!("rebuild of {}", self.consumer.as_ref().map_or("", ReplayConsumer::name)))
-    }
-
-    /// The consumer adds the header itself, depending on whether it had applied the event.
-    fn needs_replay_header(&self) -> bool {
-        false
     }
 
     fn unsupported_filter(&self, selection: &Selection) -> Option<&'static str> {
@@ -126,8 +120,12 @@ where
     }
 
     async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt> {
-        let origin = DeliveryOrigin::Rebuild { id: options.id, accept_gaps: options.accept_gaps };
+        let origin = DeliveryOrigin::Rebuild { id: options.id, accept_gaps: options.accept_gaps, is_retry: false };
         receive(&self.consumer, event, origin, options).await
+    }
+
+    async fn retry_deferred(&self, options: ReceiveOptions) -> Result<Vec<(Envelope, BoxError)>, Interrupt> {
+        Ok(Box::pin(validated(&self.consumer)?.retry_parked(options.id, options.accept_gaps)).await?)
     }
 
     async fn end(&self, id: Uuid) -> Result<(), Interrupt> {
@@ -148,7 +146,7 @@ async fn receive(
 ) -> Result<Receipt, Interrupt> {
     let stop_on = StopOn { undecodable: options.stop_on_undecodable, failed: options.stop_on_failure };
     Ok(match validated(consumer)?.deliver(event.clone(), origin, stop_on).await? {
-        ReplayOutcome::Accepted => Receipt::Accepted,
+        ReplayOutcome::Applied | ReplayOutcome::Accepted => Receipt::Accepted,
         ReplayOutcome::Parked(error) => Receipt::Parked(error),
         ReplayOutcome::Stale => Receipt::Stale,
         ReplayOutcome::MissingPredecessor(sequence) => Receipt::Gap(sequence),

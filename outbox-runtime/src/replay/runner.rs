@@ -91,6 +91,7 @@ impl<T: ReplayTarget> Runner<T> {
             self.start_next_pass().await?;
         }
         self.drain_deferred().await?;
+        self.sender.retry_deferred(&self.target, &mut self.lease).await?;
         self.lease.renew_during(self.target.end(id)).await
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::{
     config::{Gaps, OnBadEvent, ReplayConfig},
@@ -14,7 +15,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    event::{self, DecodeError, Envelope, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError},
+    event::{self, DecodeError, Envelope, REDELIVERY_HEADER, REPLAY_HEADER, SKIPPED_EVENT, UpcasterError},
     store::outbox::replays::LogRow,
     telemetry,
     transport::PublishError,
@@ -64,16 +65,13 @@ impl EventSender {
             self.on_undecodable(lease, report.clone(), &error)?;
             is_reported = true;
         }
-        if target.needs_replay_header() {
-            event.context.headers.insert(REPLAY_HEADER.to_owned(), id.to_string());
+        // A consumer knows from its target whether an event is history.
+        let spec = &lease.checkpoint().spec;
+        if spec.target.is_none() {
+            let header = if spec.is_redelivery { REDELIVERY_HEADER } else { REPLAY_HEADER };
+            event.context.headers.insert(header.to_owned(), id.to_string());
         }
-        let options = ReceiveOptions {
-            id,
-            stop_on_undecodable: self.config.on_undecodable == OnBadEvent::Stop,
-            stop_on_failure: self.config.on_rejected == OnBadEvent::Stop,
-            accept_gaps: self.config.gaps == Gaps::Accept,
-            publish_timeout: self.config.publish_timeout,
-        };
+        let options = self.options(id);
         let mut backoff = Backoff::new(self.config.initial_backoff, self.config.max_backoff);
         let mut send_at = self.rate_limiter.reserve(Instant::now());
         let mut rejections = 0;
@@ -131,6 +129,43 @@ impl EventSender {
             lease.report_progress();
         }
         Ok(())
+    }
+
+    /// Lets the target retry the events that it has put aside, and applies the policy to those that still fail.
+    pub(super) async fn retry_deferred<T: ReplayTarget>(
+        &mut self,
+        target: &T,
+        lease: &mut ReplayLease,
+    ) -> Result<(), Interrupt> {
+        let options = self.options(lease.checkpoint().id);
+        for (event, source) in lease.renew_during(target.retry_deferred(options)).await? {
+            let report = ReportedEvent {
+                event_id: event.context.event_id,
+                aggregate_type: event.context.aggregate_type,
+                aggregate_id: event.context.aggregate_id,
+                aggregate_sequence: event.context.aggregate_sequence,
+                event_type: event.event_type,
+                schema_version: event.schema_version.into(),
+                path: None,
+                problem: telemetry::chain(&*source),
+            };
+            if options.stop_on_failure {
+                return Err(ReplayError::Failed { event: Box::new(report), source }.into());
+            }
+            lease.checkpoint_mut().rejected += 1;
+            self.report_bad_event(lease, report);
+        }
+        Ok(())
+    }
+
+    fn options(&self, id: Uuid) -> ReceiveOptions {
+        ReceiveOptions {
+            id,
+            stop_on_undecodable: self.config.on_undecodable == OnBadEvent::Stop,
+            stop_on_failure: self.config.on_rejected == OnBadEvent::Stop,
+            accept_gaps: self.config.gaps == Gaps::Accept,
+            publish_timeout: self.config.publish_timeout,
+        }
     }
 
     fn on_undecodable(

@@ -72,9 +72,6 @@ pub trait Receive {
     /// Returns the name that is stored with the replay and must match on resume, or `None` for a publisher.
     fn name(&self) -> Option<String>;
 
-    /// Returns whether the replay adds `REPLAY_HEADER` to every event.
-    fn needs_replay_header(&self) -> bool;
-
     /// Returns the name of a filter in `selection` that this target does not support.
     fn unsupported_filter(&self, selection: &Selection) -> Option<&'static str>;
 
@@ -84,6 +81,9 @@ pub trait Receive {
     /// Delivers one event.
     async fn receive(&self, event: &Envelope, options: ReceiveOptions) -> Result<Receipt, Interrupt>;
 
+    /// Retries the events that the target has put aside, after the last event. Returns those that still fail.
+    async fn retry_deferred(&self, options: ReceiveOptions) -> Result<Vec<(Envelope, BoxError)>, Interrupt>;
+
     /// Completes the replay after its last event. Not called if the run is stopped or fails.
     async fn end(&self, id: Uuid) -> Result<(), Interrupt>;
 }
@@ -91,10 +91,6 @@ pub trait Receive {
 impl<P: Publisher> Receive for P {
     fn name(&self) -> Option<String> {
         None
-    }
-
-    fn needs_replay_header(&self) -> bool {
-        true
     }
 
     fn unsupported_filter(&self, _: &Selection) -> Option<&'static str> {
@@ -116,6 +112,10 @@ impl<P: Publisher> Receive for P {
             }
             Err(error) => Receipt::Rejected(error),
         })
+    }
+
+    async fn retry_deferred(&self, _: ReceiveOptions) -> Result<Vec<(Envelope, BoxError)>, Interrupt> {
+        Ok(Vec::new())
     }
 
     async fn end(&self, _: Uuid) -> Result<(), Interrupt> {

@@ -185,7 +185,7 @@ async fn repair_inbox(fixture: &RoleFixture, db: &DatabaseConnection) {
 async fn run_replays(fixture: &RoleFixture, operator: &Client) {
     let (owner, db) = (&fixture.db, &operator.db);
     save_orders(owner, 1, 3).await;
-    let replay = tokio::spawn(Replay::to_publisher(db.clone(), Selection::of("order"), Recorder::new()).run());
+    let replay = tokio::spawn(Replay::publish_history(db.clone(), Selection::of("order"), Recorder::new()).run());
     owner.until("SELECT count(*) FROM outbox_replay_deferred", 1).await;
     let relay = fast_relay(&owner.conn, Recorder::new()).start().await.unwrap();
     assert_eq!(within(replay).await.unwrap().unwrap().sent, 78);

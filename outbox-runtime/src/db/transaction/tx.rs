@@ -20,6 +20,7 @@ use sea_orm::{
     Statement, TransactionError, TransactionOptions, TransactionSession, TransactionTrait,
 };
 use tokio::sync::mpsc;
+use uuid::Uuid;
 
 use super::{
     connection::ConnectionRef,
@@ -102,6 +103,13 @@ impl Scope {
     }
 }
 
+/// The event that a transaction applies as history. Events that are saved in the transaction are not stored.
+#[derive(Clone, Debug)]
+pub(crate) struct HistoryScope {
+    pub(crate) consumer: Arc<str>,
+    pub(crate) event_id: Uuid,
+}
+
 /// The state of one transaction or savepoint.
 #[derive(Debug, Default)]
 struct State {
@@ -119,6 +127,8 @@ struct State {
     unfinished_saves: AtomicUsize,
     open_savepoints: AtomicUsize,
     on_commit: OnceLock<fn()>,
+    /// Inherited by savepoints.
+    history: OnceLock<HistoryScope>,
     /// The number of [`Locks`] that the transaction held when this savepoint was created.
     inherited_locks: usize,
 }
@@ -256,6 +266,15 @@ impl Tx {
     /// A savepoint passes its callback to the parent when released and discards it when rolled back.
     pub(crate) fn on_commit(&self, callback: fn()) {
         let _ = self.state.on_commit.set(callback);
+    }
+
+    /// Makes saves in this transaction and its later savepoints withhold their events.
+    pub(crate) fn enter_history(&self, scope: HistoryScope) {
+        let _ = self.state.history.set(scope);
+    }
+
+    pub(crate) fn history(&self) -> Option<&HistoryScope> {
+        self.state.history.get()
     }
 
     pub(crate) fn has_commit_callback(&self) -> bool {
@@ -456,6 +475,7 @@ impl Tx {
         self.state.open_savepoints.fetch_add(1, Ordering::AcqRel);
         let state = Arc::new(State {
             streaming: Arc::clone(&self.state.streaming),
+            history: self.state.history.clone(),
             inherited_locks: self.locks.len(),
             ..State::default()
         });

@@ -1,4 +1,4 @@
-//! Deletes a consumer's expired inbox rows, together with their recorded effects.
+//! Deletes a consumer's expired inbox rows, together with their recorded effects and withheld events.
 //!
 //! In every statement `$1` is the consumer, which also names the cleanup task, and `$2` the retention in milliseconds.
 
@@ -10,6 +10,9 @@ use super::{
     scan::{Cursor, ExpiredBatch, event_ids},
 };
 use crate::db::{Dialect, StoreError, TxError, autocommit, begin, dialect::mysql, read_committed};
+
+/// The tables whose rows expire with their event's inbox row.
+const DEPENDENT_TABLES: [&str; 2] = ["consumer_effects", "consumer_history"];
 
 const NOT_PARKED: &str =
     "NOT EXISTS (SELECT 1 FROM consumer_parked q WHERE q.consumer_name = $1 AND q.event_id = e.event_id)";
@@ -75,12 +78,14 @@ pub(crate) async fn delete(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[U
     );
     let [consumer, owner, fence] = lease.values();
     let values: [Value; 5] = [consumer, retention_ms.into(), dialect.uuids(ids), owner, fence];
-    // Delete effects first: after a crash between the statements, they could not be found without their inbox row.
-    let sql = format!(
-        "DELETE FROM consumer_effects
-         WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM processed_events e WHERE {deletable})"
-    );
-    autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    // After a crash between the statements, these rows could not be found without their inbox row.
+    for table in DEPENDENT_TABLES {
+        let sql = format!(
+            "DELETE FROM {table}
+             WHERE consumer_name = $1 AND event_id IN (SELECT e.event_id FROM processed_events e WHERE {deletable})"
+        );
+        autocommit::execute(db, &dialect.statement(sql, values.clone())).await?;
+    }
     let sql = format!("DELETE FROM processed_events AS e WHERE {deletable}");
     autocommit::execute(db, &dialect.statement(sql, values)).await
 }
@@ -101,11 +106,17 @@ async fn delete_mysql(lease: &CleanupLease<'_>, retention_ms: i64, ids: &[Uuid])
         );
         let confirmed = event_ids(dialect, &tx.query_all_raw(statement(sql, ids)).await?)?;
         if !confirmed.is_empty() {
-            let sql = format!(
-                "DELETE f FROM {keys} j STRAIGHT_JOIN consumer_effects f FORCE INDEX (PRIMARY)
-                   ON f.consumer_name = $1 AND f.event_id = j.event_id"
-            );
-            tx.execute_raw(statement(sql, &confirmed)).await?;
+            for table in DEPENDENT_TABLES {
+                // The second join skips events whose rows a rebuild has cleared or replaced since the read.
+                let sql = format!(
+                    "DELETE f FROM {keys} j STRAIGHT_JOIN {table} f FORCE INDEX (PRIMARY)
+                       ON f.consumer_name = $1 AND f.event_id = j.event_id
+                     STRAIGHT_JOIN processed_events e FORCE INDEX (PRIMARY)
+                       ON e.consumer_name = $1 AND e.event_id = j.event_id
+                     WHERE e.processed_at < {cutoff}"
+                );
+                tx.execute_raw(statement(sql, &confirmed)).await?;
+            }
             // Check the age again: a rebuild may have replaced the row since the read.
             let sql = format!(
                 "DELETE e FROM {keys} j STRAIGHT_JOIN processed_events e FORCE INDEX (PRIMARY)

@@ -8,6 +8,7 @@
 pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
+pub(crate) mod history;
 mod parked;
 mod positions;
 mod processed;
@@ -22,8 +23,8 @@ use sea_orm::DatabaseConnection;
 use uuid::Uuid;
 
 use self::{
-    batch::Batches, effects::EffectJournal, parked::ParkedEvents, positions::Positions, processed::ProcessedEvents,
-    rebuild::RebuildLock, scope::ConsumerScope,
+    batch::Batches, effects::EffectJournal, history::History, parked::ParkedEvents, positions::Positions,
+    processed::ProcessedEvents, rebuild::RebuildLock, scope::ConsumerScope,
 };
 pub(crate) use self::{
     parked::{ParkReason, ParkState, ParkedEntry, RetryOrder},
@@ -37,6 +38,7 @@ use crate::db::StoreError;
 pub(crate) struct Inbox {
     pub(crate) positions: Positions,
     pub(crate) processed: ProcessedEvents,
+    pub(crate) history: History,
     pub(crate) parked: ParkedEvents,
     pub(crate) batches: Batches,
     pub(crate) rebuild_lock: RebuildLock,
@@ -54,6 +56,7 @@ impl Inbox {
         Ok(Self {
             positions: Positions::new(scope.clone()),
             processed: ProcessedEvents::new(scope.clone()),
+            history: History::new(scope.clone()),
             parked: ParkedEvents::new(scope.clone(), order),
             batches: Batches::new(scope.clone()),
             rebuild_lock: RebuildLock::new(scope.clone()),

@@ -168,6 +168,13 @@ impl ParkedEvents {
         Ok(tx.execute_raw(self.scope.event_statement(sql, event_id, state.values())).await?.rows_affected() == 1)
     }
 
+    /// Replaces the envelope of a parked event and keeps its retry state.
+    pub(crate) async fn set_envelope(&self, tx: &impl ConnectionTrait, event: &Envelope) -> Result<(), DbErr> {
+        let sql = "UPDATE consumer_parked SET envelope = $3 WHERE consumer_name = $1 AND event_id = $2";
+        let statement = self.scope.event_statement(sql, event.context.event_id, [envelope::encode(event)?.into()]);
+        tx.execute_raw(statement).await.map(drop)
+    }
+
     /// Returns `false` if the event was not parked.
     pub(crate) async fn remove(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<bool, DbErr> {
         let sql = "DELETE FROM consumer_parked WHERE consumer_name = $1 AND event_id = $2";
@@ -188,6 +195,31 @@ impl ParkedEvents {
         let parked = parked_for(self.scope.dialect(), "$2");
         let sql = self.select_entry(&format!("{parked} ORDER BY aggregate_sequence, event_id LIMIT 1"));
         self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+    }
+
+    /// Like [`head`](Self::head), but ignores copies of processed events.
+    pub(crate) async fn first_unprocessed(
+        &self,
+        tx: &impl ConnectionTrait,
+        key: &str,
+    ) -> Result<Option<ParkedEntry>, StoreError> {
+        let parked = parked_for(self.scope.dialect(), "$2");
+        let sql = self.select_entry(&format!(
+            "{parked} AND (SELECT 1 FROM processed_events e WHERE e.consumer_name = $1 AND e.event_id = q.event_id) IS NULL
+             ORDER BY aggregate_sequence, event_id LIMIT 1"
+        ));
+        self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
+    }
+
+    /// Returns the lowest ordering key after `after` that has a parked event.
+    pub(crate) async fn next_key(&self, db: &DatabaseConnection, after: &str) -> Result<Option<String>, StoreError> {
+        let collation = if self.scope.dialect() == Dialect::Postgres { r#" COLLATE "C""# } else { "" };
+        let sql = format!(
+            "SELECT ordering_key FROM consumer_parked
+             WHERE consumer_name = $1{collation} AND ordering_key > $2 ORDER BY ordering_key LIMIT 1"
+        );
+        let row = autocommit::query_one(db, &self.scope.key_statement(sql, after, [])).await?;
+        Ok(row.map(|row| row.try_get::<String>("", "ordering_key")).transpose()?)
     }
 
     /// Returns the aggregate's parked event that has been due the longest, regardless of its sequence.

@@ -11,12 +11,12 @@
 //!
 //! A rebuild is identified by its replay ID, which these tables store as text on all databases.
 
-use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr, FromQueryResult};
+use sea_orm::{ConnectionTrait, DatabaseConnection, DbErr};
 use uuid::Uuid;
 
 use super::{
     envelope,
-    scope::{ConsumerScope, after_name, parked_for, parse_key},
+    scope::{ConsumerScope, after_name, parse_key},
 };
 use crate::{
     db::{Dialect, StoreError, Tx, autocommit},
@@ -52,45 +52,13 @@ pub(crate) enum SharedLock {
     Missing,
 }
 
-/// An event's status from before the rebuild.
+/// What a consumer had recorded about an event before the rebuild.
 #[derive(Clone, Debug)]
-pub(crate) struct EventHistory {
-    /// Whether the consumer had applied the event, or `None` if the event predates all events it had processed.
-    pub(crate) was_applied: Option<bool>,
-    /// Whether the sequence exceeds the aggregate's former position, or there was no position.
-    pub(crate) is_past_former_position: bool,
+pub(crate) struct FormerState {
+    /// The position of the event's aggregate.
+    pub(crate) position: i64,
     /// The envelope that the latest repair substituted for the event.
     pub(crate) replacement: Option<Envelope>,
-}
-
-#[derive(FromQueryResult)]
-struct HistoryRow {
-    first_event: Option<String>,
-    former_position: Option<i64>,
-    replacement: Option<serde_json::Value>,
-    parked_before_rebuild: bool,
-}
-
-impl HistoryRow {
-    fn into_history(self, sequence: i64, event_id: Uuid) -> Result<EventHistory, StoreError> {
-        let was_applied = if self.parked_before_rebuild {
-            // The position is no proof here: the event may have been overtaken, or may share its sequence with another.
-            Some(false)
-        } else if let Some(position) = self.former_position {
-            Some(sequence <= position)
-        } else {
-            // The aggregate was unknown. IDs increase over time, so an event newer than the first processed one was
-            // still in transit.
-            let first_event = self.first_event.and_then(|id| id.parse::<Uuid>().ok());
-            first_event.is_some_and(|first| event_id > first).then_some(false)
-        };
-        let replacement = self.replacement.map(envelope::decode).transpose();
-        Ok(EventHistory {
-            was_applied,
-            is_past_former_position: self.former_position.is_none_or(|position| sequence > position),
-            replacement: replacement.map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })?,
-        })
-    }
 }
 
 /// The rebuild lock of one consumer.
@@ -134,25 +102,22 @@ impl RebuildLock {
         Ok(SharedLock::Missing)
     }
 
-    /// Shares the lock, which prevents a takeover until the transaction ends, and returns the event's history.
+    /// Shares the lock, which prevents a takeover until the transaction ends, and returns the event's former state.
     /// Returns `None` if `rebuild` no longer owns the lock.
     pub(crate) async fn share_as_owner(
         &self,
         tx: &impl ConnectionTrait,
         rebuild: Uuid,
         key: &str,
-        sequence: i64,
         event_id: Uuid,
-    ) -> Result<Option<EventHistory>, StoreError> {
+    ) -> Result<Option<FormerState>, StoreError> {
         let sql = self.select_shared(
-            "locked_by, first_event,
+            "locked_by,
              (SELECT f.last_sequence FROM consumer_former_positions f
               WHERE f.consumer_name = $1 AND f.ordering_key = $2) AS former_position,
              (SELECT r.replacement FROM consumer_repairs r
               WHERE r.consumer_name = $1 AND r.event_id = $3 AND r.replacement IS NOT NULL
-              ORDER BY r.repair_id DESC LIMIT 1) AS replacement,
-             EXISTS (SELECT 1 FROM consumer_parked p
-               WHERE p.consumer_name = $1 AND p.event_id = $3 AND p.parked_before_rebuild) AS parked_before_rebuild",
+              ORDER BY r.repair_id DESC LIMIT 1) AS replacement",
             "consumer_name = $1",
         );
         let statement = self.scope.key_statement(sql, key, [self.scope.dialect().uuid(event_id)]);
@@ -160,29 +125,13 @@ impl RebuildLock {
         if row.try_get::<Option<String>>("", "locked_by")? != Some(rebuild.to_string()) {
             return Ok(None);
         }
-        HistoryRow::from_query_result(&row, "")?.into_history(sequence, event_id).map(Some)
-    }
-
-    /// Records that the rebuild applies `sequence` for the first time, so that a rebuild that takes over does not
-    /// repeat its external effects.
-    pub(crate) async fn set_former_position(
-        &self,
-        tx: &impl ConnectionTrait,
-        key: &str,
-        sequence: i64,
-    ) -> Result<(), DbErr> {
-        let sql = "DELETE FROM consumer_former_positions
-                   WHERE consumer_name = $1 AND ordering_key = $2";
-        tx.execute_raw(self.scope.key_statement(sql, key, [])).await?;
-        let sql = "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
-                   VALUES ($1, $2, $3)";
-        tx.execute_raw(self.scope.key_statement(sql, key, [sequence.into()])).await.map(drop)
-    }
-
-    /// Records that an event parked by the rebuild has never been applied, in case another rebuild takes over.
-    pub(crate) async fn mark_unapplied(&self, tx: &impl ConnectionTrait, event_id: Uuid) -> Result<(), DbErr> {
-        let sql = "UPDATE consumer_parked SET parked_before_rebuild = TRUE WHERE consumer_name = $1 AND event_id = $2";
-        tx.execute_raw(self.scope.event_statement(sql, event_id, [])).await.map(drop)
+        let replacement = row.try_get::<Option<serde_json::Value>>("", "replacement")?.map(envelope::decode);
+        Ok(Some(FormerState {
+            position: row.try_get::<Option<i64>>("", "former_position")?.unwrap_or(0),
+            replacement: replacement
+                .transpose()
+                .map_err(|found| StoreError::Corrupt { table: "consumer_repairs", found })?,
+        }))
     }
 
     /// Returns the rebuild that has requested the lock. The request remains until the lock is released.
@@ -288,42 +237,22 @@ impl RebuildLock {
         self.execute(tx, &sql).await
     }
 
-    /// Saves the data for [`EventHistory`].
+    /// Marks the events that have had their live delivery, and saves the positions for those whose rows have expired.
     ///
-    /// Changes nothing during a takeover: the inbox is then half rebuilt, and the data saved earlier still applies.
+    /// A takeover keeps the positions saved earlier, because the current ones are half rebuilt.
     async fn save_progress(&self, tx: &Tx) -> Result<(), DbErr> {
-        let text = if self.scope.dialect() == Dialect::MySql { "char" } else { "text" };
-        let parked = parked_for(self.scope.dialect(), "p.ordering_key");
         let statements = [
             format!("DELETE FROM consumer_former_positions WHERE consumer_name = $1 AND {IS_UNLOCKED}"),
-            // An aggregate whose first event never arrived counts as unknown. That event may predate the consumer, in
-            // which case its external effects must not run.
             format!(
                 "INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
-                 SELECT consumer_name, ordering_key, last_sequence FROM consumer_positions p
-                 WHERE consumer_name = $1 AND {IS_UNLOCKED} AND (last_sequence > 0
-                   OR EXISTS (SELECT 1 FROM consumer_parked q WHERE {parked} AND q.aggregate_sequence = 1))"
+                 SELECT consumer_name, ordering_key, last_sequence FROM consumer_positions
+                 WHERE consumer_name = $1 AND {IS_UNLOCKED} AND last_sequence > 0"
             ),
-            format!(
-                "UPDATE consumer_rebuild_locks SET first_event = (
-                   SELECT CAST(e.event_id AS {text}) FROM processed_events e
-                   WHERE e.consumer_name = $1 ORDER BY e.event_id LIMIT 1)
-                 WHERE locked_by IS NULL AND consumer_name = $1"
-            ),
-            // Parked duplicates of applied events are excluded. Cleanup may have deleted the original's row, so a
-            // sequence conflict also counts as a duplicate if it is older than all processed events and was parked
-            // after at least one of them was processed.
-            format!(
-                "UPDATE consumer_parked SET parked_before_rebuild = TRUE
-                 WHERE consumer_name = $1 AND {IS_UNLOCKED}
-                   AND NOT EXISTS (SELECT 1 FROM processed_events e
-                     WHERE e.consumer_name = $1 AND e.event_id = consumer_parked.event_id)
-                   AND (reason <> 'sequence_conflict'
-                     OR EXISTS (SELECT 1 FROM processed_events e
-                       WHERE e.consumer_name = $1 AND e.event_id < consumer_parked.event_id)
-                     OR NOT EXISTS (SELECT 1 FROM processed_events e
-                       WHERE e.consumer_name = $1 AND e.processed_at <= consumer_parked.since))"
-            ),
+            "INSERT INTO consumer_history (consumer_name, event_id)
+             SELECT consumer_name, event_id FROM processed_events e
+             WHERE consumer_name = $1
+               AND (SELECT 1 FROM consumer_history h WHERE h.consumer_name = $1 AND h.event_id = e.event_id) IS NULL"
+                .to_owned(),
         ];
         for sql in statements {
             self.execute(tx, &sql).await?;
@@ -336,6 +265,13 @@ impl RebuildLock {
         let sql = "UPDATE consumer_rebuild_locks SET locked_by = NULL, last_rebuild = $2 WHERE consumer_name = $1";
         tx.execute_raw(self.scope.statement(sql, [rebuild.to_string().into()])).await?;
         self.execute(tx, "DELETE FROM consumer_former_positions WHERE consumer_name = $1").await?;
+        // From now on, only parked events and processed ones whose live delivery is owed need a mark.
+        let sql = "DELETE FROM consumer_history WHERE consumer_name = $1
+                     AND (SELECT 1 FROM consumer_parked q
+                       WHERE q.consumer_name = $1 AND q.event_id = consumer_history.event_id) IS NULL
+                     AND (withheld IS NULL OR (SELECT 1 FROM processed_events e
+                       WHERE e.consumer_name = $1 AND e.event_id = consumer_history.event_id) IS NULL)";
+        self.execute(tx, sql).await?;
         self.execute(tx, "DELETE FROM consumer_rebuilds WHERE consumer_name = $1").await
     }
 

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use super::{
     envelope,
+    history::History,
     parked::{ParkedEvents, RetryOrder},
     positions::Positions,
     processed::ProcessedEvents,
@@ -262,8 +263,10 @@ impl ParkedRepair {
         actor: &str,
         reason: &str,
     ) -> Result<(), StoreError> {
-        self.record(kind, Some(envelope::encode(marker)?), actor, reason).await?;
-        ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
+        // Skipping the live delivery of an event that was applied as history must not remove it from a rebuild.
+        let is_new = ProcessedEvents::new(self.scope.clone()).insert(&self.tx, self.row.event_id).await?;
+        self.record(kind, is_new.then_some(envelope::encode(marker)?), actor, reason).await?;
+        History::new(self.scope.clone()).set(&self.tx, self.row.event_id, None).await?;
         let parked = self.parked();
         parked.remove(&self.tx, self.row.event_id).await?;
         parked.unblock_head(&self.tx, &self.row.ordering_key, self.position).await?;

@@ -49,8 +49,6 @@ CREATE TABLE consumer_parked (
   retry_at datetime(6),
   last_error longtext,
   since datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
-  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
-  parked_before_rebuild boolean NOT NULL DEFAULT false,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type varchar(128),
   reply_to varchar(36),
@@ -98,8 +96,6 @@ CREATE TABLE consumer_rebuild_locks (
   locked_by char(36) CHARACTER SET ascii COLLATE ascii_bin,
   -- The rebuild that last released the lock.
   last_rebuild char(36) CHARACTER SET ascii COLLATE ascii_bin,
-  -- The oldest event that the consumer had received when its state was cleared.
-  first_event char(36) CHARACTER SET ascii COLLATE ascii_bin,
   PRIMARY KEY (consumer_name)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
@@ -119,6 +115,16 @@ CREATE TABLE consumer_former_positions (
   ordering_key varchar(385) NOT NULL,
   last_sequence bigint NOT NULL,
   PRIMARY KEY (consumer_name, ordering_key)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name varchar(255) NOT NULL,
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld longtext,
+  PRIMARY KEY (consumer_name, event_id)
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 

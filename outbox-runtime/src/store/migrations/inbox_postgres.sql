@@ -42,8 +42,6 @@ CREATE TABLE consumer_parked (
   retry_at timestamptz,
   last_error text,
   since timestamptz NOT NULL DEFAULT clock_timestamp(),
-  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
-  parked_before_rebuild boolean NOT NULL DEFAULT false,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type text,
   reply_to text,
@@ -89,9 +87,7 @@ CREATE TABLE consumer_rebuild_locks (
   -- The rebuild that holds the lock.
   locked_by text,
   -- The rebuild that last released the lock.
-  last_rebuild text,
-  -- The oldest event that the consumer had received when its state was cleared.
-  first_event text
+  last_rebuild text
 );
 
 -- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
@@ -107,6 +103,15 @@ CREATE TABLE consumer_former_positions (
   ordering_key text COLLATE "C" NOT NULL,
   last_sequence bigint NOT NULL,
   PRIMARY KEY (consumer_name, ordering_key)
+);
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name text NOT NULL,
+  event_id uuid NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld text,
+  PRIMARY KEY (consumer_name, event_id)
 );
 
 -- Journal of external calls, with one row per step of an event.
@@ -158,6 +163,7 @@ CREATE INDEX consumer_sagas_finished ON consumer_sagas (finished_at) WHERE finis
 ALTER TABLE consumer_parked SET (vacuum_truncate = false);
 ALTER TABLE consumer_positions SET (vacuum_truncate = false);
 ALTER TABLE consumer_former_positions SET (vacuum_truncate = false);
+ALTER TABLE consumer_history SET (vacuum_truncate = false);
 ALTER TABLE consumer_effects SET (vacuum_truncate = false);
 ALTER TABLE consumer_sagas SET (vacuum_truncate = false);
 ALTER TABLE processed_events SET (vacuum_truncate = false);
@@ -171,6 +177,8 @@ INSERT INTO consumer_positions (consumer_name, ordering_key, last_sequence)
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
 INSERT INTO consumer_former_positions (consumer_name, ordering_key, last_sequence)
 SELECT '', repeat(' ', 1850) || n, 0 FROM generate_series(1, 100) n;
+INSERT INTO consumer_history (consumer_name, event_id, withheld)
+SELECT '', gen_random_uuid(), repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO consumer_effects (consumer_name, event_id, part, step, state, call_id, busy_until, last_error)
 SELECT '', gen_random_uuid(), 0, '', 'started', gen_random_uuid(), clock_timestamp(), repeat(' ', 1850)
 FROM generate_series(1, 100);

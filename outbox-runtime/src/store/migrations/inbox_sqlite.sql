@@ -41,8 +41,6 @@ CREATE TABLE consumer_parked (
   retry_at INTEGER,
   last_error TEXT,
   since INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
-  -- The event was already parked when a rebuild cleared the consumer's state, so it has never been applied.
-  parked_before_rebuild INTEGER NOT NULL DEFAULT 0,
   -- Copied from the envelope, so that a saga can find a parked reply before it times out.
   event_type TEXT,
   reply_to TEXT,
@@ -86,9 +84,7 @@ CREATE TABLE consumer_rebuild_locks (
   -- The rebuild that holds the lock.
   locked_by TEXT,
   -- The rebuild that last released the lock.
-  last_rebuild TEXT,
-  -- The oldest event that the consumer had received when its state was cleared.
-  first_event TEXT
+  last_rebuild TEXT
 );
 
 -- Requested rebuilds. While a row exists, its consumer parks live events and does not retry parked ones.
@@ -104,6 +100,15 @@ CREATE TABLE consumer_former_positions (
   ordering_key TEXT NOT NULL,
   last_sequence INTEGER NOT NULL,
   PRIMARY KEY (consumer_name, ordering_key)
+);
+
+-- Whether events that are applied as history have had their live delivery.
+CREATE TABLE consumer_history (
+  consumer_name TEXT NOT NULL,
+  event_id TEXT NOT NULL,
+  -- NULL if the event has had it. Otherwise what its handlers emitted, as lines of JSON.
+  withheld TEXT,
+  PRIMARY KEY (consumer_name, event_id)
 );
 
 -- Journal of external calls, with one row per step of an event.

@@ -49,6 +49,7 @@ const INBOX_TABLES: &[&str] = &[
     "consumer_rebuild_locks",
     "consumer_rebuilds",
     "consumer_former_positions",
+    "consumer_history",
     "consumer_effects",
     "consumer_sagas",
 ];

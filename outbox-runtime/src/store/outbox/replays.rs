@@ -46,6 +46,9 @@ pub(crate) struct ReplaySpec {
     /// The name of the target, or `None` for a publisher.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) target: Option<String>,
+    /// Whether a publisher receives the events as a redelivery instead of as history.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_redelivery: bool,
 }
 
 impl ReplaySpec {
