@@ -136,7 +136,7 @@ async fn failed_tls_handshake_is_reported_as_error() {
             let _ = client.read(&mut [0; 16]).await;
         }
     });
-    let output = outbox(&db, &["replay", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
+    let output = outbox(&db, &["replay", "--as", "history", "--to", &format!("tls://127.0.0.1:{port}"), "--yes"]).await;
     assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
     assert!(!output.stderr.is_empty(), "{output:?}");
 }
@@ -144,7 +144,8 @@ async fn failed_tls_handshake_is_reported_as_error() {
 #[tokio::test]
 async fn tls_options_are_rejected_with_plaintext_url() {
     let db = TestDb::new(Kind::Sqlite).await;
-    let output = outbox(&db, &["replay", "--to", "amqp://127.0.0.1:1", "--tls-ca", "ca.pem", "--yes"]).await;
+    let output =
+        outbox(&db, &["replay", "--as", "history", "--to", "amqp://127.0.0.1:1", "--tls-ca", "ca.pem", "--yes"]).await;
     assert_eq!(output.code, ExitCode::FAILURE, "{output:?}");
     assert!(output.stderr.contains("amqps"), "{output:?}");
 }

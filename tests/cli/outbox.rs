@@ -94,7 +94,7 @@ each_database! {
         assert!(shown.stdout.contains("the broker says 422") && shown.stdout.contains("quarantined"), "{shown:?}");
 
         // A replay sends the other aggregates and reports the held one.
-        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes", "--json"];
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes", "--json"];
         let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", Recorder::new());
         let mut stdout = Vec::new();
         assert_eq!(cli::run_to(cli, &mut stdout, &mut std::io::sink()).await, ExitCode::SUCCESS);
@@ -246,7 +246,7 @@ each_database! {
         let one = ["replay", "--to", "bus", "--aggregate-type", "order", "--aggregate-id", &id];
         let dry_run = outbox_ok(&db, &[&one[..], &["--dry-run", "--json"]].concat()).await.json();
         assert_eq!(dry_run["events"], 2);
-        let misspelt = ["replay", "--to", "bus", "--event-type", "order.riased"];
+        let misspelt = ["replay", "--as", "history", "--to", "bus", "--event-type", "order.riased"];
         let dry_run = outbox_ok(&db, &[&misspelt[..], &["--dry-run"]].concat()).await;
         let message = "log has no events of type `order.riased`";
         assert!(dry_run.stdout.contains(message), "{dry_run:?}");
@@ -254,7 +254,7 @@ each_database! {
         assert_eq!(failed.code, ExitCode::FAILURE, "{failed:?}");
         assert!(failed.stderr.contains(message), "{failed:?}");
         for mode in ["--yes", "--dry-run"] {
-            let unknown = outbox(&db, &["replay", "--to", "buss", mode]).await;
+            let unknown = outbox(&db, &["replay", "--as", "history", "--to", "buss", mode]).await;
             assert_eq!(unknown.code, ExitCode::FAILURE, "{unknown:?}");
             assert!(unknown.stderr.contains("unknown broker `buss`"), "{unknown:?}");
         }
@@ -286,7 +286,7 @@ each_database! {
         fixtures::create_tables(&db).await;
         save_orders(&db, 1, 4).await;
         db.run("DELETE FROM outbox_pending").await;
-        let args = ["replay", "--to", "bus", "--until", "2100-01-01T00:00:00Z", "--yes", "--json"];
+        let args = ["replay", "--as", "history", "--to", "bus", "--until", "2100-01-01T00:00:00Z", "--yes", "--json"];
         let complete = outbox_ok(&db, &args).await;
         assert_eq!(complete.json()["events"], 4);
         assert_eq!(serde_json::from_str::<Value>(&complete.stderr).unwrap()["replay_id"], complete.json()["replay_id"]);
@@ -304,7 +304,7 @@ each_database! {
         save_orders(&db, 1, 1).await;
         db.run("DELETE FROM outbox_pending").await;
         let gated = Gated::new();
-        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes"];
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes"];
         let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", gated.clone());
         let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
         tokio::select! {
@@ -328,7 +328,7 @@ each_database! {
             if was_up { Ok(()) } else { Err(PublishError::unavailable("invalid peer certificate")) }
         };
         let publisher = Failing { recorder: Recorder::new(), decide };
-        let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--yes"];
+        let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--yes"];
         let cli = cli::Cli::try_parse_from(argv).unwrap().publisher("bus", publisher);
         let mut stderr = Vec::new();
         assert_eq!(cli::run_to(cli, &mut std::io::sink(), &mut stderr).await, ExitCode::SUCCESS);
@@ -351,7 +351,7 @@ each_database! {
         let formats: [&[&str]; 2] = [&[], &["--json"]];
         let mut outputs = Vec::new();
         for format_flags in formats {
-            let argv = ["outbox", "--database-url", &db.url, "replay", "--to", "bus", "--continue-on-error", "--yes"];
+            let argv = ["outbox", "--database-url", &db.url, "replay", "--as", "history", "--to", "bus", "--continue-on-error", "--yes"];
             let cli =
                 cli::Cli::try_parse_from(argv.iter().chain(format_flags)).unwrap().publisher("bus", publisher.clone());
             let mut stdout = Vec::new();
@@ -412,8 +412,28 @@ each_database! {
 }
 
 #[test]
+fn replay_must_state_whether_it_is_history() {
+    let parses = |extra: &[&str]| {
+        let argv = [&["outbox", "--database-url", "sqlite::memory:", "replay", "--to", "bus"][..], extra].concat();
+        cli::Cli::try_parse_from(argv).is_ok()
+    };
+    let id = "0193d7f0-0000-7000-8000-000000000000";
+    assert!(parses(&["--as", "history"]) && parses(&["--as", "redelivery"]) && parses(&["--resume", id]));
+    assert!(!parses(&[]) && !parses(&["--as", "history", "--resume", id]));
+}
+
+#[test]
 fn debug_output_omits_passwords() {
-    let argv = ["outbox", "--database-url", "postgres://ada:secret@db", "replay", "--to", "nats://ada:secret@broker"];
+    let argv = [
+        "outbox",
+        "--database-url",
+        "postgres://ada:secret@db",
+        "replay",
+        "--as",
+        "history",
+        "--to",
+        "nats://ada:secret@broker",
+    ];
     let cli = cli::Cli::try_parse_from(argv).unwrap();
     assert!(!format!("{cli:?}").contains("secret"), "{cli:?}");
 }

@@ -137,10 +137,10 @@ async fn cancelled_journal_write_is_retried_without_repeating_call() {
 }
 
 each_database! {
-    async fn replay_uses_stored_responses_and_calls_only_if_enabled(db: TestDb) {
+    async fn replay_uses_stored_responses_and_makes_no_calls(db: TestDb) {
         let gateway = Gateway::start().await;
         let responses = Arc::new(Mutex::new(Vec::new()));
-        for (round, calls_again) in [(0, false), (1, false), (2, true)] {
+        for round in 0..2 {
             let (client, responses) = (gateway.client(), Arc::clone(&responses));
             let call = async move |event: Added, _: Delivery, effects: Effects| {
                 effects.idempotent("charge", async |key| client.charge(key, event.amount).await).await?;
@@ -153,11 +153,7 @@ each_database! {
             };
             let (mut broker, source) = Broker::new();
             let consumer = Consumer::builder(db.conn.clone(), "billing");
-            if calls_again {
-                tokio::spawn(consumer.effects_including_replays(call).on(record).run(source));
-            } else {
-                tokio::spawn(consumer.effects(call).on(record).run(source));
-            }
+            tokio::spawn(consumer.effects(call).on(record).run(source));
             // The first event is charged live. The second is only ever replayed.
             for sequence in 1..=2 {
                 let mut event = event("a", sequence);
@@ -170,8 +166,8 @@ each_database! {
             db.run("DELETE FROM processed_events").await;
             db.run("DELETE FROM consumer_positions").await;
         }
-        assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None, Some(1), Some(2)]);
-        assert_eq!((gateway.total(), gateway.request_counts()), (2, (2, 0)));
+        assert_eq!(*responses.lock().unwrap(), [Some(1), None, Some(1), None]);
+        assert_eq!((gateway.total(), gateway.request_counts()), (1, (1, 0)));
     }
 }
 

@@ -139,14 +139,14 @@ each_database! {
 
         let recorder = Recorder::new();
         let since_backup = Selection::all().recorded(DateTime::UNIX_EPOCH, Utc::now() + TimeDelta::hours(1));
-        within(Replay::publish_history(db.conn.clone(), since_backup, recorder.clone()).run()).await.unwrap();
+        within(Replay::publish_redelivery(db.conn.clone(), since_backup, recorder.clone()).run()).await.unwrap();
         for event in recorder.log() {
             broker.settle(&event).await;
         }
         raise(&db.conn, ids[0], 1).await;
         broker.settle(&publish(&db).await[0]).await;
         until(&mut status, |status| status.applied == 4).await;
-        assert_eq!(booked(&db, ids[0]).await, ["replay 1", "live 2", "live 3"]);
+        assert_eq!(booked(&db, ids[0]).await, ["live 1", "live 2", "live 3"]);
     }
 }
 
@@ -157,6 +157,7 @@ each_database! {
         broker.settle(&live[2]).await;
         let consumer = Consumer::builder(db.conn.clone(), "billing").on(book);
         within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer, unbook).run()).await.unwrap();
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
         assert_eq!(booked(&db, ids[0]).await, ["replay 1", "replay 2", "live 3"]);
     }
 }

@@ -5,19 +5,21 @@ use std::sync::{Arc, Mutex};
 use outbox_runtime::{
     Envelope, HandlerError,
     aggregate::TxPolicy,
+    consumer::OrderPolicy,
     event::REPLAY_HEADER,
     prelude::*,
     replay::{Replay, ReplayError, Selection},
 };
-use sea_orm::ConnectionTrait as _;
+use sea_orm::{ConnectionTrait as _, TransactionSession as _, TransactionTrait as _};
 
 use crate::{
     consumer::{
         fixture::{Broker, fast_retries, parked, within},
         shop::{Change, book, booked, bookings, publish, shop, unbook},
     },
+    fixtures::order::Order,
     relay::save_orders,
-    support::{ConsumerBuilderExt as _, Failed, TestDb, each_database},
+    support::{ConsumerBuilderExt as _, Failed, TestDb, each_database, publisher::Recorder},
 };
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema, DomainEvent)]
@@ -208,5 +210,123 @@ each_database! {
         assert!(matches!(result, Err(ReplayError::Failed { .. })), "{result:?}");
         within(Replay::resume_rebuild(db.conn.clone(), id, consumer(""), reset).run()).await.unwrap();
         assert_eq!((db.rows("trolleys").await, db.count(PARKED).await), (4, 0));
+    }
+}
+
+each_database! {
+    async fn redelivery_through_the_broker_runs_the_missing_effects_once(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 5).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&live[0]).await;
+        broker.settle(&live[4]).await;
+        for _ in 0..2 {
+            let recorder = Recorder::new();
+            let replay = Replay::publish_redelivery(db.conn.clone(), Selection::of("order"), recorder.clone());
+            let id = replay.id();
+            within(replay.run()).await.unwrap();
+            for event in recorder.log() {
+                assert_eq!(event.deduplication_id(), format!("{}:{id}", event.context.event_id));
+                broker.settle(&event).await;
+            }
+            db.until(PARKED, 0).await;
+            assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 2, 3, 4, 5], 5));
+        }
+        assert_eq!(booked(&db, ids[0]).await, bookings("live", 1..=5));
+    }
+}
+
+each_database! {
+    async fn emitting_again_is_an_explicit_choice(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 1, 2).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        broker.settle(&live[0]).await;
+        rebuild(&db, billing(&db, &mail).emit_during_replay(true)).await;
+        broker.settle(&live[1]).await;
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1, 2], 3));
+    }
+}
+
+each_database! {
+    async fn save_during_history_writes_the_row_and_withholds_the_events(db: TestDb) {
+        let (_, live) = shop(&db, 1, 1).await;
+        let place = async |_: Change, _: Delivery, tx: &Tx| {
+            let discarded = tx.begin().await?;
+            Order::place(1).save(&discarded).await?;
+            discarded.rollback().await?;
+            let kept = tx.begin().await?;
+            Order::place(2).save(&kept).await?;
+            kept.commit().await?;
+            Ok(())
+        };
+        let mut broker = start(Consumer::builder(db.conn.clone(), "billing").batch_size(8).on(place));
+        let rows = async || (db.rows("orders").await, db.rows("outbox_sequences").await, db.rows("outbox_events").await);
+        broker.settle(&as_history(&live[0])).await;
+        assert_eq!(rows().await, (2, 1, 1));
+        broker.settle(&live[0]).await;
+        assert_eq!(rows().await, (2, 2, 2));
+        let emitted = publish(&db).await;
+        assert_eq!((emitted[0].context.aggregate_sequence, emitted[0].payload["total_cents"].as_i64()), (1, Some(2)));
+    }
+}
+
+each_database! {
+    async fn handler_that_missed_a_response_needs_a_rebuild(db: TestDb) {
+        let ((ids, live), mail) = (shop(&db, 1, 1).await, Mail::default());
+        let consumer = || {
+            let mail = mail.clone();
+            Consumer::builder(db.conn.clone(), "billing")
+                .effects(async move |_: Change, _: Delivery, effects: Effects| {
+                    let charge = async || {
+                        mail.0.lock().unwrap().push(1);
+                        Ok(7_i64)
+                    };
+                    effects.at_least_once("charge", charge).await?;
+                    Ok(())
+                })
+                .on(async |_: Change, delivery: Delivery, tx: &Tx| {
+                    let receipt: Option<i64> = delivery.response("charge")?;
+                    if let Some(number) = receipt {
+                        Receipt::append(tx, number.to_string(), EntryMade {}).await?;
+                    }
+                    Ok(())
+                })
+        };
+        let mut broker = start(consumer());
+        broker.settle(&as_history(&live[0])).await;
+        broker.settle(&live[0]).await;
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 quarantined 1"]);
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1], 0));
+        rebuild(&db, consumer()).await;
+        db.until(PARKED, 0).await;
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await), (vec![1], 1));
+    }
+}
+
+each_database! {
+    async fn live_copy_that_is_queued_behind_history_has_its_effects(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 1, 3).await, Mail::default());
+        let mut broker = start(billing(&db, &mail));
+        for event in &live {
+            broker.deliver(&as_history(event)).await;
+            broker.deliver(event).await;
+        }
+        for _ in 0..6 {
+            broker.acknowledged().await;
+        }
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.rows("ledger").await), (vec![1, 2, 3], 3, 3));
+    }
+}
+
+each_database! {
+    async fn unordered_consumer_runs_the_effects_of_an_overtaken_event(db: TestDb) {
+        let ((_, live), mail) = (shop(&db, 1, 2).await, Mail::default());
+        let consumer = || billing(&db, &mail).order(OrderPolicy::Ignore);
+        let mut broker = start(consumer());
+        broker.settle(&live[1]).await;
+        rebuild(&db, consumer()).await;
+        for event in &live {
+            broker.settle(event).await;
+        }
+        assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.rows("ledger").await), (vec![2, 1], 2, 2));
     }
 }

@@ -157,6 +157,7 @@ each_database! {
         gate.open();
         assert_eq!(within(running).await.unwrap().unwrap().sent, 6);
         assert_eq!(broker.acknowledged().await, live[0].context.event_id);
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
         for id in &ids {
             assert_eq!(effects(&db.conn, &id.to_string()).await, [1, 2, 3]);
         }

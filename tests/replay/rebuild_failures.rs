@@ -67,7 +67,7 @@ each_database! {
         tokio::spawn(consumer.run(source));
         broker.settle(&live[11]).await;
         let last = &live[11].context;
-        assert_eq!(parked(&db.conn, &last.aggregate_id).await.len(), 1);
+        assert_eq!(parked(&db.conn, &last.aggregate_id).await, ["3 failing 1", "4 behind_parked 0"]);
         let audit = Audit::new("ada", "twice");
         let result = repair::apply(&db.conn, Target::Consumer("billing"), last.event_id, None, repair::Change::Skip, audit).await.unwrap_err();
         assert!(matches!(result, AdminError::BeingRebuilt { .. }), "{result:?}");
@@ -80,6 +80,7 @@ each_database! {
         }
         let outcome = within(Replay::resume_rebuild(db.conn.clone(), id, billing!(db), reset).run()).await.unwrap();
         assert_eq!((outcome.sent, resets.load(Ordering::SeqCst)), (12, 1));
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
         for id in &ids {
             let mut booked = booked(&db, *id).await;
             if id.to_string() == last.aggregate_id {
@@ -91,7 +92,6 @@ each_database! {
         }
         assert_eq!(locked_by(&db).await, [""; 0]);
         assert!(status.has_changed().unwrap());
-        assert_eq!(db.count("SELECT count(*) FROM consumer_parked").await, 0);
     }
 }
 

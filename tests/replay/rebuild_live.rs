@@ -1,8 +1,11 @@
 //! Rebuilds of a running consumer, with deliveries before, during and after the reset.
 
+use std::sync::{Arc, Mutex};
+
 use outbox_runtime::{
     Consumer, Delivery, HandlerError, Tx,
     admin::repair::{self, Audit, Target},
+    consumer::effects::Effects,
     replay::{Replay, ReplayError, Selection},
 };
 use sea_orm::{ConnectionTrait as _, TransactionTrait as _};
@@ -13,7 +16,6 @@ use crate::{
         shop,
         shop::{book, booked, bookings, publish, raise, shop, unbook},
     },
-    relay::save_orders,
     support::{ConsumerBuilderExt as _, Kind, TestDb, each_database},
 };
 
@@ -84,29 +86,6 @@ async fn rebuild_includes_events_applied_between_start_and_reset() {
 }
 
 each_database! {
-    async fn unapplied_events_are_not_flagged_as_replayed(db: TestDb) {
-        let (ids, live) = shop(&db, 1, 3).await;
-        let consumer = billing!(db);
-        let (mut broker, source) = Broker::new();
-        tokio::spawn(consumer.run(source));
-        for event in &live[..2] {
-            broker.settle(event).await;
-        }
-        // The third event and a second order are published but not yet delivered.
-        let other = save_orders(&db, 1, 2).await[0];
-        publish(&db).await;
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-        let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
-        assert_eq!(booked(&db, ids[0]).await, expected);
-        assert_eq!(booked(&db, other).await, bookings("live", 1..=2));
-        // All events have now been applied once, so a second rebuild flags them as replayed.
-        within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
-        assert_eq!(booked(&db, other).await, bookings("replay", 1..=2));
-    }
-}
-
-each_database! {
     async fn late_duplicate_is_flagged_as_replayed(db: TestDb) {
         let (ids, live) = shop(&db, 1, 4).await;
         let consumer = billing!(db);
@@ -121,7 +100,7 @@ each_database! {
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         broker.settle(&live[2]).await;
-        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["3 behind_parked 0"]);
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 failing 1", "2 behind_parked 0", "3 behind_parked 0", "4 behind_parked 0"]);
         // A replacement rebuild keeps track of the events applied before the first rebuild.
         let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
@@ -149,11 +128,14 @@ each_database! {
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), failing, unbook);
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
-        let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
-        assert_eq!(booked(&db, ids[0]).await, expected);
+        assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
+        // The first copy is a duplicate. The second is the first live delivery of its event.
+        broker.settle(&live[1]).await;
+        broker.settle(&live[2]).await;
         let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();
-        let expected: Vec<String> = ["replay 1", "replay 2", "replay 3", "live 4"].map(String::from).into();
+        db.until("SELECT count(*) FROM consumer_parked", 0).await;
+        let expected: Vec<String> = ["replay 1", "replay 2", "live 3", "replay 4"].map(String::from).into();
         assert_eq!(booked(&db, ids[0]).await, expected);
     }
 }
@@ -210,7 +192,7 @@ each_database! {
 }
 
 /// Simulates a producer that was restored from a backup and reused sequence 3, which the consumer has already applied.
-async fn assert_reused_sequence_is_live(db: TestDb, clean_inbox: bool) {
+async fn assert_reused_sequence_can_be_redelivered(db: TestDb, clean_inbox: bool) {
     let (ids, live) = shop(&db, 1, 3).await;
     let consumer = billing!(db);
     let mut status = consumer.status();
@@ -232,22 +214,30 @@ async fn assert_reused_sequence_is_live(db: TestDb, clean_inbox: bool) {
         db.run("DELETE FROM processed_events").await;
     }
     within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
-    let expected: Vec<String> = ["replay 1", "replay 2", "live 3"].map(String::from).into();
-    assert_eq!(booked(&db, ids[0]).await, expected);
+    assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
     assert_eq!(db.rows("consumer_parked").await, 0);
-    // The new event has now been applied once, so a second rebuild flags it as replayed.
-    within(Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).run()).await.unwrap();
+    // The consumer cannot tell this event from a late duplicate, so its effects need a redelivery.
+    let sent = Arc::new(Mutex::new(Vec::new()));
+    for _ in 0..2 {
+        let sent = Arc::clone(&sent);
+        let consumer = billing!(db).effects(async move |_: shop::Change, delivery: Delivery, _: Effects| {
+            sent.lock().unwrap().push(delivery.event_id());
+            Ok(())
+        });
+        within(Replay::redeliver(db.conn.clone(), Selection::all(), consumer).run()).await.unwrap();
+    }
+    assert_eq!(*sent.lock().unwrap(), [reissued.context.event_id]);
     assert_eq!(booked(&db, ids[0]).await, bookings("replay", 1..=3));
 }
 
 each_database! {
-    async fn reused_sequence_is_not_flagged_as_replayed(db: TestDb) {
-        assert_reused_sequence_is_live(db, false).await;
+    async fn reused_sequence_can_be_redelivered(db: TestDb) {
+        assert_reused_sequence_can_be_redelivered(db, false).await;
     }
 }
 
 each_database! {
-    async fn reused_sequence_is_not_flagged_as_replayed_after_inbox_cleanup(db: TestDb) {
-        assert_reused_sequence_is_live(db, true).await;
+    async fn reused_sequence_can_be_redelivered_after_inbox_cleanup(db: TestDb) {
+        assert_reused_sequence_can_be_redelivered(db, true).await;
     }
 }

@@ -1,7 +1,8 @@
 //! The statements that run before and after a handler.
 //!
 //! [`InboxTx::plan`] takes the locks and completes any work item that needs no handler. Otherwise it returns the event
-//! to apply.
+//! to apply. Deliveries, retries and rebuilds are all recorded by [`InboxTx::record`]. The only shortcuts are
+//! PostgreSQL's fast path and batches, for live events that are next in sequence.
 
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 

@@ -12,7 +12,7 @@ use super::{
     config::BatchKeyFn,
     memory::Reservation,
     status::StatusReporter,
-    types::{AggregateKey, Outcome},
+    types::{AggregateKey, Outcome, is_history},
 };
 use crate::{
     event::Envelope,
@@ -126,6 +126,8 @@ impl Scheduler {
         for task in self.queues.get_mut(&key).into_iter().flatten() {
             if let Task::Deliver(original) = task
                 && original.event.context.event_id == context.event_id
+                // History does not do the work of a live copy.
+                && (is_history(&envelope) || !is_history(&original.event))
             {
                 original.duplicates.push(acknowledger);
                 return;

@@ -10,6 +10,7 @@ use outbox_runtime::{
         OrderPolicy,
         effects::{CallError, Effects},
     },
+    event::REPLAY_HEADER,
     retention::CleanupConfig,
     testing::advance_clock,
 };
@@ -29,10 +30,12 @@ async fn handle(added: Added, delivery: Delivery, tx: &Tx) -> Result<(), Handler
     if added.amount == 13 {
         anyhow::bail!("unlucky");
     }
+    // For history, the consumer records that this response is missing.
+    delivery.response::<i64>("mail")?;
     add(added, delivery, tx).await
 }
 
-/// Exercises delivery, deduplication, gaps, retries, quarantine and batching.
+/// Exercises delivery, deduplication, gaps, retries, quarantine, history and batching.
 async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     let consumer = Consumer::builder(db.clone(), "billing").retries(fast_retries()).batch_size(10).on(handle);
     let mut status = consumer.status();
@@ -50,6 +53,9 @@ async fn consume(fixture: &RoleFixture, Client { db, .. }: &Client) {
     }
     until(&mut status, |status| status.applied == 12 && status.quarantined == 1).await;
     assert_eq!(parked(&fixture.db.conn, "a").await, ["13 quarantined 3", "14 behind_parked 0"]);
+    let mut history = event("h", 1);
+    history.context.headers.insert(REPLAY_HEADER.into(), "7".into());
+    broker.settle(&history).await;
     drop(broker);
     within(running).await.unwrap().unwrap();
 
