@@ -3,8 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use outbox_runtime::{
-    Envelope, HandlerError,
-    aggregate::TxPolicy,
+    aggregate::{Schedule as _, ScheduleOutcome},
     consumer::OrderPolicy,
     event::REPLAY_HEADER,
     prelude::*,
@@ -17,7 +16,7 @@ use crate::{
         fixture::{Broker, fast_retries, parked, within},
         shop::{Change, book, booked, bookings, publish, shop, unbook},
     },
-    fixtures::order::Order,
+    fixtures::order::{Order, OrderPlaced},
     relay::save_orders,
     support::{ConsumerBuilderExt as _, Failed, TestDb, each_database, publisher::Recorder},
 };
@@ -201,7 +200,8 @@ each_database! {
             tx.execute_unprepared("DELETE FROM visitors").await?;
             Ok(())
         };
-        let outcome = within(Replay::rebuild(db.conn.clone(), Selection::all(), consumer(""), reset).run()).await.unwrap();
+        let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer(""), reset);
+        let outcome = within(replay.run()).await.unwrap();
         assert_eq!((outcome.sent, outcome.rejected, db.rows("trolleys").await), (6, 0, 4));
 
         let replay = Replay::rebuild(db.conn.clone(), Selection::all(), consumer("visitor"), reset);
@@ -259,7 +259,8 @@ each_database! {
             Ok(())
         };
         let mut broker = start(Consumer::builder(db.conn.clone(), "billing").batch_size(8).on(place));
-        let rows = async || (db.rows("orders").await, db.rows("outbox_sequences").await, db.rows("outbox_events").await);
+        let rows =
+            async || (db.rows("orders").await, db.rows("outbox_sequences").await, db.rows("outbox_events").await);
         broker.settle(&as_history(&live[0])).await;
         assert_eq!(rows().await, (2, 1, 1));
         broker.settle(&live[0]).await;
@@ -328,5 +329,23 @@ each_database! {
             broker.settle(event).await;
         }
         assert_eq!((mail.sent(), db.count(RECEIPTS).await, db.rows("ledger").await), (vec![2, 1], 2, 2));
+    }
+}
+
+each_database! {
+    async fn history_cancels_no_scheduled_event(db: TestDb) {
+        let (ids, live) = shop(&db, 1, 1).await;
+        let mut order = Order::draft(uuid::Uuid::now_v7(), 1);
+        order.emit_at(chrono::Utc::now() + chrono::TimeDelta::days(1), OrderPlaced { total_cents: 1 });
+        let scheduled = order.save(&db.conn).await.unwrap().events[0].event_id;
+        let cancel = async move |_: Change, _: Delivery, tx: &Tx| {
+            anyhow::ensure!(Order::cancel_scheduled(tx, scheduled).await? == ScheduleOutcome::NotScheduled);
+            Ok(())
+        };
+        let mut broker = start(Consumer::builder(db.conn.clone(), "billing").on(cancel));
+        broker.settle(&as_history(&live[0])).await;
+        assert_eq!((db.rows("processed_events").await, db.rows("outbox_repairs").await), (1, 0));
+        broker.settle(&live[0]).await;
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 quarantined 1"]);
     }
 }

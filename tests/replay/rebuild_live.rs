@@ -100,7 +100,8 @@ each_database! {
         let previous = replay.id();
         within(replay.run()).await.unwrap_err();
         broker.settle(&live[2]).await;
-        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, ["1 failing 1", "2 behind_parked 0", "3 behind_parked 0", "4 behind_parked 0"]);
+        let expected = ["1 failing 1", "2 behind_parked 0", "3 behind_parked 0", "4 behind_parked 0"];
+        assert_eq!(parked(&db.conn, &ids[0].to_string()).await, expected);
         // A replacement rebuild keeps track of the events applied before the first rebuild.
         let second = Replay::rebuild(db.conn.clone(), Selection::all(), billing!(db), unbook).replaces(previous);
         within(second.run()).await.unwrap();

@@ -12,11 +12,15 @@ use super::{
     key,
     pending::storable_time,
     root::Aggregate,
+    save::history_of,
     save_transaction::{self, EventIds, SaveFailure, Statements},
 };
 use crate::{
     db::{ConnectionRef, Dialect},
-    store::outbox::schedule::{self, ScheduleChange, ScheduledEvent},
+    store::{
+        inbox::history::{Withheld, withhold},
+        outbox::schedule::{self, ScheduleChange, ScheduledEvent},
+    },
 };
 
 /// The result of cancelling or rescheduling an event.
@@ -34,6 +38,9 @@ pub enum ScheduleOutcome {
 ///
 /// A relay notices a change within three seconds of its commit. Keep the transaction short: until it ends, a relay may
 /// have to wait before it can hold or release other aggregates.
+///
+/// A handler of [history](crate::Delivery::is_replay) finds no scheduled events and changes none. If the event's first
+/// live delivery arrives later, it is quarantined until the consumer is rebuilt or the event is skipped.
 ///
 /// ```
 /// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
@@ -101,6 +108,13 @@ fn dialect<C: OutboxTransaction>(tx: &C, aggregate: &'static str) -> Result<Dial
     Dialect::of(tx).map_err(|error| SaveError::Db { aggregate, source: DbErr::Custom(error.to_string()) })
 }
 
+/// Returns whether `tx` applies history, and if so records that its handlers need the schedule.
+async fn note_history<C: OutboxTransaction>(tx: &C, aggregate: &'static str) -> Result<bool, SaveError> {
+    let Some(scope) = history_of(tx) else { return Ok(false) };
+    withhold(tx, scope, &[Withheld::Schedule]).await.map_err(|source| SaveError::Db { aggregate, source })?;
+    Ok(true)
+}
+
 async fn list<C: OutboxTransaction>(
     tx: &C,
     aggregate: &'static str,
@@ -108,6 +122,9 @@ async fn list<C: OutboxTransaction>(
     id: ValueTuple,
 ) -> Result<Vec<ScheduledEvent>, SaveError> {
     let (id, dialect) = (key::encode(aggregate, id)?, dialect(tx, aggregate)?);
+    if note_history(tx, aggregate).await? {
+        return Ok(Vec::new());
+    }
     schedule::list(tx, dialect, sequence_name, &id).await.map_err(|source| SaveError::Db { aggregate, source })
 }
 
@@ -122,6 +139,9 @@ async fn apply<C: OutboxTransaction>(
     {
         tx.mark_lost();
         return Err(SaveError::SavepointOpen { aggregate });
+    }
+    if note_history(tx, aggregate).await? {
+        return Ok(ScheduleOutcome::NotScheduled);
     }
     let dialect = dialect(tx, aggregate)?;
     // Half of a cancellation would publish the event at once, so it needs the atomicity of a save.

@@ -223,7 +223,7 @@ impl Handlers {
         AssertUnwindSafe(future).catch_unwind().await.unwrap_or_else(|panic| Err(Failure::from_panic(&*panic)))
     }
 
-    /// Calls the handlers and then the sagas, as far as `mode` requires, and converts a panic to a failure. Events that
+    /// Calls the handlers, except for a completion, and then the sagas. Converts a panic to a failure. Events that
     /// they emit name the delivered event as their cause.
     pub(super) async fn dispatch(
         &self,
@@ -251,11 +251,7 @@ impl Handlers {
             let mut handling = result?;
             check_still_recorded(instance, tx, event, handling).await?;
             for saga in &instance.sagas {
-                if !is_history(event) {
-                    handling = handling.max(saga.handle(event, tx).await?);
-                } else if saga.is_triggered_by(event) {
-                    handling = handling.max(Handling::Skipped);
-                }
+                handling = handling.max(saga.handle(event, tx).await?);
             }
             Ok(handling)
         };

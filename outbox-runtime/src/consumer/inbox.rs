@@ -50,8 +50,9 @@ const CONTENDED_LOCK_DELAY: Duration = Duration::from_millis(100);
 pub(super) const PROCEDURE_COMMITTED: &str = "a procedure committed the handler's transaction, so only part of its \
                                               work is stored; remove the commit and undo that work before you retry";
 
-const MISSED_RESPONSE: &str = "a handler applied this event as history, without the response of an effect that has run \
-                               since; rebuild the consumer, or skip the event to keep that result and emit nothing";
+const INCOMPLETE_HISTORY: &str = "a handler applied this event as history, without an effect's response or the \
+                                  scheduled events; rebuild the consumer, or skip the event to keep that result and \
+                                  emit nothing";
 
 /// Makes an event due as soon as the rebuild ends. No event is eligible for a retry before then.
 const BLOCKED_BY_REBUILD: ParkState =
@@ -269,10 +270,10 @@ impl<'a> InboxTx<'a> {
         for item in withheld.map_err(|error| Failure::Handler(Box::new(error)))? {
             match item {
                 Withheld::Event(event) => events.push(NewEvent::from(*event)),
-                Withheld::Response(part, step) if delivery.has_response(part, &step) => {
-                    return Err(Failure::from_handler(permanent(MISSED_RESPONSE)));
+                Withheld::Response(part, step) if !delivery.has_response(part, &step) => {}
+                Withheld::Response(..) | Withheld::Schedule => {
+                    return Err(Failure::from_handler(permanent(INCOMPLETE_HISTORY)));
                 }
-                Withheld::Response(..) => {}
             }
         }
         if !events.is_empty() {
@@ -502,7 +503,7 @@ impl<'a> InboxTx<'a> {
         if was_passed && has_live_copy {
             // This is a duplicate whose inbox row has expired, or the producer has reused the sequence.
             let consumer = &*instance.name;
-            tracing::warn!(consumer, %event_id, "applying a conflicting event as history; redeliver it to run its effects");
+            tracing::warn!(consumer, %event_id, "applying a conflicting event as history; redeliver it if it is new");
         } else if was_passed {
             standing.mark = Some(Mark::Delivered);
             store.history.set(tx, event_id, standing.mark).await?;

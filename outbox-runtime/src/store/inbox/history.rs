@@ -44,6 +44,8 @@ pub(crate) enum Withheld {
     Event(Box<WithheldEvent>),
     /// Read the response of the effect with this part and step name.
     Response(i32, String),
+    /// Read or change scheduled events, of which the withheld ones are not yet part.
+    Schedule,
 }
 
 /// The stored form of a [`NewEvent`].

@@ -205,7 +205,8 @@ impl ParkedEvents {
     ) -> Result<Option<ParkedEntry>, StoreError> {
         let parked = parked_for(self.scope.dialect(), "$2");
         let sql = self.select_entry(&format!(
-            "{parked} AND (SELECT 1 FROM processed_events e WHERE e.consumer_name = $1 AND e.event_id = q.event_id) IS NULL
+            "{parked}
+               AND (SELECT 1 FROM processed_events e WHERE e.consumer_name = $1 AND e.event_id = q.event_id) IS NULL
              ORDER BY aggregate_sequence, event_id LIMIT 1"
         ));
         self.fetch_entry(tx, self.scope.key_statement(sql, key, [])).await
