@@ -34,6 +34,8 @@ pub mod aggregate;
 #[cfg(feature = "_database")]
 mod backoff;
 #[cfg(feature = "_database")]
+mod bus;
+#[cfg(feature = "_database")]
 pub mod consumer;
 #[cfg(feature = "_database")]
 mod db;

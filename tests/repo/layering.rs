@@ -17,7 +17,7 @@ const LAYERS: [&[&str]; 12] = [
     &["notify"],
     &["retention"],
     &["transport"],
-    &["aggregate", "relay", "consumer"],
+    &["aggregate", "relay", "consumer", "bus"],
     &["replay", "service"],
     &["schema"],
     &["admin"],

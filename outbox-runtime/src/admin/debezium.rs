@@ -40,6 +40,7 @@ pub async fn enable(db: &DatabaseConnection, slot: &str) -> Result<(), AdminErro
         Some(Obstacle::OtherSlot(current)) => Err(AdminError::OtherSlot(current)),
         Some(Obstacle::SlotExists) => Err(AdminError::SlotExists(slot.to_owned())),
         Some(Obstacle::HeldEvents) => Err(AdminError::HeldEvents),
+        Some(Obstacle::Subscriptions) => Err(AdminError::Subscriptions),
         Some(Obstacle::RepairedEvents) => Err(AdminError::RepairedEvents),
     }
 }

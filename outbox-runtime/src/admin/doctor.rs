@@ -22,6 +22,7 @@ use crate::{
             doctor,
             overview::{self, RebuildInfo},
             slots::{SlotInfo, SlotState},
+            subscriptions::{self, SubscriptionInfo},
         },
     },
     telemetry,
@@ -173,9 +174,29 @@ async fn run_bounded_checks(db: &DatabaseConnection) -> Result<(Vec<Finding>, BT
         }
     }
     if has_outbox {
+        // Other findings show why the query fails, such as a missing table or privilege.
+        let subscriptions = Box::pin(subscriptions::list(db)).await.unwrap_or_default();
+        findings.extend(subscriptions.iter().map(check_subscription));
         findings.extend(check_notifications(db).await?);
     }
     Ok((findings, tables))
+}
+
+fn check_subscription(subscription: &SubscriptionInfo) -> Finding {
+    let SubscriptionInfo { consumer, backlog, instances, is_backfilling, .. } = subscription;
+    let age = subscription.oldest.unwrap_or_default();
+    let backlog_text = format!("a backlog of {backlog} events, the oldest from {} seconds ago", age.as_secs());
+    if *instances == 0 && (*backlog > 0 || *is_backfilling) {
+        let severity = if age > STUCK_THRESHOLD { Severity::Problem } else { Severity::Warning };
+        let backfill = if *is_backfilling { ". Its unfinished backfill suspends retention" } else { "" };
+        let found = format!("consumer `{consumer}` is not running and has {backlog_text}{backfill}");
+        finding("subscriptions", severity, found, "start the consumer, or remove its subscription if it is obsolete")
+    } else if age > STUCK_THRESHOLD {
+        let found = format!("consumer `{consumer}` has {backlog_text}");
+        finding("subscriptions", Severity::Warning, found, "check the consumer's health, or add instances")
+    } else {
+        passed("subscriptions", format!("consumer `{consumer}` has a backlog of {backlog} events"))
+    }
 }
 
 fn passed(subject: &'static str, found: impl Into<String>) -> Finding {

@@ -153,6 +153,15 @@ pub enum AdminError {
     /// Debezium's snapshot would publish the original payloads of events that were replaced or skipped.
     #[error("cannot enable Debezium while the log contains repaired events; let cleanup delete them")]
     RepairedEvents,
+    /// Debezium would bypass the subscriptions of the database transport.
+    #[error("cannot enable Debezium while consumers subscribe to the database transport; remove their subscriptions")]
+    Subscriptions,
+    /// The consumer has no subscription to the database transport.
+    #[error("consumer `{0}` has no subscription")]
+    NotSubscribed(String),
+    /// An instance of the consumer is reading its subscription.
+    #[error("cannot remove the subscription of consumer `{0}`: it is running; stop all of its instances first")]
+    SubscriptionInUse(String),
     /// Debezium is not enabled.
     #[error("Debezium is not enabled for this outbox; run `outbox debezium enable`")]
     DebeziumNotEnabled,

@@ -6,6 +6,7 @@ mod activity;
 #[cfg(feature = "_schemas")]
 pub mod catalogue;
 mod cleanup;
+mod consumption;
 pub mod debezium;
 mod doctor;
 mod error;
@@ -21,9 +22,11 @@ pub mod sagas;
 #[cfg(feature = "metrics")]
 mod sampler;
 mod status;
+mod subscriptions;
 
 pub use activity::{audit_log, throughput};
 pub use cleanup::Cleanup;
+pub use consumption::{Consumption, wait_for_consumer};
 pub use doctor::{Finding, Severity, examine, examine_quickly};
 pub use error::AdminError;
 pub use idempotency::{IDEMPOTENCY_KEY_RETENTION, delete_expired_idempotency_keys};
@@ -34,6 +37,7 @@ pub use publication::wait_for_publication;
 #[cfg(feature = "metrics")]
 pub use sampler::Sampler;
 pub use status::{LaneOwner, ParkedCount, RelayInfo, Status, backlog, status};
+pub use subscriptions::{subscriptions, unsubscribe};
 
 pub use crate::{
     db::is_behind_pooler,
@@ -46,6 +50,7 @@ pub use crate::{
             backlog::Backlog,
             overview::RebuildInfo,
             slots::{SlotInfo, SlotState},
+            subscriptions::SubscriptionInfo,
         },
     },
 };

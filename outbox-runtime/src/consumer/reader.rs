@@ -73,6 +73,10 @@ impl<S: Source> Reader<S> {
         Ok(())
     }
 
+    pub(super) async fn disconnect(&mut self) {
+        self.source.disconnect().await;
+    }
+
     /// Returns the next delivery, `None` if the source is closed, or a permanent error. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
         if let Some(error) = self.fatal.take() {

@@ -64,8 +64,9 @@ fn initialize(instance: &Instance, has_effects: bool) -> BoxFuture<'_, Result<Co
         // If the transport has lost the subscription, starting from now again would skip events.
         let is_resuming = config.start_from == StartFrom::Now && with_retry(instance, has_started).await?;
         let start_from = if is_resuming { StartFrom::Beginning } else { config.start_from };
+        let accepts_gaps = config.order == OrderPolicy::Ignore || config.join_mid_stream;
         let allows_reordering = config.order == OrderPolicy::Ordered && !config.join_mid_stream;
-        Ok(ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering, start_from })
+        Ok(ConsumerInfo { name: instance.name.to_string(), inbox_id, allows_reordering, accepts_gaps, start_from })
     })
 }
 
@@ -176,6 +177,9 @@ pub(super) async fn run<S: Source>(
             Wakeup::Shutdown => instance.shutdown.cancel(),
         }
     }
+    // Unfinished work may hold the connection that the source needs.
+    drop((jobs, due, maintenance));
+    let _ = timeout(UNRESPONSIVE_AFTER.min(config.shutdown_timeout), reader.disconnect()).await;
     fatal.map_or(Ok(()), Err)
 }
 

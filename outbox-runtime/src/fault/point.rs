@@ -41,12 +41,18 @@ pub enum FaultPoint {
     AfterInbox,
     /// A consumer's transaction has committed, but the delivery has not been acknowledged.
     AfterApply,
+    /// The database transport has committed a subscription, but has not prepared its backfill.
+    AfterSubscription,
+    /// The database transport is about to save the progress of a backfill.
+    DuringBackfill,
+    /// The database transport is about to delete acknowledged deliveries.
+    BeforeDequeue,
 }
 
 #[cfg(feature = "testing")]
 impl FaultPoint {
     /// Every fault point.
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::BeforeCommit,
         Self::AfterCommit,
         Self::BeforeClaim,
@@ -63,6 +69,9 @@ impl FaultPoint {
         Self::DuringMigration,
         Self::AfterInbox,
         Self::AfterApply,
+        Self::AfterSubscription,
+        Self::DuringBackfill,
+        Self::BeforeDequeue,
     ];
 }
 
@@ -86,6 +95,9 @@ impl fmt::Display for FaultPoint {
             Self::DuringMigration => "during_migration",
             Self::AfterInbox => "after_inbox",
             Self::AfterApply => "after_apply",
+            Self::AfterSubscription => "after_subscription",
+            Self::DuringBackfill => "during_backfill",
+            Self::BeforeDequeue => "before_dequeue",
         })
     }
 }

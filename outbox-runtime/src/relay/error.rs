@@ -2,6 +2,9 @@
 
 use crate::{db::StoreError, event::DuplicateEventError};
 
+pub(super) const TRANSPORT_REMEDY: &str = "use one transport for all relays, and forward `Publisher::routes` in a \
+    wrapper. To move to a broker, stop the relays, let the consumers catch up and remove their subscriptions";
+
 /// An error from starting or stopping a [`Relay`](crate::Relay).
 ///
 /// A running relay retries failures and reports them in [`RelayStatus`](crate::relay::RelayStatus).
@@ -11,6 +14,9 @@ pub enum RelayError {
     /// A setting is out of range or conflicts with another.
     #[error("invalid relay configuration: {0}")]
     InvalidConfig(String),
+    /// Only some of the outbox's relays and consumers would use the database transport, so consumers would miss events.
+    #[error("{0}; {TRANSPORT_REMEDY}")]
+    OtherTransport(String),
     /// Two structs in the program emit the same event type and version.
     #[error(transparent)]
     DuplicateEvent(#[from] DuplicateEventError),

@@ -12,6 +12,7 @@ use tracing::{Instrument as _, Span};
 
 use super::{
     config::RelayConfig,
+    error::TRANSPORT_REMEDY,
     status::Quarantined,
     types::{Batch, Confirmation, Input, LeaseRenewal, Operation, Routed},
 };
@@ -25,7 +26,7 @@ use crate::{
         outbox::{
             completion::{self, LeasedEvent},
             holds::{self, Head},
-            lanes::{Lanes, Lease, RelayReport},
+            lanes::{Lanes, Lease, RelayReport, transport_conflict},
             payloads::Page,
             pending::{self, PendingRow},
         },
@@ -52,8 +53,8 @@ impl Executor {
         config: RelayConfig,
         routes: Routes,
     ) -> Result<Self, StoreError> {
-        let lanes =
-            Lanes::new(db.clone(), relay_id.clone(), config.lease, config.retention.map(Retention::retention_ms))?;
+        let retention_ms = config.retention.map(Retention::retention_ms);
+        let lanes = Lanes::new(db.clone(), relay_id.clone(), config.lease, retention_ms, routes.transport())?;
         Ok(Self { db, relay_id, config, lanes, routes, settings_checked_at: Mutex::new(None) })
     }
 
@@ -145,11 +146,21 @@ impl Executor {
     async fn renew(&self, leases: &[Lease], report: RelayReport) -> Result<LeaseRenewal, StoreError> {
         // A relay that cannot see its events must not look healthy, or keep its lanes from relays that can.
         let checked_at = || self.settings_checked_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if checked_at().is_none_or(|at| at.elapsed() >= 4 * self.config.lease) {
+        let is_check_due = checked_at().is_none_or(|at| at.elapsed() >= 4 * self.config.lease);
+        if is_check_due {
             Schema::Outbox.check_settings(&self.db).await?;
+        }
+        let peers = self.lanes.heartbeat(report).await?;
+        if is_check_due {
+            // This follows the heartbeat, so two relays that start together cannot overlook each other.
+            let conflict = transport_conflict(&self.db, &self.relay_id, self.routes.transport()).await?;
+            if let Some(problem) = conflict {
+                self.lanes.deregister().await?;
+                return Err(StoreError::Setting { problem, remedy: TRANSPORT_REMEDY });
+            }
             *checked_at() = Some(Instant::now());
         }
-        Ok(LeaseRenewal { peers: self.lanes.heartbeat(report).await?, owned: self.lanes.renew(leases).await? })
+        Ok(LeaseRenewal { peers, owned: self.lanes.renew(leases).await? })
     }
 
     async fn complete(&self, events: &[LeasedEvent], has_large_backlog: bool) -> Result<Vec<i16>, StoreError> {

@@ -28,7 +28,7 @@ use crate::{
     notify::ListenerState,
     retention::{ArchiveSink, CleanupConfig, CleanupRunner, CleanupStatus, Retention, SharedSink, policy::is_forever},
     settings::apply_settings,
-    store::migrations::check_outbox,
+    store::{migrations::check_outbox, outbox::lanes::transport_conflict},
     telemetry::Health,
     transport::Publisher,
 };
@@ -445,6 +445,8 @@ impl<P: Publisher> RelayBuilder<P> {
     /// is unreachable or its schema is missing or has another version. With CDC, returns `RelayError::Cdc` if the
     /// server or role does not allow it. Once started, the relay retries database errors.
     ///
+    /// Returns [`RelayError::OtherTransport`] if this relay would mix the database transport with a broker.
+    ///
     /// A setting that would silently stop the relay, such as row-level security, makes it [not ready](Relay::health)
     /// until the setting is corrected. The relay checks again after every four lease durations.
     pub async fn start(self) -> Result<Relay, RelayError> {
@@ -467,6 +469,10 @@ impl<P: Publisher> RelayBuilder<P> {
             return Err(RelayError::InvalidConfig(format!(
                 "expected {expected} lanes, but the outbox was created with {lanes} lanes"
             )));
+        }
+        let transport = publisher.routes().transport();
+        if let Some(problem) = Box::pin(transport_conflict(&db, &id, transport)).await? {
+            return Err(RelayError::OtherTransport(problem));
         }
         let cleanup = Box::pin(cleanup_runner(&db, &id, &config)).await?;
         let (listener, notifications) = watch::channel(ListenerState::default());

@@ -22,3 +22,6 @@ pub use router::Router;
 pub use routes::Routes;
 pub use source::{AckFuture, Acknowledge, ConsumerInfo, Incoming, Source, StartFrom};
 pub(crate) use timeout::publish_with_timeout;
+
+#[cfg(feature = "_database")]
+pub use crate::bus::{DatabaseBus, DatabaseBusError, DatabaseSource};

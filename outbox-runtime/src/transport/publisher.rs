@@ -82,7 +82,8 @@ pub trait Publisher: Send + Sync + 'static {
     /// Returns the destinations that can fail independently. Defaults to a single one.
     ///
     /// A wrapper should forward this, in case it contains a [`Router`](crate::transport::Router). Otherwise every event
-    /// still reaches the right broker, but an outage of one broker can delay the others.
+    /// still reaches the right broker, but an outage of one broker can delay the others. A wrapper of the
+    /// database transport must forward it, or the relay counts as publishing to a broker.
     fn routes(&self) -> Routes {
         Routes::single()
     }

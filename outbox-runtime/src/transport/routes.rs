@@ -13,27 +13,43 @@ type IndexFn = dyn Fn(&Envelope) -> usize + Send + Sync;
 #[derive(Clone)]
 pub struct Routes {
     count: usize,
+    /// How many of the routes lead to the database transport.
+    databases: usize,
     index: Arc<IndexFn>,
 }
 
 impl Routes {
     pub(super) fn single() -> Self {
-        Self { count: 1, index: Arc::new(|_: &Envelope| 0) }
+        Self { count: 1, databases: 0, index: Arc::new(|_: &Envelope| 0) }
+    }
+
+    pub(crate) fn database() -> Self {
+        Self { databases: 1, ..Self::single() }
     }
 
     /// Concatenates the routes of several publishers. `select` returns the position of an event's publisher in `parts`.
     pub(super) fn concat(parts: Vec<Self>, select: impl Fn(&Envelope) -> usize + Send + Sync + 'static) -> Self {
         let count = parts.iter().map(Self::count).sum();
+        let databases = parts.iter().map(|part| part.databases).sum();
         let index = move |event: &Envelope| {
             let selected = select(event);
             let first: usize = parts.iter().take(selected).map(Self::count).sum();
             parts.get(selected).map_or(0, |part| first + part.index_of(event))
         };
-        Self { count, index: Arc::new(index) }
+        Self { count, databases, index: Arc::new(index) }
     }
 
     pub(crate) fn count(&self) -> usize {
         self.count
+    }
+
+    /// Returns the value of `outbox_relays.transport` for a relay with these routes.
+    pub(crate) fn transport(&self) -> &'static str {
+        match self.databases {
+            0 => "broker",
+            databases if databases == self.count => "database",
+            _ => "both",
+        }
     }
 
     /// Returns the index of the event's route, which is less than [`count`](Self::count).

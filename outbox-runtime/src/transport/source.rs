@@ -68,6 +68,14 @@ pub trait Source: Send {
     /// # Errors
     /// Returns [`SourceError::Unavailable`] if a retry may succeed, and [`SourceError::Fatal`] otherwise.
     fn next(&mut self) -> impl Future<Output = Result<Option<Incoming>, SourceError>> + Send;
+
+    /// Stores outstanding acknowledgements and hands the source's share of the events to other instances.
+    ///
+    /// A consumer calls this last when it stops, and waits a few seconds at most. No guarantee may depend on the call.
+    /// The default does nothing, so a wrapper should forward it.
+    fn disconnect(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
 }
 
 /// Describes the consumer that reads a [`Source`].
@@ -85,6 +93,8 @@ pub struct ConsumerInfo {
     /// A consumer allows this if it parks every early event, which it does with
     /// [`OrderPolicy::Ordered`](crate::consumer::OrderPolicy::Ordered) unless it joins mid-stream.
     pub allows_reordering: bool,
+    /// Whether the consumer can start although the first events of an aggregate are no longer available.
+    pub accepts_gaps: bool,
     /// The starting point if the source creates the consumer's subscription. An existing subscription continues.
     pub start_from: StartFrom,
 }
@@ -105,7 +115,13 @@ impl ConsumerInfo {
     /// Describes a consumer that does not allow reordering. Use this to read a source without a
     /// [`Consumer`](crate::Consumer).
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), inbox_id: String::new(), allows_reordering: false, start_from: StartFrom::default() }
+        Self {
+            name: name.into(),
+            inbox_id: String::new(),
+            allows_reordering: false,
+            accepts_gaps: false,
+            start_from: StartFrom::default(),
+        }
     }
 }
 

@@ -45,7 +45,7 @@ fn retention_cte(dialect: Dialect) -> String {
 /// Returns the condition under which the expired event `e` may be deleted.
 ///
 /// The event must not be pending or precede the start of a live replay. If it was published after more than half of
-/// the retention, the retention must also have elapsed since its publication.
+/// the retention, the retention must also have elapsed since its publication. No subscription may be backfilling.
 fn deletable_condition(dialect: Dialect) -> String {
     let now = dialect.now();
     // `OFFSET 0` keeps PostgreSQL from hashing the subquery's whole table for each batch.
@@ -70,6 +70,7 @@ fn deletable_condition(dialect: Dialect) -> String {
     format!(
         "(NOT EXISTS (SELECT 1 FROM outbox_pending p WHERE p.event_id = e.event_id{barrier})
           AND NOT EXISTS ({late_publication}{barrier})
+          AND NOT EXISTS (SELECT 1 FROM outbox_subscriptions b WHERE b.state <> 'live')
           AND NOT EXISTS (SELECT 1 FROM outbox_replays x
             WHERE x.state = 'running' AND e.recorded_at <= x.bound AND x.heartbeat_until > {now}))"
     )

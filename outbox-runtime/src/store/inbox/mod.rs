@@ -9,6 +9,7 @@ pub(crate) mod batch;
 pub(crate) mod effects;
 mod envelope;
 pub(crate) mod history;
+pub(crate) mod lookup;
 mod parked;
 mod positions;
 mod processed;

@@ -36,6 +36,9 @@ const OUTBOX_TABLES: &[&str] = &[
     "outbox_cleanup_leases",
     "outbox_replays",
     "outbox_replay_deferred",
+    "outbox_subscriptions",
+    "outbox_subscribers",
+    "outbox_deliveries",
     "outbox_idempotency_keys",
     "outbox_audit",
 ];

@@ -84,6 +84,8 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby boolean NOT NULL DEFAULT false,
   unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport varchar(64) NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -170,6 +172,47 @@ CREATE TABLE outbox_replay_deferred (
 ) ENGINE = InnoDB COMMENT = 'outbox-runtime'
   DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
 
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name varchar(255) PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id bigint NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id varchar(255) NOT NULL DEFAULT '',
+  state varchar(64) NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name varchar(64) NOT NULL DEFAULT '',
+  cursor_id varchar(255) NOT NULL DEFAULT '',
+  cursor_sequence bigint NOT NULL DEFAULT 0,
+  created_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6))
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id char(36) CHARACTER SET ascii COLLATE ascii_bin PRIMARY KEY NOT NULL,
+  subscription_id bigint NOT NULL,
+  heartbeat_until datetime(6) NOT NULL
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id bigint NOT NULL,
+  position bigint NOT NULL AUTO_INCREMENT,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash bigint NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id char(36) CHARACTER SET ascii COLLATE ascii_bin,
+  queued_at datetime(6) NOT NULL DEFAULT (UTC_TIMESTAMP(6)),
+  size_bytes bigint NOT NULL,
+  envelope longtext NOT NULL,
+  PRIMARY KEY (subscription_id, position),
+  KEY outbox_deliveries_position (position),
+  KEY outbox_deliveries_event (event_id)
+) ENGINE = InnoDB COMMENT = 'outbox-runtime'
+  DEFAULT CHARACTER SET utf8mb4 /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */;
+
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
   idempotency_key varchar(255) NOT NULL PRIMARY KEY,
@@ -189,6 +232,8 @@ CREATE TABLE outbox_audit (
   kind varchar(16) NOT NULL,
   actor longtext NOT NULL,
   reason longtext NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name varchar(255),
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type varchar(255),
   aggregate_id varchar(255),

@@ -76,6 +76,8 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby boolean NOT NULL DEFAULT false,
   unavailable_routes bigint NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport text NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error text,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -155,6 +157,43 @@ CREATE TABLE outbox_replay_deferred (
   PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name text PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id bigint NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id text NOT NULL DEFAULT '',
+  state text NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name text NOT NULL DEFAULT '',
+  cursor_id text NOT NULL DEFAULT '',
+  cursor_sequence bigint NOT NULL DEFAULT 0,
+  created_at timestamptz NOT NULL DEFAULT clock_timestamp()
+);
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id uuid PRIMARY KEY NOT NULL,
+  subscription_id bigint NOT NULL,
+  heartbeat_until timestamptz NOT NULL
+);
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id bigint NOT NULL,
+  position bigint GENERATED ALWAYS AS IDENTITY,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash bigint NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id uuid,
+  queued_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+  size_bytes bigint NOT NULL,
+  envelope text NOT NULL,
+  PRIMARY KEY (subscription_id, position)
+);
+CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
+
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
   idempotency_key text PRIMARY KEY NOT NULL,
@@ -173,6 +212,8 @@ CREATE TABLE outbox_audit (
   kind text NOT NULL,
   actor text NOT NULL,
   reason text NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name text,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type text,
   aggregate_id text,
@@ -210,6 +251,7 @@ LEFT JOIN outbox_lanes l ON l.lane = p.lane;
 -- truncating them. Four rows fill a page. The rows are rolled back, so nothing else sees them.
 
 ALTER TABLE outbox_idempotency_keys SET (vacuum_truncate = false);
+ALTER TABLE outbox_deliveries SET (vacuum_truncate = false);
 ALTER TABLE outbox_holds SET (vacuum_truncate = false);
 ALTER TABLE outbox_repairs SET (vacuum_truncate = false);
 ALTER TABLE outbox_events SET (vacuum_truncate = false);
@@ -226,6 +268,8 @@ INSERT INTO outbox_repairs (event_id, kind, actor, reason)
 SELECT gen_random_uuid(), 'skip', '', repeat(' ', 1850) FROM generate_series(1, 100);
 INSERT INTO outbox_idempotency_keys (idempotency_key, fingerprint)
 SELECT n::text, repeat(' ', 1850) FROM generate_series(1, 100) n;
+INSERT INTO outbox_deliveries (subscription_id, key_hash, size_bytes, envelope)
+SELECT 0, 0, 0, repeat(' ', 1850) FROM generate_series(1, 400);
 RAISE EXCEPTION 'roll back the padding';
 EXCEPTION WHEN raise_exception THEN NULL;
 END $$;

@@ -74,6 +74,8 @@ CREATE TABLE outbox_relays (
   -- Whether the relay leaves all lanes to others, because it is stopping or they have fewer unavailable routes.
   standby INTEGER NOT NULL DEFAULT 0,
   unavailable_routes INTEGER NOT NULL DEFAULT 0,
+  -- Where the relay publishes: `database`, `broker` or `both`.
+  transport TEXT NOT NULL DEFAULT 'broker',
   -- Why the relay cannot publish. NULL while it can.
   error TEXT,
   -- The relay's log retention. NULL if it has none configured, 0 if it keeps no published events.
@@ -153,6 +155,43 @@ CREATE TABLE outbox_replay_deferred (
   PRIMARY KEY (replay_id, sequence_name, sequence_id)
 );
 
+-- The consumers of the database transport.
+CREATE TABLE outbox_subscriptions (
+  consumer_name TEXT PRIMARY KEY NOT NULL,
+  -- Random, so that a subscription that is removed and created again has another ID.
+  subscription_id INTEGER NOT NULL,
+  -- Empty until the consumer has connected.
+  inbox_id TEXT NOT NULL DEFAULT '',
+  state TEXT NOT NULL CHECK (state IN ('new', 'backfilling', 'live')),
+  -- The position in the log up to which the backfill has been acknowledged.
+  cursor_name TEXT NOT NULL DEFAULT '',
+  cursor_id TEXT NOT NULL DEFAULT '',
+  cursor_sequence INTEGER NOT NULL DEFAULT 0,
+  created_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000)
+);
+
+-- Heartbeats of the instances that read a subscription.
+CREATE TABLE outbox_subscribers (
+  instance_id TEXT PRIMARY KEY NOT NULL,
+  subscription_id INTEGER NOT NULL,
+  heartbeat_until INTEGER NOT NULL
+);
+
+-- Each subscription's unacknowledged events. Within a subscription, positions increase in commit order.
+CREATE TABLE outbox_deliveries (
+  subscription_id INTEGER NOT NULL,
+  position INTEGER PRIMARY KEY AUTOINCREMENT,
+  -- A hash of the ordering key, which selects an instance.
+  key_hash INTEGER NOT NULL,
+  -- Set only if the subscription's backfill must omit the event.
+  event_id TEXT,
+  queued_at INTEGER NOT NULL DEFAULT (CAST((julianday('now') - 2440587.5) * 86400000.0 AS INTEGER) * 1000),
+  size_bytes INTEGER NOT NULL,
+  envelope TEXT NOT NULL
+);
+CREATE INDEX outbox_deliveries_reading ON outbox_deliveries (subscription_id, position);
+CREATE INDEX outbox_deliveries_event ON outbox_deliveries (event_id) WHERE event_id IS NOT NULL;
+
 -- Stored responses of transact_once.
 CREATE TABLE outbox_idempotency_keys (
   idempotency_key TEXT PRIMARY KEY NOT NULL,
@@ -171,6 +210,8 @@ CREATE TABLE outbox_audit (
   kind TEXT NOT NULL,
   actor TEXT NOT NULL,
   reason TEXT NOT NULL,
+  -- The consumer whose subscription was removed.
+  consumer_name TEXT,
   -- The remaining columns are NULL if the event was missing from the log.
   aggregate_type TEXT,
   aggregate_id TEXT,

@@ -47,6 +47,7 @@ pub(crate) enum Obstacle {
     SlotExists,
     HeldEvents,
     RepairedEvents,
+    Subscriptions,
 }
 
 /// Stops queueing events and creates a publication named `slot`, which must be a valid slot name.
@@ -63,6 +64,7 @@ pub(crate) async fn enable(db: &DatabaseConnection, slot: &str) -> Result<Option
         None if !is_intact && exists("SELECT FROM pg_replication_slots WHERE slot_name = $1").await? => {
             Some(Obstacle::SlotExists)
         }
+        _ if exists("SELECT FROM outbox_subscriptions").await? => Some(Obstacle::Subscriptions),
         _ if exists(held).await? => Some(Obstacle::HeldEvents),
         _ => exists("SELECT FROM outbox_repairs").await?.then_some(Obstacle::RepairedEvents),
     };

@@ -77,6 +77,8 @@ pub(crate) struct Lanes {
     ttl: Duration,
     /// The log retention that this relay advertises, if it has one configured.
     retention_ms: Option<i64>,
+    /// Where this relay publishes: `database`, `broker` or `both`.
+    transport: &'static str,
     /// Whether the last attempt to claim lanes may have committed without returning them.
     has_unconfirmed_claim: AtomicBool,
 }
@@ -87,6 +89,7 @@ impl Lanes {
         relay_id: String,
         ttl: Duration,
         retention_ms: Option<i64>,
+        transport: &'static str,
     ) -> Result<Self, StoreError> {
         Ok(Self {
             dialect: Dialect::of(&db)?,
@@ -94,6 +97,7 @@ impl Lanes {
             relay_id,
             ttl,
             retention_ms,
+            transport,
             has_unconfirmed_claim: AtomicBool::new(false),
         })
     }
@@ -103,9 +107,13 @@ impl Lanes {
         let Self { db, dialect, relay_id, .. } = self;
         let (now, ttl) = (dialect.now(), dialect.interval("$2"));
         let heartbeat = format!(
-            "INSERT INTO outbox_relays (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error)
-             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6) {}",
-            dialect.upsert("relay_id", &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error"])
+            "INSERT INTO outbox_relays
+               (relay_id, heartbeat_until, retention_ms, standby, unavailable_routes, error, transport)
+             VALUES ($1, {now} + {ttl}, $3, $4, $5, $6, $7) {}",
+            dialect.upsert(
+                "relay_id",
+                &["heartbeat_until", "retention_ms", "standby", "unavailable_routes", "error", "transport"]
+            )
         );
         let count = format!(
             "SELECT count(*) AS live, count(CASE WHEN NOT standby THEN 1 END) AS active,
@@ -119,6 +127,7 @@ impl Lanes {
             report.is_standby.into(),
             report.unavailable_routes.into(),
             report.error.into(),
+            self.transport.into(),
         ];
         let query = if *dialect == Dialect::Postgres {
             dialect.statement(format!("WITH beat AS ({heartbeat}) {count}"), values)
@@ -229,6 +238,43 @@ impl Lanes {
         let statement = self.dialect.statement(sql, lease_values(self.dialect, &self.relay_id, leases));
         autocommit::execute(&self.db, &statement).await.map(drop)
     }
+}
+
+/// Returns why a relay with this ID and transport must not publish: some consumers would miss its events.
+pub(crate) async fn transport_conflict(
+    db: &DatabaseConnection,
+    relay_id: &str,
+    transport: &str,
+) -> Result<Option<String>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let sql = format!(
+        "SELECT (SELECT min(relay_id) FROM outbox_relays
+                 WHERE heartbeat_until > {} AND relay_id <> $1 AND transport <> $2) AS relay,
+                (SELECT min(consumer_name) FROM outbox_subscriptions) AS consumer",
+        dialect.now()
+    );
+    let statement = dialect.statement(sql, [relay_id.into(), transport.into()]);
+    let row = autocommit::query_one(db, &statement).await?.ok_or(StoreError::NotMigrated)?;
+    if let Some(relay) = row.try_get::<Option<String>>("", "relay")? {
+        return Ok(Some(format!("relay `{relay}` publishes this outbox through another transport")));
+    }
+    let consumer = row.try_get::<Option<String>>("", "consumer")?.filter(|_| transport == "broker");
+    Ok(consumer.map(|name| format!("consumer `{name}` subscribes to the database transport, which this relay omits")))
+}
+
+/// Ends the leases of the lanes that have pending events. Each event that is still pending afterwards is published
+/// again, because its earlier publication can no longer be completed.
+pub(crate) async fn revoke_busy(db: &DatabaseConnection) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let busy = "SELECT lane, fence FROM outbox_lanes
+                WHERE claimed_by IS NOT NULL AND lane IN (SELECT DISTINCT lane FROM outbox_pending)";
+    // One lane at a time, so that this cannot deadlock with a completion.
+    let revoke = "UPDATE outbox_lanes SET claimed_by = NULL, claim_until = NULL WHERE lane = $1 AND fence = $2";
+    for row in autocommit::query_all(db, || dialect.statement(busy, [])).await? {
+        let Lease { lane, fence } = Lease::from_query_result(&row, "")?;
+        autocommit::execute(db, &dialect.statement(revoke, [lane.into(), fence.into()])).await?;
+    }
+    Ok(())
 }
 
 /// Locks the lanes of `leases` against claims until the transaction ends. Returns those that `relay` still owns.

@@ -3,6 +3,8 @@
 pub(crate) mod append;
 pub(crate) mod completion;
 pub(crate) mod debezium;
+pub(crate) mod deliveries;
+pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod idempotency;
 pub(crate) mod lanes;
@@ -16,3 +18,4 @@ pub(crate) mod replays;
 #[cfg(feature = "cdc")]
 pub(crate) mod replication;
 pub(crate) mod schedule;
+pub(crate) mod subscriptions;

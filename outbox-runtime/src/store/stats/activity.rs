@@ -53,7 +53,8 @@ pub struct AuditEntry {
     pub id: Uuid,
     /// The time of the repair, by the database clock.
     pub repaired_at: DateTime<Utc>,
-    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, or for a saga `retry`, `resolve`, `abort` or `abandon`.
+    /// `retry`, `retry_all`, `replace`, `skip`, `accept_gap`, `unsubscribe`, or for a saga `retry`, `resolve`, `abort`
+    /// or `abandon`.
     pub kind: String,
     /// The subject of the repair.
     pub subject: AuditSubject,
@@ -81,6 +82,12 @@ pub enum AuditSubject {
         /// The consumer that had parked the events, or `None` for the outbox.
         consumer: Option<String>,
     },
+    /// A subscription to the database transport.
+    #[non_exhaustive]
+    Subscription {
+        /// The name of the consumer.
+        consumer: String,
+    },
     /// A saga instance.
     #[non_exhaustive]
     Saga {
@@ -104,17 +111,20 @@ pub(crate) async fn audit_log(
            CASE WHEN kind LIKE 'saga%' THEN original END AS saga_key
          FROM consumer_repairs WHERE repair_id < $1 ORDER BY repair_id DESC LIMIT $2"
     } else {
-        "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason
+        "SELECT audit_id AS id, repaired_at, kind, event_id, actor, reason, consumer_name
          FROM outbox_audit WHERE audit_id < $1 ORDER BY audit_id DESC LIMIT $2"
     };
     let decode = |row: &QueryResult| {
         let (kind, event_id) = (row.try_get::<String>("", "kind")?, dialect.get_uuid(row, "event_id")?);
-        let consumer = is_inbox.then(|| row.try_get::<String>("", "consumer_name")).transpose()?;
+        let consumer = row.try_get::<Option<String>>("", "consumer_name")?;
         let (kind, subject) = match kind.strip_prefix("saga_") {
             Some(kind) => {
                 let key: serde_json::Value = row.try_get("", "saga_key")?;
                 let key = key.get(0).and_then(|key| key.as_str()).unwrap_or_default().to_owned();
                 (kind.to_owned(), AuditSubject::Saga { name: consumer.unwrap_or_default(), key })
+            }
+            None if kind == "unsubscribe" => {
+                (kind, AuditSubject::Subscription { consumer: consumer.unwrap_or_default() })
             }
             None if kind == "retry_all" => (kind, AuditSubject::Quarantined { consumer }),
             None => (kind, AuditSubject::Event { consumer, event_id }),

@@ -7,3 +7,4 @@ pub(crate) mod names;
 pub(crate) mod overview;
 mod query;
 pub(crate) mod slots;
+pub(crate) mod subscriptions;

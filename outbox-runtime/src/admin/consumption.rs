@@ -1,0 +1,92 @@
+//! Waiting for a consumer to apply an event.
+
+use std::time::Duration;
+
+use sea_orm::DatabaseConnection;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::repair::Reason;
+use crate::{
+    backoff::Backoff,
+    db::{StoreError, with_timeout},
+    store::inbox::lookup::{self, Recorded},
+    telemetry::quiet,
+};
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The time that a query gets even if the deadline is closer.
+const MIN_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The result of [`wait_for_consumer`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[must_use = "the consumer may not have applied the event"]
+pub enum Consumption {
+    /// The consumer has committed the event, or has passed it because no handler accepts its type.
+    Applied,
+    /// An operator has told the consumer to skip the event.
+    Skipped,
+    /// The consumer has parked the event. Contains `None` if it is only blocked by an earlier event or a rebuild.
+    Parked(Option<Reason>),
+    /// The consumer has no record of the event. It may be behind, be stopped or not exist.
+    TimedOut,
+}
+
+impl From<Recorded> for Consumption {
+    fn from(recorded: Recorded) -> Self {
+        match recorded.parked.as_deref() {
+            _ if recorded.is_skipped => Self::Skipped,
+            Some("behind_parked") => Self::Parked(None),
+            Some(reason) => Self::Parked(Some(Reason::from_stored(reason))),
+            None if recorded.is_processed => Self::Applied,
+            None => Self::TimedOut,
+        }
+    }
+}
+
+/// Waits up to `timeout` for `consumer` to apply an event, so that a request can read its own writes. `db` is the
+/// consumer's database. Works with every transport.
+///
+/// Returns early if the event needs a repair or a newer consumer. A zero timeout checks once. It polls the inbox at an
+/// interval that grows from 2 ms to 100 ms, so the event must be within the inbox's retention. The marker of an event
+/// that was skipped in the outbox counts as that event. Cancel safe.
+///
+/// # Errors
+/// Returns [`StoreError`] if a query fails, or outlasts both the timeout and five seconds.
+///
+/// ```
+/// # include!(concat!(env!("CARGO_MANIFEST_DIR"), "/doc/order.rs"));
+/// use std::time::Duration;
+/// use outbox_runtime::admin::{self, Consumption};
+///
+/// async fn place(db: &sea_orm::DatabaseConnection) -> Result<bool, outbox_runtime::BoxError> {
+///     let saved = Order::place(4_200).save(db).await?;
+///     let Some(event) = saved.events.last() else { return Ok(true) };
+///     let result = admin::wait_for_consumer(db, "billing", event.event_id, Duration::from_secs(2)).await?;
+///     Ok(result == Consumption::Applied)
+/// }
+/// # fn main() {}
+/// ```
+#[doc(alias("read your writes", "read-after-write"))]
+pub async fn wait_for_consumer(
+    db: &DatabaseConnection,
+    consumer: &str,
+    event_id: Uuid,
+    timeout: Duration,
+) -> Result<Consumption, StoreError> {
+    let started = Instant::now();
+    let remaining = || timeout.saturating_sub(started.elapsed());
+    let mut backoff = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
+    loop {
+        let query = Box::pin(quiet(lookup::find(db, consumer, event_id)));
+        let state = Consumption::from(with_timeout(remaining().max(MIN_QUERY_TIMEOUT), query).await?);
+        let may_progress =
+            matches!(state, Consumption::TimedOut | Consumption::Parked(None | Some(Reason::Gap | Reason::Failing)));
+        if !may_progress || remaining().is_zero() {
+            return Ok(state);
+        }
+        sleep(backoff.next().min(remaining())).await;
+    }
+}

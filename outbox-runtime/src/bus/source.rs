@@ -1,0 +1,102 @@
+//! One consumer instance's connection to the database transport.
+
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+use sea_orm::DatabaseConnection;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+
+use super::{
+    error::DatabaseBusError,
+    feed::{Feed, Wakeups},
+    reader::{self, Subscriber, Timing},
+    subscribe::subscribe,
+    task::LazyTask,
+};
+use crate::transport::{ConsumerInfo, Incoming, Source, SourceError};
+
+/// Reads a consumer's subscription. Created by [`DatabaseBus::source`](crate::transport::DatabaseBus::source).
+///
+/// It buffers a few thousand events or about 8 MiB at most. Acknowledgements are stored in the background, so a crash
+/// repeats the latest deliveries, which the inbox discards.
+#[derive(derive_more::Debug)]
+pub struct DatabaseSource {
+    db: DatabaseConnection,
+    timing: Timing,
+    #[debug(skip)]
+    wakeups: Arc<Wakeups>,
+    #[debug(skip)]
+    reader: Arc<LazyTask<Subscriber>>,
+    /// Subscribing can take long, so it survives the cancellation of `connect`.
+    #[debug(skip)]
+    subscribing: Option<AbortOnDropHandle<Result<i64, DatabaseBusError>>>,
+    /// The token is cancelled when the reader has finished with the feed.
+    #[debug(skip)]
+    connection: Option<(Arc<Feed>, CancellationToken)>,
+}
+
+impl DatabaseSource {
+    pub(super) fn new(
+        db: DatabaseConnection,
+        timing: Timing,
+        wakeups: Arc<Wakeups>,
+        reader: Arc<LazyTask<Subscriber>>,
+    ) -> Self {
+        Self { db, timing, wakeups, reader, subscribing: None, connection: None }
+    }
+}
+
+impl Source for DatabaseSource {
+    async fn connect(&mut self, consumer: &ConsumerInfo) -> Result<(), SourceError> {
+        if self.connection.is_some() {
+            return Ok(());
+        }
+        let subscribing = self.subscribing.get_or_insert_with(|| {
+            let (db, consumer) = (self.db.clone(), consumer.clone());
+            AbortOnDropHandle::new(tokio::spawn(async move { subscribe(&db, &consumer).boxed().await }))
+        });
+        let result = subscribing.await;
+        self.subscribing = None;
+        let subscription = result.map_err(SourceError::unavailable)??;
+
+        let (feed, detached) = (Arc::new(Feed::new(Arc::clone(&self.wakeups))), CancellationToken::new());
+        let guard = detached.clone().drop_guard();
+        let subscriber = Subscriber::new(consumer.name.clone(), subscription, self.timing, Arc::clone(&feed), guard);
+        self.reader.send(subscriber, |added| reader::run(self.db.clone(), Arc::clone(&self.wakeups), added).boxed());
+        self.connection = Some((feed, detached));
+        Ok(())
+    }
+
+    async fn next(&mut self) -> Result<Option<Incoming>, SourceError> {
+        let (feed, detached) = self.connection.as_ref().ok_or(DatabaseBusError::NotConnected)?;
+        loop {
+            // The reader stores its error before it detaches.
+            let is_detached = detached.is_cancelled();
+            if let Some(incoming) = feed.pop()? {
+                return Ok(Some(incoming));
+            }
+            if is_detached {
+                return Err(DatabaseBusError::NotConnected.into());
+            }
+            tokio::select! {
+                () = feed.changed.notified() => {}
+                () = detached.cancelled() => {}
+            }
+        }
+    }
+
+    async fn disconnect(&mut self) {
+        if let Some((feed, detached)) = self.connection.take() {
+            feed.close();
+            detached.cancelled().await;
+        }
+    }
+}
+
+impl Drop for DatabaseSource {
+    fn drop(&mut self) {
+        if let Some((feed, _)) = &self.connection {
+            feed.close();
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The queues of the database transport.
+//!
+//! An insert locks the subscriptions before it draws positions, so a subscription's positions increase in commit order.
+//! A reader can therefore keep a cursor, and never visits the rows that it has deleted.
+
+use sea_orm::{DatabaseConnection, FromQueryResult, Value};
+use serde_json::json;
+use uuid::Uuid;
+
+use crate::db::{
+    Dialect, StoreError,
+    autocommit::{self, Plan},
+    dialect::{json_list, mysql},
+};
+
+/// The maximum number of rows that [`scan`] returns for each range.
+pub(crate) const SCAN_ROWS: usize = 512;
+/// The size of the largest envelope that [`scan`] returns.
+const MAX_INLINE_BYTES: usize = 8 << 10;
+
+#[derive(Debug)]
+pub(crate) struct NewDelivery {
+    pub(crate) key_hash: i64,
+    /// `None` for a replayed event, which does not take the place of the event in a backfill.
+    pub(crate) event_id: Option<Uuid>,
+    pub(crate) envelope: String,
+}
+
+/// Atomically queues `events` for every subscription. Returns `false` if there is none.
+pub(crate) async fn insert(db: &DatabaseConnection, events: &[&NewDelivery]) -> Result<bool, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let insert = "INSERT INTO outbox_deliveries (subscription_id, key_hash, event_id, size_bytes, envelope)";
+    let rows = || json_list(events.iter().map(|event| json!([event.key_hash, id_text(event), event.envelope])));
+    let statement = match dialect {
+        // The sort consumes every subscription before the first position is drawn.
+        Dialect::Postgres => dialect.statement(
+            format!(
+                "WITH s AS MATERIALIZED (
+                   SELECT subscription_id, state FROM outbox_subscriptions ORDER BY consumer_name FOR NO KEY UPDATE)
+                 {insert} SELECT s.subscription_id, j.key_hash,
+                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '')::uuid END, octet_length(j.envelope), j.envelope
+                 FROM s, unnest($1::bigint[], $2::text[], $3::text[]) WITH ORDINALITY j (key_hash, event_id, envelope, n)
+                 ORDER BY s.subscription_id, j.n"
+            ),
+            [
+                dialect.list(events.iter().map(|event| event.key_hash)),
+                dialect.list(events.iter().map(|event| id_text(event))),
+                dialect.list(events.iter().map(|event| event.envelope.clone())),
+            ],
+        ),
+        // MySQL rejects a locking clause that covers `JSON_TABLE`, and MariaDB does not support `OF`.
+        Dialect::MySql => dialect.statement(
+            format!(
+                "{insert} SELECT s.subscription_id, j.key_hash,
+                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '') END, length(j.envelope), j.envelope
+                 FROM outbox_subscriptions s STRAIGHT_JOIN JSON_TABLE($1, '$[*]' COLUMNS (n FOR ORDINALITY,
+                   key_hash bigint PATH '$[0]', event_id {} PATH '$[1]', envelope longtext {} PATH '$[2]')) j
+                 ORDER BY s.subscription_id, j.n /*M! FOR UPDATE */ /*!80001 FOR UPDATE OF s */",
+                mysql::UUID,
+                mysql::BINARY
+            ),
+            [rows()],
+        ),
+        Dialect::Sqlite => dialect.statement(
+            format!(
+                "{insert} SELECT s.subscription_id, j.value ->> 0,
+                   CASE WHEN s.state <> 'live' THEN NULLIF(j.value ->> 1, '') END,
+                   length(CAST(j.value ->> 2 AS BLOB)), j.value ->> 2
+                 FROM json_each($1) j CROSS JOIN outbox_subscriptions s ORDER BY j.key"
+            ),
+            [rows()],
+        ),
+    };
+    Ok(autocommit::execute(db, &statement).await? > 0)
+}
+
+fn id_text(event: &NewDelivery) -> String {
+    event.event_id.map(|id| id.to_string()).unwrap_or_default()
+}
+
+/// The deliveries of a subscription that follow the position `after`.
+///
+/// An instance's share are those whose hash modulo `instances` equals its `rank`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Range {
+    pub(crate) subscription: i64,
+    pub(crate) after: i64,
+    pub(crate) instances: i64,
+    pub(crate) rank: i64,
+}
+
+impl Range {
+    fn values(self) -> [Value; 4] {
+        [self.subscription.into(), self.after.into(), self.instances.into(), self.rank.into()]
+    }
+}
+
+#[derive(Debug, FromQueryResult)]
+pub(crate) struct Queued {
+    pub(crate) position: i64,
+    pub(crate) key_hash: i64,
+    pub(crate) size_bytes: i64,
+    pub(crate) envelope: Option<String>,
+}
+
+/// Returns the first rows of each range in order, with one query.
+///
+/// Includes the rows of other instances without their envelopes, so that the work is bounded and a cursor passes them.
+/// Large envelopes must be read with [`fetch`]. On MySQL all must, because a snapshot on MariaDB can show a transaction
+/// without one that it waited for. A later snapshot shows both.
+pub(crate) async fn scan(
+    db: &DatabaseConnection,
+    ranges: &[Range],
+    has_backlog: bool,
+) -> Result<Vec<Vec<Queued>>, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let (max_inline, hint) =
+        if dialect == Dialect::MySql { (0, "FORCE INDEX (PRIMARY)") } else { (MAX_INLINE_BYTES, "") };
+    let select = |index: usize| {
+        let [subscription, after, instances, rank] = [1, 2, 3, 4].map(|offset| 4 * index + offset);
+        format!(
+            "SELECT * FROM (SELECT {index} AS range_index, position, key_hash, size_bytes,
+               CASE WHEN size_bytes <= {max_inline} AND key_hash % ${instances} = ${rank} THEN envelope END AS envelope
+             FROM outbox_deliveries {hint} WHERE subscription_id = ${subscription} AND position > ${after}
+             ORDER BY position LIMIT {SCAN_ROWS}) d{index}"
+        )
+    };
+    let sql = (0..ranges.len()).map(select).collect::<Vec<_>>().join(" UNION ALL ");
+    let statement = dialect.statement(sql, ranges.iter().flat_map(|range| range.values()));
+    let plan = if has_backlog { Plan::Custom(db) } else { Plan::Cached(db) };
+    let mut pages: Vec<Vec<Queued>> = ranges.iter().map(|_| Vec::new()).collect();
+    for row in autocommit::query_all(plan, || statement.clone()).await? {
+        let index: i32 = row.try_get("", "range_index")?;
+        if let Some(page) = usize::try_from(index).ok().and_then(|index| pages.get_mut(index)) {
+            page.push(Queued::from_query_result(&row, "")?);
+        }
+    }
+    for page in &mut pages {
+        page.sort_by_key(|row| row.position);
+    }
+    Ok(pages)
+}
+
+/// Returns the instance's share of `range` up to the position `last`, in order and with envelopes.
+pub(crate) async fn fetch(db: &DatabaseConnection, range: Range, last: i64) -> Result<Vec<Queued>, StoreError> {
+    let sql = "SELECT position, key_hash, size_bytes, envelope FROM outbox_deliveries
+               WHERE subscription_id = $1 AND position > $2 AND position <= $5 AND key_hash % $3 = $4";
+    let statement = Dialect::of(db)?.statement(sql, range.values().into_iter().chain([last.into()]));
+    let mut rows = Vec::new();
+    for row in autocommit::query_all(db, || statement.clone()).await? {
+        rows.push(Queued::from_query_result(&row, "")?);
+    }
+    rows.sort_by_key(|row| row.position);
+    Ok(rows)
+}
+
+/// Returns whether the instance's share has a row that precedes `range`.
+pub(crate) async fn has_earlier(db: &DatabaseConnection, range: Range) -> Result<bool, StoreError> {
+    let sql = "SELECT 1 FROM outbox_deliveries
+               WHERE subscription_id = $1 AND position <= $2 AND key_hash % $3 = $4 LIMIT 1";
+    Ok(autocommit::query_one(db, &Dialect::of(db)?.statement(sql, range.values())).await?.is_some())
+}
+
+pub(crate) async fn delete(db: &DatabaseConnection, subscription: i64, positions: &[i64]) -> Result<(), StoreError> {
+    let dialect = Dialect::of(db)?;
+    let mut values = vec![Value::from(subscription), dialect.list(positions.iter().copied())];
+    let sql = match dialect {
+        // A lost deletion only causes a duplicate, so the commit need not wait for the disk. The bounds keep the scan
+        // short if the plan applies the list as a filter.
+        Dialect::Postgres => {
+            values.extend([positions.iter().min(), positions.iter().max()].map(|bound| Value::from(bound.copied())));
+            "DELETE FROM outbox_deliveries
+             WHERE subscription_id = $1 AND position BETWEEN $3 AND $4 AND position = ANY ($2)
+               AND (SELECT set_config('synchronous_commit', 'off', true)) IS NOT NULL"
+        }
+        Dialect::MySql => {
+            "DELETE d FROM JSON_TABLE($2, '$[*]' COLUMNS (n bigint PATH '$')) j
+             STRAIGHT_JOIN outbox_deliveries d FORCE INDEX (PRIMARY) ON d.subscription_id = $1 AND d.position = j.n"
+        }
+        Dialect::Sqlite => {
+            "DELETE FROM outbox_deliveries WHERE subscription_id = $1 AND position IN (SELECT value FROM json_each($2))"
+        }
+    };
+    let statement = dialect.statement(sql, values);
+    // Unlike `execute`, this retries after a lost connection.
+    autocommit::query_all(db, || statement.clone()).await.map(drop)
+}
+
+/// Deletes the deliveries of removed subscriptions in batches, and returns their number.
+pub(crate) async fn delete_orphans(db: &DatabaseConnection) -> Result<u64, StoreError> {
+    let dialect = Dialect::of(db)?;
+    let orphans = "SELECT DISTINCT subscription_id FROM outbox_deliveries
+                   WHERE subscription_id NOT IN (SELECT subscription_id FROM outbox_subscriptions)";
+    let page = "SELECT position FROM outbox_deliveries WHERE subscription_id = $1 AND position > $2
+                ORDER BY position LIMIT 2000";
+    let mut deleted = 0;
+    for orphan in autocommit::query_all(db, || dialect.statement(orphans, [])).await? {
+        let (subscription, mut after) = (orphan.try_get_by_index::<i64>(0)?, 0_i64);
+        loop {
+            let statement = dialect.statement(page, [subscription.into(), after.into()]);
+            let rows = autocommit::query_all(Plan::Custom(db), || statement.clone()).await?;
+            let positions = rows.iter().map(|row| row.try_get_by_index(0)).collect::<Result<Vec<i64>, _>>()?;
+            let Some(last) = positions.last() else { break };
+            after = *last;
+            delete(db, subscription, &positions).await?;
+            deleted += positions.len() as u64;
+        }
+    }
+    Ok(deleted)
+}
