@@ -160,7 +160,7 @@ impl Subscriber {
     /// Does whatever is due, other than the queries that all sources share.
     async fn maintain(&mut self, db: &DatabaseConnection) -> Result<(), StoreError> {
         let now = Instant::now();
-        if self.retry_at.take_if(|at| *at <= now).is_some() {
+        if !self.has_failed && self.retry_at.take_if(|at| *at <= now).is_some() {
             self.feed.set_error(None);
         }
         if !self.is_active() {
