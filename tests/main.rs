@@ -32,6 +32,7 @@ mod admin;
 mod aggregate;
 #[cfg(feature = "brokers")]
 mod brokers;
+mod bus;
 mod cli;
 mod consumer;
 #[cfg(feature = "brokers")]

@@ -78,7 +78,6 @@ pub(super) struct Subscriber {
     /// Set after a failed query.
     retry_at: Option<Instant>,
     may_have_more: bool,
-    has_backlog: bool,
     has_failed: bool,
     /// Tells the source that the reader has finished with it.
     _attached: DropGuard,
@@ -101,7 +100,6 @@ impl Subscriber {
             recheck_at: Instant::now() + RECHECK_INTERVAL,
             retry_at: None,
             may_have_more: true,
-            has_backlog: false,
             has_failed: false,
             _attached: guard,
         }
@@ -292,8 +290,7 @@ impl Subscriber {
             }
         }
         self.range.after = last;
-        self.has_backlog = scanned == SCAN_ROWS;
-        self.may_have_more = self.has_backlog || fitting < scanned;
+        self.may_have_more = scanned == SCAN_ROWS || fitting < scanned;
         Ok(())
     }
 
@@ -394,8 +391,7 @@ impl Reader {
             return;
         }
         let ranges: Vec<_> = readers.iter().map(|subscriber| subscriber.range).collect();
-        let has_backlog = readers.iter().any(|subscriber| subscriber.has_backlog);
-        let result = run_query(deliveries::scan(&self.db, &ranges, has_backlog).boxed()).await;
+        let result = run_query(deliveries::scan(&self.db, &ranges).boxed()).await;
         let pages = match result {
             Ok(pages) => pages,
             Err(error) => {

@@ -98,6 +98,7 @@ impl Schema {
             Self::Outbox => &[
                 "outbox_append(text, text, text, integer, jsonb, jsonb)",
                 "outbox_declare_aggregate(text, text)",
+                "outbox_scan_deliveries(bigint, bigint, bigint, bigint, integer, integer)",
                 "outbox_skip_queue()",
             ],
             Self::Inbox => &[],

@@ -108,16 +108,18 @@ pub(crate) struct Queued {
 /// Includes the rows of other instances without their envelopes, so that the work is bounded and a cursor passes them.
 /// Large envelopes must be read with [`fetch`]. On MySQL all must, because a snapshot on MariaDB can show a transaction
 /// without one that it waited for. A later snapshot shows both.
-pub(crate) async fn scan(
-    db: &DatabaseConnection,
-    ranges: &[Range],
-    has_backlog: bool,
-) -> Result<Vec<Vec<Queued>>, StoreError> {
+pub(crate) async fn scan(db: &DatabaseConnection, ranges: &[Range]) -> Result<Vec<Vec<Queued>>, StoreError> {
     let dialect = Dialect::of(db)?;
     let (max_inline, hint) =
         if dialect == Dialect::MySql { (0, "FORCE INDEX (PRIMARY)") } else { (MAX_INLINE_BYTES, "") };
     let select = |index: usize| {
         let [subscription, after, instances, rank] = [1, 2, 3, 4].map(|offset| 4 * index + offset);
+        if dialect == Dialect::Postgres {
+            return format!(
+                "SELECT {index} AS range_index, d.* FROM outbox_scan_deliveries(
+                   ${subscription}, ${after}, ${instances}, ${rank}, {max_inline}, {SCAN_ROWS}) d"
+            );
+        }
         format!(
             "SELECT * FROM (SELECT {index} AS range_index, position, key_hash, size_bytes,
                CASE WHEN size_bytes <= {max_inline} AND key_hash % ${instances} = ${rank} THEN envelope END AS envelope
@@ -127,9 +129,8 @@ pub(crate) async fn scan(
     };
     let sql = (0..ranges.len()).map(select).collect::<Vec<_>>().join(" UNION ALL ");
     let statement = dialect.statement(sql, ranges.iter().flat_map(|range| range.values()));
-    let plan = if has_backlog { Plan::Custom(db) } else { Plan::Cached(db) };
     let mut pages: Vec<Vec<Queued>> = ranges.iter().map(|_| Vec::new()).collect();
-    for row in autocommit::query_all(plan, || statement.clone()).await? {
+    for row in autocommit::query_all(db, || statement.clone()).await? {
         let index: i32 = row.try_get("", "range_index")?;
         if let Some(page) = usize::try_from(index).ok().and_then(|index| pages.get_mut(index)) {
             page.push(Queued::from_query_result(&row, "")?);

@@ -1,0 +1,131 @@
+//! Consumers that are added to a system with history.
+
+use std::time::Duration;
+
+use chrono::Utc;
+use outbox_runtime::{
+    Envelope,
+    admin::{self, Cleanup},
+    transport::{ConsumerInfo, DatabaseBus, PublishError, Publisher, Routes, Source as _, StartFrom},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::fixture::{
+    Calls, bus, connect, consumer, create_tables, messages, open, publish_all, raise, receive, until_applied,
+    until_empty, within,
+};
+use crate::{
+    fixtures::tally::{Paid, Tally},
+    relay::fast_relay,
+    support::{TestDb, each_database, publisher::Recorder},
+};
+
+/// Creates a tally whose events were published before any subscription existed.
+async fn history(db: &TestDb, events: usize) -> Tally {
+    create_tables(db).await;
+    let tally = open(db, 1, events).await;
+    publish_all(db, Recorder::new()).await;
+    tally
+}
+
+each_database! {
+    async fn new_consumer_starts_at_the_beginning_or_now(db: TestDb) {
+        let mut tally = history(&db, 3).await;
+        let (all_calls, new_calls) = (Calls::default(), Calls::default());
+        let all = all_calls.attach(consumer(&db.conn, "all")).start(bus(&db).source()).await.unwrap();
+        let new = new_calls.attach(consumer(&db.conn, "new")).start_from(StartFrom::Now);
+        let new = new.start(bus(&db).source()).await.unwrap();
+        db.until("SELECT count(*) FROM outbox_subscribers", 2).await;
+        raise(&db, &mut tally).await;
+        publish_all(&db, bus(&db)).await;
+        until_applied(&db, "all", 3, 1).await;
+        until_applied(&db, "new", 0, 1).await;
+        assert_eq!((all_calls.sequences(), new_calls.sequences()), (vec![4], vec![4]));
+        assert_eq!(db.rows("consumer_parked").await, 0);
+        all.stop().await.unwrap();
+        new.stop().await.unwrap();
+    }
+}
+
+each_database! {
+    async fn history_precedes_live_events_excludes_unpublished_ones_and_suspends_cleanup(db: TestDb) {
+        let mut tally = history(&db, 2).await;
+        bus(&db).subscribe("audit", StartFrom::Beginning).await.unwrap();
+        raise(&db, &mut tally).await;
+        publish_all(&db, bus(&db)).await;
+        raise(&db, &mut tally).await;
+        let mut scheduled = Tally::open(2, 0);
+        scheduled.emit_at(Utc::now() + Duration::from_hours(1), Paid { total: 0 });
+        scheduled.save(&db.conn).await.unwrap();
+        let logged = db.rows("outbox_events").await;
+        Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
+        assert_eq!(db.rows("outbox_events").await, logged);
+
+        let mut source = connect(&bus(&db), "audit").await;
+        assert_eq!(receive(&mut source, 3).await, [(1, true), (2, true), (3, false)]);
+        assert!(!admin::subscriptions(&db.conn).await.unwrap()[0].is_backfilling);
+        Cleanup::older_than(Duration::ZERO).run(&db.conn).await.unwrap();
+        assert_eq!(db.rows("outbox_events").await, logged - 3);
+    }
+}
+
+each_database! {
+    async fn interrupted_backfill_resumes_after_the_last_acknowledged_page(db: TestDb) {
+        let _ = history(&db, 1_010).await;
+        let mut source = connect(&bus(&db), "audit").await;
+        receive(&mut source, 1_003).await;
+        drop(source);
+        until_empty(&db, "outbox_subscribers").await;
+        let mut source = connect(&bus(&db), "audit").await;
+        let expected: Vec<_> = (1_001..=1_010).map(|sequence| (sequence, true)).collect();
+        assert_eq!(receive(&mut source, 10).await, expected);
+        db.until("SELECT count(*) FROM outbox_subscriptions WHERE state = 'live'", 1).await;
+    }
+}
+
+/// Queues events, but withholds the acknowledgement until the token is cancelled.
+struct Unanswered(DatabaseBus, CancellationToken);
+
+impl Publisher for Unanswered {
+    async fn publish(&self, event: &Envelope) -> Result<(), PublishError> {
+        self.0.publish(event).await?;
+        self.1.cancelled().await;
+        Ok(())
+    }
+
+    fn routes(&self) -> Routes {
+        self.0.routes()
+    }
+}
+
+each_database! {
+    async fn event_that_is_queued_but_not_completed_reaches_a_new_subscription(db: TestDb) {
+        create_tables(&db).await;
+        bus(&db).subscribe("billing", StartFrom::Beginning).await.unwrap();
+        let _ = open(&db, 1, 1).await;
+        let answer = CancellationToken::new();
+        let relay = fast_relay(&db.conn, Unanswered(bus(&db), answer.clone()));
+        let relay = relay.lease(Duration::from_secs(6)).publish_timeout(Duration::from_secs(4)).start().await.unwrap();
+        db.until("SELECT count(DISTINCT subscription_id) FROM outbox_deliveries", 1).await;
+        let mut source = connect(&bus(&db), "audit").await;
+        answer.cancel();
+        assert_eq!(receive(&mut source, 1).await, [(1, false)]);
+        relay.stop().await.unwrap();
+    }
+}
+
+each_database! {
+    async fn expired_history_is_an_error_unless_gaps_are_accepted(db: TestDb) {
+        let _ = history(&db, 3).await;
+        db.run("DELETE FROM outbox_events WHERE aggregate_sequence = 1").await;
+        let error = messages(bus(&db).source().connect(&ConsumerInfo::new("audit")).await.unwrap_err());
+        assert!(error.contains("`tally/1` have expired"), "{error}");
+        let error = messages(within(consumer(&db.conn, "audit").run(bus(&db).source())).await.unwrap_err());
+        assert!(error.contains("have expired"), "{error}");
+        assert_eq!(db.rows("outbox_subscriptions").await, 0);
+
+        let audit = consumer(&db.conn, "audit").join_mid_stream(true).start(bus(&db).source()).await.unwrap();
+        until_applied(&db, "audit", 2, 0).await;
+        audit.stop().await.unwrap();
+    }
+}

@@ -1,0 +1,68 @@
+//! Waiting for a consumer to apply an event.
+
+use std::time::Duration;
+
+use outbox_runtime::{
+    Consumer, Delivery, HandlerError, Tx,
+    admin::{
+        Consumption,
+        repair::{self, Change, Reason, Target},
+        wait_for_consumer,
+    },
+    consumer::permanent,
+    transport::StartFrom,
+};
+
+use super::fixture::{bus, consumer, create_tables, open, raise, start_relay};
+use crate::{
+    fixtures::{order::OrderEvent, tally::TallyEvent},
+    support::{Kind, RETRY, TestDb, each_database},
+};
+
+const LONG: Duration = Duration::from_secs(30);
+const SHORT: Duration = Duration::from_millis(30);
+
+async fn reject_second(_: TallyEvent, delivery: Delivery, _: &Tx) -> Result<(), HandlerError> {
+    if delivery.aggregate_sequence() == 2 { Err(permanent("out of stock")) } else { Ok(()) }
+}
+
+async fn handle_order(_: OrderEvent, _: Delivery, _: &Tx) -> Result<(), HandlerError> {
+    Ok(())
+}
+
+each_database! {
+    async fn wait_succeeds_only_after_the_consumer_has_passed_the_event(db: TestDb) {
+        let remote = TestDb::new(Kind::Sqlite).await;
+        create_tables(&db).await;
+        create_tables(&remote).await;
+        let bus = bus(&db);
+        for name in ["remote", "orders", "strict", "absent"] {
+            bus.subscribe(name, StartFrom::Beginning).await.unwrap();
+        }
+        let orders = Consumer::builder(db.conn.clone(), "orders").on(handle_order);
+        let consumers = [
+            consumer(&remote.conn, "remote").start(bus.source()).await.unwrap(),
+            orders.start(bus.source()).await.unwrap(),
+            Consumer::builder(db.conn.clone(), "strict").on(reject_second).start(bus.source()).await.unwrap(),
+        ];
+        let relay = start_relay(&db, bus.clone()).await;
+        let mut tally = open(&db, 1, 1).await;
+        let (second, third) = (raise(&db, &mut tally).await, raise(&db, &mut tally).await);
+
+        assert_eq!(wait_for_consumer(&remote.conn, "remote", third, LONG).await.unwrap(), Consumption::Applied);
+        assert_eq!(remote.rows("applied").await, 3);
+        let wait = |name: &'static str, id: uuid::Uuid, timeout: Duration| wait_for_consumer(&db.conn, name, id, timeout);
+        assert_eq!(wait("orders", third, LONG).await.unwrap(), Consumption::Applied);
+        assert_eq!(wait("absent", third, SHORT).await.unwrap(), Consumption::TimedOut);
+        assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Parked(Some(Reason::Quarantined)));
+        db.until("SELECT count(*) FROM consumer_parked", 2).await;
+        assert_eq!(wait("strict", third, SHORT).await.unwrap(), Consumption::Parked(None));
+
+        repair::apply(&db.conn, Target::Consumer("strict"), second, None, Change::Skip, RETRY).await.unwrap();
+        assert_eq!(wait("strict", second, LONG).await.unwrap(), Consumption::Skipped);
+        relay.stop().await.unwrap();
+        for running in consumers {
+            running.stop().await.unwrap();
+        }
+    }
+}
