@@ -47,8 +47,8 @@ const MAX_DURATION: Duration = Duration::from_hours(24);
 ///
 /// # New consumers
 ///
-/// A consumer subscribes when it first starts. With [`StartFrom::Beginning`], it receives the events that were published
-/// earlier as history, which causes no external effects, and then the queued ones. Retention deletes nothing until this
+/// A consumer subscribes when it first starts. With [`StartFrom::Beginning`], it receives the events published earlier
+/// as history, which causes no external effects, and then the queued ones. Retention deletes nothing until this
 /// backfill has finished. Creating a subscription can delay publishing by a third of the relay's lease.
 ///
 /// A subscription lasts until it is [removed](crate::admin::unsubscribe).

@@ -25,7 +25,7 @@ impl<T> LazyTask<T> {
         Self(Mutex::new(None))
     }
 
-    /// Sends `message`, after spawning the task unless it is running. Drops the message if the runtime is shutting down.
+    /// Sends `message`, after spawning the task unless it is running. Drops it if the runtime is shutting down.
     pub(super) fn send(&self, message: T, start: impl FnOnce(UnboundedReceiver<T>) -> BoxFuture<'static, ()>) {
         let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sender = slot.take().filter(|sender| !sender.is_closed()).unwrap_or_else(|| {

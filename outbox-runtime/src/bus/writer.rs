@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{error::DatabaseBusError, feed::Wakeups, task::run_query};
 use crate::{
     db::is_invalid_data,
-    event::{Envelope, REPLAY_HEADER},
+    event::{Envelope, REDELIVERY_HEADER, REPLAY_HEADER},
     store::outbox::deliveries::{self, NewDelivery},
     transport::PublishError,
 };
@@ -33,9 +33,10 @@ impl Request {
 
 pub(super) fn encode(event: &Envelope) -> Result<NewDelivery, serde_json::Error> {
     let context = &event.context;
+    let is_repeated = [REPLAY_HEADER, REDELIVERY_HEADER].iter().any(|name| context.headers.contains_key(*name));
     Ok(NewDelivery {
         key_hash: (xxh3_64(context.ordering_key().to_string().as_bytes()) >> 33).cast_signed(),
-        event_id: (!context.headers.contains_key(REPLAY_HEADER)).then_some(context.event_id),
+        event_id: (!is_repeated).then_some(context.event_id),
         envelope: serde_json::to_string(event)?,
     })
 }

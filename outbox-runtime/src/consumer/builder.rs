@@ -357,7 +357,8 @@ impl ConsumerBuilder {
     }
 
     /// Sets where a new consumer starts to read. Defaults to [`StartFrom::Beginning`], which runs the handlers **and
-    /// their effects** for every event that the transport retains.
+    /// their effects** for every event that a broker retains. The database transport delivers earlier events as
+    /// history, without effects.
     ///
     /// [`StartFrom::Now`] skips those events, and enables [`join_mid_stream`](Self::join_mid_stream) so that they are
     /// not reported as gaps. It applies only to the first subscription: a restart continues where the consumer stopped.

@@ -21,7 +21,7 @@ const MAX_INLINE_BYTES: usize = 8 << 10;
 #[derive(Debug)]
 pub(crate) struct NewDelivery {
     pub(crate) key_hash: i64,
-    /// `None` for a replayed event, which does not take the place of the event in a backfill.
+    /// `None` for a replay or redelivery, which does not take the place of the event in a backfill.
     pub(crate) event_id: Option<Uuid>,
     pub(crate) envelope: String,
 }
@@ -38,8 +38,10 @@ pub(crate) async fn insert(db: &DatabaseConnection, events: &[&NewDelivery]) -> 
                 "WITH s AS MATERIALIZED (
                    SELECT subscription_id, state FROM outbox_subscriptions ORDER BY consumer_name FOR NO KEY UPDATE)
                  {insert} SELECT s.subscription_id, j.key_hash,
-                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '')::uuid END, octet_length(j.envelope), j.envelope
-                 FROM s, unnest($1::bigint[], $2::text[], $3::text[]) WITH ORDINALITY j (key_hash, event_id, envelope, n)
+                   CASE WHEN s.state <> 'live' THEN NULLIF(j.event_id, '')::uuid END,
+                   octet_length(j.envelope), j.envelope
+                 FROM s, unnest($1::bigint[], $2::text[], $3::text[])
+                   WITH ORDINALITY j (key_hash, event_id, envelope, n)
                  ORDER BY s.subscription_id, j.n"
             ),
             [
